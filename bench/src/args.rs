@@ -136,6 +136,9 @@ pub struct LocalArgs {
     /// MiB of log that each shard keeps (64 to 1048576)
     #[arg(long, value_name = "N", default_value_t = 256, allow_negative_numbers = true)]
     pub retain_mib: i64,
+    /// Microseconds for which an idle shard looks for work before it sleeps (0 to 100000); each needs a core of its own
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    pub spin_us: i64,
 }
 
 /// The run directory when none is given: inside cargo's `target` directory if there is one, since an installed program
@@ -197,6 +200,7 @@ impl LocalArgs {
             kill_leader_after: self.kill_leader_after,
             disk: self.disk,
             retain_mib: in_range("retain-mib", self.retain_mib, 64, 1 << 20)?,
+            spin_us: in_range("spin-us", self.spin_us, 0, 100_000)?,
         };
         let at = |given: Option<PathBuf>, name: &str| given.unwrap_or_else(|| self.dir.join(name));
         let outputs = Outputs {

@@ -36,6 +36,9 @@ pub struct Conditions {
     pub disk: Disk,
     /// MiB of log that each shard keeps behind its trim point.
     pub retain_mib: u64,
+    /// Microseconds for which a shard spins before it sleeps.
+    #[serde(default)]
+    pub spin_us: u64,
 }
 
 impl Conditions {
@@ -212,6 +215,7 @@ pub(crate) fn sample() -> Conditions {
         kill_leader_after: None,
         disk: Disk::Uring,
         retain_mib: 256,
+        spin_us: 0,
     }
 }
 

@@ -29,7 +29,7 @@ use crate::config::hosts;
 use crate::config::introductions::Introduction;
 use crate::config::{Cluster, Member};
 pub use appender::{Appended, Appender};
-use log_requests::{LogInfo, LogReply, LogRequest, MALFORMED, PeerInfo, ReaderPlace};
+use log_requests::{LogInfo, LogReply, LogRequest, MALFORMED, NodeHealth, PeerInfo, ReaderPlace};
 use protocol::{GroupInfoV1, MadeGroupV1, RejectionV1, ReplyV1, Request, SHARDS};
 
 /// Why a client could not do what it was asked.
@@ -801,6 +801,17 @@ impl Client {
     pub fn peers(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<PeerInfo>, ClientError> {
         match self.ask_of_log(node, &LogRequest::Peers, timeout)? {
             LogReply::Peers { peers } => Ok(peers),
+            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+        }
+    }
+
+    /// How a node is.
+    ///
+    /// # Errors
+    /// When the node does not answer, or runs an older release.
+    pub fn health(&mut self, node: NodeId, timeout: Duration) -> Result<NodeHealth, ClientError> {
+        match self.ask_of_log(node, &LogRequest::Health, timeout)? {
+            LogReply::Health { health } => Ok(health),
             reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
         }
     }

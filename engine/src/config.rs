@@ -47,6 +47,20 @@ pub enum DiskBackend {
     Blocking,
 }
 
+/// How a page of the log is written when nothing else waits for the shard's thread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum LoneWrite {
+    /// By a blocking call while such writes take less than 2 ms on average, otherwise through the ring.
+    #[default]
+    Auto,
+    /// By a blocking call, which saves two wake-ups.
+    Blocking,
+    /// Through the ring, like every other write: the shard serves reads meanwhile.
+    Ring,
+}
+
 /// One node of the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -182,6 +196,13 @@ pub struct Config {
     /// How the log reaches the disk.
     #[serde(default)]
     pub disk: DiskBackend,
+    /// How a page of the log is written when nothing else waits for the shard's thread.
+    #[serde(default)]
+    pub lone_write: LoneWrite,
+    /// For how many microseconds a shard with nothing to do keeps looking for work before it sleeps. Only for shards that
+    /// have a core to themselves.
+    #[serde(default)]
+    pub spin_us: u64,
     /// The node that should lead all groups; without it, leaders are spread evenly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<NodeId>,
@@ -368,6 +389,8 @@ impl Config {
             witnesses: Vec::new(),
             sync: Sync::default(),
             disk: DiskBackend::default(),
+            lone_write: LoneWrite::default(),
+            spin_us: 0,
             preferred_leader: None,
             keep: Keep::default(),
             retain_mib: defaults::retain_mib(),
@@ -465,6 +488,7 @@ impl Config {
             "`catch_up_mib_per_second` must be between 1 and 1048576",
         )?;
         check(self.learn_mib_per_second <= 1 << 20, "`learn_mib_per_second` must be at most 1048576; 0: no limit")?;
+        check(self.spin_us <= 100_000, "`spin_us` must be at most 100000, a tenth of a second")?;
         check(self.spare_segments <= 1024, "`spare_segments` must be at most 1024")?;
         check(self.listen.is_none_or(|at| at.port() > 0), "`listen` must have a port")?;
         check(
@@ -664,6 +688,7 @@ mod tests {
         };
         check(same_name, "same `address`, localhost:7000");
         check(|c| c.node = 9, "node");
+        check(|c| c.spin_us = 100_001, "spin_us");
         check(|c| c.groups = 0, "groups");
         check(|c| c.shards = 2, "shards");
         check(|c| c.first_shards = Some(0), "first_shards");

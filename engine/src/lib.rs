@@ -74,7 +74,7 @@ pub use api::reads::{Consistency, ReadPoint};
 pub use api::router::Router;
 pub use clock::{now_ns, time_text};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
-pub use config::{Cluster, Config, ConfigError, DiskBackend, Member, Sync};
+pub use config::{Cluster, Config, ConfigError, DiskBackend, LoneWrite, Member, Sync};
 pub use data_dir::error::DirectoryError;
 pub use metrics::{Datagrams, Phases};
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};

@@ -69,7 +69,7 @@ pub use synod_wal::recover::SegmentSource;
 
 pub(crate) use checked::CheckedStore;
 
-use crate::config::{DiskBackend, Sync};
+use crate::config::{DiskBackend, LoneWrite, Sync};
 
 /// Which log, and how to store it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,6 +86,8 @@ pub struct LogPlace {
     pub segment_bytes: u64,
     /// When a write counts as done.
     pub sync: SyncMode,
+    /// How to carry out a write that nothing else waits beside.
+    pub lone_write: LoneWrite,
 }
 
 impl LogPlace {
@@ -138,7 +140,13 @@ impl LogStore for DiskBackend {
             flush_tail(&place.directory, tail)?;
         }
         Ok(match self {
-            Self::Uring => Box::new(UringDisk::new(place.config())?),
+            Self::Uring => {
+                let disk = UringDisk::new(place.config())?;
+                Box::new(match place.lone_write {
+                    LoneWrite::Auto => disk,
+                    set => disk.blocking_alone(set == LoneWrite::Blocking),
+                })
+            }
             Self::Blocking => Box::new(BlockingDisk::new(place.config())?),
         })
     }

@@ -389,6 +389,7 @@ impl Node {
                     Box::new(move |reason| meta::mark_suspect(&dir, shard, reason))
                 },
                 mailbox,
+                spin: Duration::from_micros(self.shared.config.spin_us),
                 posts: self.posts.clone(),
                 lane: self.shared.config.udp_lane.then_some(listening),
                 peers: Box::new(move |node, news| dialers.tell(node, news)),

@@ -61,6 +61,9 @@ pub(crate) struct Args {
     /// leader, and no node lacks entries
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
+    /// Show a line for each node instead: its release, and how it writes its log
+    #[arg(long)]
+    nodes: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
@@ -74,7 +77,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         None => None,
     };
     let logs = ask_for_logs(&mut client, &survey);
-    say(table(&cluster, &survey, &logs));
+    say(if args.nodes { nodes_table(&mut client, &survey) } else { table(&cluster, &survey, &logs) });
     for (_, info) in &survey.nodes {
         if let Err(error) = info {
             complain(error);
@@ -267,6 +270,15 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
         }
     }
     out
+}
+
+fn nodes_table(client: &mut Client, survey: &Survey) -> String {
+    let line = |(node, answer): &(NodeId, Result<_, _>)| match answer.as_ref().map(|_| client.health(*node, PATIENCE)) {
+        Ok(Ok(health)) => format!("{node:>5} {:>8}  {}\n", health.version, health.lone_write),
+        Ok(Err(_)) => format!("{node:>5}    older\n"),
+        Err(_) => format!("{node:>5}     down\n"),
+    };
+    format!(" node  release  lone_write\n{}", survey.nodes.iter().map(line).collect::<String>())
 }
 
 /// An index, or a dash where 0 stands for none.

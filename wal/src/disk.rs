@@ -40,6 +40,11 @@ pub trait Disk {
 
     /// Operations submitted whose completion has not been returned yet; `Discard` has none and is not counted.
     fn in_flight(&self) -> usize;
+
+    /// How a write that nothing else waits beside reaches the disk just now, in a few words for people.
+    fn lone_write(&self) -> &'static str {
+        "as every other"
+    }
 }
 
 /// Whether a write counts as done when it is durable, or when the operating system has it.

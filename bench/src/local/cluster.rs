@@ -396,6 +396,7 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
             Leaders::One => Some(1),
             Leaders::Spread => None,
         };
+        config.spin_us = conditions.spin_us;
         config.retain_mib = conditions.retain_mib;
         config.wal_mib_max = conditions.retain_mib + WAL_ROOM_MIB;
         // As much as the log keeps, plus what it rolls through until the oldest segment may go: nothing is zeroed while

@@ -20,6 +20,7 @@ const READERS: u8 = 102;
 const PLACE_READER: u8 = 103;
 const DROP_READER: u8 = 104;
 const PEERS: u8 = 105;
+const HEALTH: u8 = 106;
 
 const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
@@ -27,6 +28,7 @@ const FAILED: u64 = 2;
 const OF_LOGS: u64 = 3;
 const OF_READERS: u64 = 4;
 const OF_PEERS: u64 = 5;
+const OF_HEALTH: u64 = 6;
 
 /// What a node answers to a request that it does not know.
 pub(crate) const MALFORMED: &str = "malformed request";
@@ -97,6 +99,8 @@ pub enum LogRequest {
     },
     /// Which other nodes the node is connected to, and which it waits for. The answer is [`LogReply::Peers`].
     Peers,
+    /// How the node is. The answer is [`LogReply::Health`].
+    Health,
 }
 
 impl LogRequest {
@@ -105,7 +109,7 @@ impl LogRequest {
         match self {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
-            Self::Peers => SHARDS,
+            Self::Peers | Self::Health => SHARDS,
         }
     }
 
@@ -118,6 +122,7 @@ impl LogRequest {
             Self::PlaceReader { index, name, .. } => (PLACE_READER, Some(*index), &**name),
             Self::DropReader { name, .. } => (DROP_READER, None, &**name),
             Self::Peers => (PEERS, None, ""),
+            Self::Health => (HEALTH, None, ""),
         };
         let mut out = vec![operation, 0, 0, 0, 0, 0, 0, 0];
         out.extend_from_slice(&self.group().to_le_bytes());
@@ -137,6 +142,7 @@ impl LogRequest {
             PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
             DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
             PEERS => Self::Peers,
+            HEALTH => Self::Health,
             _ => return None,
         };
         rest.is_empty().then_some(request)
@@ -215,6 +221,16 @@ pub struct PeerInfo {
     pub away: Option<(u64, String)>,
 }
 
+/// How a node is, in its own words.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct NodeHealth {
+    /// Its release.
+    pub version: String,
+    /// How it writes a page that nothing else waits beside: see [`Config::lone_write`](crate::Config::lone_write).
+    pub lone_write: String,
+}
+
 /// A node's answer to a [`LogRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
@@ -241,6 +257,11 @@ pub enum LogReply {
         /// By their numbers.
         peers: Vec<PeerInfo>,
     },
+    /// The node itself.
+    Health {
+        /// How it is.
+        health: NodeHealth,
+    },
 }
 
 impl LogReply {
@@ -252,6 +273,7 @@ impl LogReply {
             Self::Logs { .. } => OF_LOGS,
             Self::Readers { .. } => OF_READERS,
             Self::Peers { .. } => OF_PEERS,
+            Self::Health { .. } => OF_HEALTH,
         };
         let mut out = MAGIC.to_vec();
         put(&mut out, &[kind]);
@@ -271,6 +293,10 @@ impl LogReply {
                     put_list(&mut out, &[*group, *index, *next_index, low, high]);
                     put_text(&mut out, name);
                 }
+            }
+            Self::Health { health } => {
+                put_text(&mut out, &health.version);
+                put_text(&mut out, &health.lone_write);
             }
             Self::Peers { peers } => {
                 put(&mut out, &[peers.len() as u64]);
@@ -297,6 +323,9 @@ impl LogReply {
                     let [group, index, next_index, low, high] = take_list(rest)?;
                     Some(ReaderPlace { group, uid: whole(low, high), name: take_counted(rest)?, index, next_index })
                 })?,
+            },
+            OF_HEALTH => Self::Health {
+                health: NodeHealth { version: take_counted(&mut rest)?, lone_write: take_counted(&mut rest)? },
             },
             OF_PEERS => Self::Peers {
                 peers: take_all(&mut rest, |rest| {
@@ -383,6 +412,7 @@ mod tests {
             LogRequest::PlaceReader { group: 3, index: 9, name: name() },
             LogRequest::DropReader { group: 3, name: name() },
             LogRequest::Peers,
+            LogRequest::Health,
         ]
     }
 
@@ -404,6 +434,7 @@ mod tests {
             LogReply::Logs { logs: vec![log(), unknown] },
             LogReply::Readers { readers },
             LogReply::Peers { peers },
+            LogReply::Health { health: NodeHealth { version: "1".into(), lone_write: "ring".into() } },
         ]
     }
 
@@ -466,7 +497,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_bytes_never_panic(which in 0usize..5, at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()) {
+        fn damaged_bytes_never_panic(which in 0usize..6, at in any::<prop::sample::Index>(), byte: u8, cut in any::<prop::sample::Index>()) {
             let mut bytes = replies()[which].encode();
             let (at, cut) = (at.index(bytes.len()), cut.index(bytes.len()));
             bytes[at] = byte;

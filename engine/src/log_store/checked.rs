@@ -163,6 +163,10 @@ impl Disk for CheckedDisk {
     fn in_flight(&self) -> usize {
         self.disk.in_flight()
     }
+
+    fn lone_write(&self) -> &'static str {
+        self.disk.lone_write()
+    }
 }
 
 #[cfg(test)]

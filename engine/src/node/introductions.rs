@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use super::{LOOK_UP_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
-use crate::client::log_requests::LogReply;
+use crate::client::log_requests::{LogReply, NodeHealth};
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction, Introductions};
 use crate::config::{Config, Member, hosts};
 use crate::node::dialers::Dialers;
@@ -26,10 +26,18 @@ pub(crate) enum Introducing {
     Asked { member: Member, witness: bool, reply: IntroduceReply },
     /// Another node sends everything it knows.
     Heard(Vec<Introduction>),
-    /// A caller asks which other nodes this one is connected to.
-    Peers(Box<dyn FnOnce(LogReply) + Send>),
+    /// A caller asks about this node.
+    Question(Question, Box<dyn FnOnce(LogReply) + Send>),
     /// The node is stopping.
     Stop,
+}
+
+/// What callers ask of a node as a whole.
+pub(crate) enum Question {
+    /// Which other nodes it is connected to.
+    Peers,
+    /// How it is. The shard that was asked adds how it writes.
+    Health { lone_write: &'static str },
 }
 
 /// The sending end.
@@ -51,7 +59,7 @@ impl Introducer {
             Err(TrySendError::Full(Introducing::Asked { reply, .. })) => {
                 reply(Err(Overload::Shard.rejection().into()));
             }
-            Err(TrySendError::Full(Introducing::Peers(reply))) => {
+            Err(TrySendError::Full(Introducing::Question(_, reply))) => {
                 reply(LogReply::Failed { text: Overload::Shard.rejection().to_string() });
             }
             Err(TrySendError::Full(_)) => {
@@ -78,7 +86,7 @@ impl Node {
                         reply(shared.introduce(member, witness, &posts, &dialers));
                     }
                     Introducing::Heard(list) => shared.hear(&list, &posts, &dialers),
-                    Introducing::Peers(reply) => reply(LogReply::Peers { peers: shared.peer_infos() }),
+                    Introducing::Question(question, reply) => reply(shared.answer_question(&question)),
                     Introducing::Stop => return,
                 }
             }
@@ -87,6 +95,15 @@ impl Node {
 }
 
 impl Shared {
+    fn answer_question(&self, question: &Question) -> LogReply {
+        match question {
+            Question::Peers => LogReply::Peers { peers: self.peer_infos() },
+            Question::Health { lone_write } => LogReply::Health {
+                health: NodeHealth { version: env!("CARGO_PKG_VERSION").into(), lone_write: (*lone_write).into() },
+            },
+        }
+    }
+
     /// Where a member currently listens.
     pub(super) fn address_of(&self, node: NodeId) -> SocketAddr {
         let member = self.members().into_iter().find(|member| member.node == node);

@@ -200,6 +200,10 @@ impl Mailbox {
         Some(mail)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.mail.is_empty()
+    }
+
     /// Takes no more mail, answers none, and drops all waiting requests.
     pub(crate) fn close(&self) {
         self.shared.closed.store(true, Ordering::SeqCst);

@@ -33,7 +33,7 @@ use crate::data_dir::pins::{Pins, Placing};
 use crate::node::checkpoint_thread::Helper;
 use crate::node::dialers::News;
 use crate::node::handover::Handover;
-use crate::node::introductions::{Introducer, Introducing};
+use crate::node::introductions::{Introducer, Introducing, Question};
 use crate::node::mailbox::{Mail, Mailbox, Post};
 use crate::random::random_u128;
 use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
@@ -77,6 +77,8 @@ pub(crate) struct Setup {
     /// Called when the log turns out to have lost votes.
     pub(crate) suspect: NoteSuspect,
     pub(crate) mailbox: Mailbox,
+    /// How long to look for work before a sleep.
+    pub(crate) spin: Duration,
     /// The mailboxes of all shards of the node, by shard.
     pub(crate) posts: Vec<Post>,
     /// Where the node listens, if it takes datagrams there too.
@@ -114,7 +116,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
     };
     executor.run(async move {
         let Some(setup) = setup.take() else { return Ok(()) };
-        let Setup { build, opened, suspect, mailbox, posts, lane, peers, introducer, pins, ready } = setup;
+        let Setup { build, opened, suspect, mailbox, spin, posts, lane, peers, introducer, pins, ready } = setup;
         let (mut shard, disk, spares, store) = match build() {
             Ok(built) => built,
             Err(error) => {
@@ -170,7 +172,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
         if let Some(lane) = lane {
             driver.spawner.spawn(Rc::clone(&driver).take_datagrams(lane));
         }
-        let mut tasks = Tasks::new(Rc::clone(&reactor), driver.posts[number].clone());
+        let mut tasks = Tasks::new(Rc::clone(&reactor), driver.posts[number].clone(), spin);
         poll_fn(|context| {
             mailbox.set_waker(context.waker().clone());
             Poll::Ready(())
@@ -750,7 +752,11 @@ impl Driver {
         let asked = match asked {
             LogRequest::PlaceReader { index, name, .. } => return place(name, Some(index)),
             LogRequest::DropReader { name, .. } => return place(name, None),
-            LogRequest::Peers => return self.introducer.take(Introducing::Peers(Box::new(tell))),
+            LogRequest::Peers => return self.introducer.take(Introducing::Question(Question::Peers, Box::new(tell))),
+            LogRequest::Health => {
+                let lone_write = self.disk().lone_write();
+                return self.introducer.take(Introducing::Question(Question::Health { lone_write }, Box::new(tell)));
+            }
             LogRequest::Keep { keep, .. } => {
                 let reply = move |outcome: Outcome| answer(Mail::Reply { connection, request, reply: outcome.into() });
                 let reply = Reply::Callback(Box::new(reply));

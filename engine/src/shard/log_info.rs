@@ -42,7 +42,8 @@ impl Shard {
             LogRequest::Keep { .. }
             | LogRequest::PlaceReader { .. }
             | LogRequest::DropReader { .. }
-            | LogRequest::Peers => {
+            | LogRequest::Peers
+            | LogRequest::Health => {
                 unreachable!("the driver has these carried out elsewhere")
             }
         })

@@ -46,6 +46,7 @@ impl Opening<'_> {
         LogPlace {
             log: self.directory.log_id(shard),
             shard,
+            lone_write: self.config.lone_write,
             directory: meta::log_dir(&self.directory.logs(), shard),
             segment_bytes: self.config.segment_mib * MIB,
             sync: self.config.sync.into(),

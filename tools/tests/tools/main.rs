@@ -24,4 +24,5 @@ mod rejoin;
 mod released;
 mod repair;
 mod shards;
+mod status;
 mod witness;

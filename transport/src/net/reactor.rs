@@ -97,6 +97,11 @@ impl Reactor {
         }
     }
 
+    /// Whether a descriptor has become ready. This makes no system call.
+    pub fn is_ready(&self) -> bool {
+        !self.ring.borrow_mut().completion().is_empty()
+    }
+
     /// Wakes the tasks whose descriptors are ready.
     pub fn wake(&self) {
         let (mut ring, mut waits) = (self.ring.borrow_mut(), self.waits.borrow_mut());

@@ -55,6 +55,8 @@ pub struct UringDisk {
     answered: Vec<DiskDone>,
     /// How long a write of one page takes, averaged over the last ones.
     page_write: Duration,
+    /// While it is less than this, a write that is alone blocks.
+    at_once_max: Duration,
     /// The newest segment that was written to.
     open: Option<(u64, Rc<File>)>,
     files: SegmentFiles,
@@ -111,6 +113,7 @@ impl UringDisk {
             pending: Vec::with_capacity(WRITES_MAX),
             answered: Vec::new(),
             page_write: Duration::ZERO,
+            at_once_max: AT_ONCE_MAX,
             open: None,
             files,
             sync: config.sync,
@@ -120,6 +123,18 @@ impl UringDisk {
             helper,
             signal,
         })
+    }
+
+    /// Has writes that are alone always block, or never, however fast the disk is.
+    #[must_use]
+    pub fn blocking_alone(mut self, blocks: bool) -> Self {
+        self.at_once_max = if blocks { Duration::MAX } else { Duration::ZERO };
+        self
+    }
+
+    /// Whether a write is carried out by a blocking call.
+    fn blocks(&self, alone: bool) -> bool {
+        self.given_up.is_some() || alone && self.page_write < self.at_once_max
     }
 
     /// Whether the directory is in memory, so that nothing survives the machine, whatever the sync mode.
@@ -291,7 +306,7 @@ impl Disk for UringDisk {
         self.helper.note_end(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, alone }
-                if self.given_up.is_some() || alone && self.pending.is_empty() && self.page_write < AT_ONCE_MAX =>
+                if self.blocks(alone && self.pending.is_empty()) =>
             {
                 let result = self.write_at_once(generation, offset, &data);
                 self.answered.push(DiskDone::Written { ticket, result });
@@ -339,6 +354,16 @@ impl Disk for UringDisk {
 
     fn in_flight(&self) -> usize {
         self.pending.len() + self.answered.len() + self.helper.in_flight()
+    }
+
+    fn lone_write(&self) -> &'static str {
+        match (self.blocks(true), self.sync) {
+            (true, SyncMode::Durable) if self.files.writes_can_sync() => "blocking, RWF_DSYNC",
+            (true, SyncMode::Durable) => "blocking, fdatasync",
+            (true, SyncMode::Os) => "blocking, no sync",
+            (false, SyncMode::Durable) => "ring, fdatasync",
+            (false, SyncMode::Os) => "ring, no sync",
+        }
     }
 }
 
@@ -404,6 +429,24 @@ mod tests {
         page.resize(PAGE_BYTES);
         page.fill(number);
         WriteData::Page(page)
+    }
+
+    #[test]
+    fn a_lone_write_blocks_while_the_disk_is_fast_or_as_it_is_set() {
+        let (fast, slow) = (Duration::ZERO, AT_ONCE_MAX);
+        for (set, speed, blocks) in
+            [(None, fast, true), (None, slow, false), (Some(true), slow, true), (Some(false), fast, false)]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let segment_bytes = 8 * PAGE_BYTES as u64;
+            let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
+            let mut disk = set.into_iter().fold(UringDisk::new(config).unwrap(), UringDisk::blocking_alone);
+            carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+            disk.page_write = speed;
+            assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
+            disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
+            assert_eq!(disk.pending.is_empty(), blocks, "{set:?} at {speed:?}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use synod_transport::net::reactor::{Event, Reactor};
@@ -73,13 +73,15 @@ pub(super) struct Tasks {
     woken: Arc<Woken>,
     waker: Waker,
     reactor: Rc<Reactor>,
+    /// How long to look for work before a sleep.
+    spin: Duration,
 }
 
 impl Tasks {
     /// `post` leads to the mailbox of this thread.
-    pub(super) fn new(reactor: Rc<Reactor>, post: Post) -> Self {
+    pub(super) fn new(reactor: Rc<Reactor>, post: Post, spin: Duration) -> Self {
         let woken = Arc::new(Woken { is_woken: AtomicBool::new(false), post });
-        Self { running: FuturesUnordered::new(), waker: Waker::from(Arc::clone(&woken)), woken, reactor }
+        Self { running: FuturesUnordered::new(), waker: Waker::from(Arc::clone(&woken)), woken, reactor, spin }
     }
 
     /// Runs every task that is ready, once or twice.
@@ -98,8 +100,16 @@ impl Tasks {
     ///
     /// # Errors
     /// When the ring fails.
-    pub(super) fn wait(&self, mailbox: &Mailbox, mail: &Event<'_>, time: Duration, delays: bool) -> io::Result<()> {
+    pub(super) fn wait(&self, mailbox: &Mailbox, mail: &Event<'_>, mut time: Duration, delays: bool) -> io::Result<()> {
         let is_idle = || !self.woken.is_woken.load(Ordering::SeqCst);
+        if !self.spin.is_zero() {
+            self.reactor.enter(Duration::ZERO)?;
+            let begin = Instant::now();
+            while is_idle() && mailbox.is_empty() && !self.reactor.is_ready() && begin.elapsed() < self.spin.min(time) {
+                std::hint::spin_loop();
+            }
+            time = if self.reactor.is_ready() { Duration::ZERO } else { time.saturating_sub(begin.elapsed()) };
+        }
         // From `Mailbox::may_sleep` on, posts and wakes raise its signal. It may have been raised for an earlier sleep too.
         let may_sleep = is_idle()
             && mailbox.may_sleep(delays)
