@@ -17,9 +17,9 @@ use synod_wal::recover::{Recovery, SegmentSource};
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::machine::MachineFactory;
+use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::membership::{MembershipChange, MembershipOutcome};
-use crate::api::outcome::{Epoch, GroupId, NodeId, Outcome, TransferError};
+use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Names, Placement};
 pub use crate::checkpoint::files::Files;
@@ -423,6 +423,32 @@ impl SimShard {
         let reply = Reply::Callback(Box::new(reply));
         self.shard
             .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
+    }
+
+    /// Proposes an entry whose proposer gets the state machine's answer.
+    pub fn execute(
+        &mut self,
+        group: GroupId,
+        entries: Entries,
+        reply: impl FnOnce(Result<Executed, ProposeError>) + Send + 'static,
+    ) {
+        let (submitted_ns, reply) = (self.shard.now_ns, Reply::Executed(Box::new(reply)));
+        self.shard.on_request(
+            group,
+            ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
+        );
+    }
+
+    /// Shows `look` the group's state machine at a consistency, or nothing if that fails.
+    pub fn query(
+        &mut self,
+        group: GroupId,
+        consistency: Consistency,
+        wait_ns: u64,
+        look: impl FnOnce(Option<&dyn StateMachine>) + Send + 'static,
+    ) {
+        let reply = PointReply::Callback(Box::new(|answer| look(answer.ok().and_then(|(_, machine)| machine))));
+        self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
     }
 
     /// Opens a session; the slot in a successful answer is its id.

@@ -26,7 +26,7 @@ pub const MS: u64 = 1_000_000;
 pub type Told<T> = Arc<Mutex<Option<T>>>;
 
 /// An answer that is yet to come, and the callback that delivers it.
-fn answer<T: Send + 'static>() -> (Told<T>, impl FnOnce(T) + Send + 'static) {
+pub fn answer<T: Send + 'static>() -> (Told<T>, impl FnOnce(T) + Send + 'static) {
     let told = Told::default();
     let tell = Arc::clone(&told);
     (told, move |answer| *tell.lock().unwrap() = Some(answer))
@@ -130,6 +130,8 @@ impl Node {
 pub struct Shards {
     setup: Setup,
     now_ns: u64,
+    /// Makes state machines of another kind than the setup knows.
+    pub machines: Option<MachineFactory>,
     /// The nodes; node 1 is the first.
     pub nodes: Vec<Node>,
     /// Directions in which messages are held back.
@@ -157,6 +159,7 @@ impl Shards {
         Self {
             setup,
             now_ns: 1,
+            machines: None,
             nodes,
             held: Vec::new(),
             deaf: Vec::new(),
@@ -256,7 +259,7 @@ impl Shards {
             let Some(held) = held.get(&group).map(Arc::clone) else { return Ok(None) };
             Ok(Some(Box::new(Machine { kind, group, held, delivered: Arc::default(), asked: 0 })))
         });
-        let machines = setup.machines.map(|_| &machines);
+        let machines = self.machines.as_ref().or(setup.machines.map(|_| &machines));
         let mut store = SimStore::open(&node.config, Box::new(node.files.clone())).unwrap();
         let (mut shard, recovery) = SimShard::recover(&node.config, place, &mut node.disk, &mut store, machines)?;
         if let Some(tail) = recovery.tail_generation() {

@@ -16,6 +16,7 @@ use crate::reply::{Protocol, Reply};
 use crate::request::Words;
 use crate::server::Shared;
 use crate::slots::slot_of;
+use crate::store::Store;
 use crate::transaction::{Chores, Outcome, Part, Step, Transaction};
 
 /// How long a transaction waits for keys that others have locked.
@@ -31,6 +32,8 @@ enum Answer {
     /// Each of them is a list of one.
     List(Vec<Place>),
     Fixed(&'static str),
+    /// No group is asked.
+    Known(Reply),
 }
 
 /// What the groups have to do for a client's commands.
@@ -51,7 +54,7 @@ impl Plan {
         if command.name.starts_with("lock.") {
             return Err(Error::new("ERR locks are no part of transactions"));
         }
-        if command.keys.first == 0 && shared.settings.groups > 1 {
+        if command.keys.first == 0 && !command.is_constant() && shared.settings.groups > 1 {
             return Err(Error::new("ERR a transaction has commands for single keys only, as there are several groups"));
         }
         Ok(())
@@ -82,6 +85,9 @@ impl Plan {
             groups.entry(shared.group_of(slot_of(&words[at]))).or_default().extend(with_value);
         }
         let answer = match command.name {
+            _ if command.is_constant() => {
+                Answer::Known(command.execute(&mut Store::default(), &slices[1..]).unwrap_or_else(Reply::from))
+            }
             _ if groups.len() <= 1 => {
                 Answer::Whole(self.push(groups.first_key_value().map_or(1, |(group, _)| *group), words.clone()))
             }
@@ -141,6 +147,8 @@ impl Plan {
                         out.extend_from_slice(list.strip_prefix(b"*1\r\n").unwrap_or(list));
                     }
                 }
+                // Such replies are the same in both protocols.
+                Answer::Known(reply) => reply.write(Protocol::Two, out),
                 Answer::Fixed(text) => out.extend_from_slice(text.as_bytes()),
             }
         }
@@ -159,18 +167,34 @@ pub(crate) fn execute(
 ) -> Chores {
     let begin = Instant::now();
     let mut why = "TRYAGAIN another transaction has locked a key".to_owned();
+    let mut is_first = true;
     while begin.elapsed() < PATIENCE {
         let id = shared.next_transaction();
         let parts = plan.parts.iter().map(|(group, part)| (*group, part.clone())).collect();
         let mut transaction = Transaction::new(id, now_ms(), parts, plan.is_strict, protocol);
+        if std::mem::take(&mut is_first) {
+            transaction.stage();
+        }
         let outcome = loop {
-            let (group, entry) = transaction.proposal();
-            let step = match propose(shared, others, group, &entry) {
-                Ok(told) => transaction.told(told),
-                Err(error) => {
-                    let step = if is_not_done(&error) { Step::Wait } else { transaction.told(None) };
-                    why = error;
-                    step
+            let step = match &transaction.proposals()[..] {
+                [] => break Outcome::Done(Vec::new()),
+                [(group, entry)] => match propose(shared, others, *group, entry) {
+                    Ok(told) => transaction.told(vec![told]),
+                    Err(error) => {
+                        let step = if is_not_done(&error) { Step::Wait } else { transaction.told(vec![None]) };
+                        why = error;
+                        step
+                    }
+                },
+                all => {
+                    let read = |told: Result<Vec<u8>, String>| match told {
+                        Ok(answer) => Told::decode(&answer),
+                        Err(error) => {
+                            why = error;
+                            is_not_done(&why).then_some(Told::Aborted)
+                        }
+                    };
+                    transaction.told(others.execute_all(shared, all).into_iter().map(read).collect())
                 }
             };
             match step {
@@ -180,6 +204,9 @@ pub(crate) fn execute(
                 Step::End(outcome) => break outcome,
             }
         };
+        if outcome == Outcome::Aborted && !is_not_done(&why) {
+            why = "TRYAGAIN a group has not answered in time".into();
+        }
         let chores = transaction.chores(&outcome);
         match &outcome {
             Outcome::Done(replies) => {
@@ -212,6 +239,14 @@ fn propose(shared: &Shared, others: &mut Others, group: GroupId, entry: &[u8]) -
 
 pub(crate) fn do_chores(shared: &Shared, others: &mut Others, mut chores: Chores) {
     while let Some((group, entry)) = chores.proposal() {
+        let finishes = chores.finishes();
+        if finishes.len() > 1 {
+            let done = others.execute_all(shared, &finishes).iter().take_while(|told| told.is_ok()).count();
+            (0..done).for_each(|_| chores.told(Some(&Told::Done(Vec::new()))));
+            if done > 0 {
+                continue;
+            }
+        }
         let told = propose(shared, others, group, &entry).unwrap_or_else(|error| {
             tracing::debug!(group, error, "a transaction is left to others");
             None

@@ -1,7 +1,8 @@
 //! The store in a file.
 //!
 //! A checkpoint is a version, the store's time, what it knows about transactions across groups, locks, replies that may be asked
-//! for again, and each key with what it holds. Integers are little-endian. Version 1 had only the time and the keys.
+//! for again, and each key with what it holds. Integers are little-endian. Version 1 had only the time and the keys,
+//! and version 2 no staged transactions.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
@@ -17,7 +18,7 @@ use crate::store::{Item, Store};
 use crate::table::Table;
 use crate::value::{List, Sorted, Value};
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// All keys at one moment.
 pub(crate) struct Frozen {
@@ -66,6 +67,11 @@ fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
     }
 }
 
+fn put_groups(out: &mut dyn Write, groups: &[u64]) -> io::Result<()> {
+    put_count(out, groups.len())?;
+    groups.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))
+}
+
 fn put_ledger(out: &mut dyn Write, ledger: &Ledger) -> io::Result<()> {
     put_count(out, ledger.prepared.len())?;
     for (id, Prepared { home, until_ms, before }) in &ledger.prepared {
@@ -92,9 +98,13 @@ fn put_ledger(out: &mut dyn Write, ledger: &Ledger) -> io::Result<()> {
             Decision::Committed { others, answer, until_ms } => {
                 out.write_all(&[1])?;
                 out.write_all(&until_ms.to_le_bytes())?;
-                put_count(out, others.len())?;
-                others.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))?;
+                put_groups(out, others)?;
                 put(out, answer)?;
+            }
+            Decision::Staged { others, until_ms } => {
+                out.write_all(&[2])?;
+                out.write_all(&until_ms.to_le_bytes())?;
+                put_groups(out, others)?;
             }
         }
     }
@@ -218,6 +228,10 @@ fn take_item(input: &mut dyn Read) -> io::Result<(Vec<u8>, Item)> {
     Ok((key, Item { value: Arc::new(value), deadline_ms, version }))
 }
 
+fn take_groups(input: &mut dyn Read) -> io::Result<Vec<u64>> {
+    (0..count(input)?).map(|_| long(input)).collect()
+}
+
 fn take_ledger(input: &mut dyn Read) -> io::Result<Ledger> {
     let mut ledger = Ledger::default();
     for _ in 0..count(input)? {
@@ -236,12 +250,12 @@ fn take_ledger(input: &mut dyn Read) -> io::Result<Ledger> {
     }
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
-        let decision = if number(input)? == [0] {
-            Decision::Aborted { until_ms: long(input)? }
-        } else {
-            let until_ms = long(input)?;
-            let others = (0..count(input)?).map(|_| long(input)).collect::<io::Result<_>>()?;
-            Decision::Committed { others, answer: take_one(input)?, until_ms }
+        let ([kind], until_ms) = (number(input)?, long(input)?);
+        let decision = match kind {
+            0 => Decision::Aborted { until_ms },
+            1 => Decision::Committed { others: take_groups(input)?, answer: take_one(input)?, until_ms },
+            2 => Decision::Staged { others: take_groups(input)?, until_ms },
+            _ => return Err(invalid("a transaction is in an unknown state")),
         };
         ledger.decided.insert(id, decision);
     }

@@ -3,13 +3,15 @@
 //! Names, arguments, replies and errors are Redis's. A command of this store works within one group.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::sync::LazyLock;
+
+use rustc_hash::FxHashMap;
 
 use crate::number;
 use crate::reply::Reply;
 use crate::store::Store;
 
+pub(crate) mod constant;
 mod hashes;
 mod keys;
 mod lists;
@@ -100,6 +102,11 @@ impl Command {
         matches!(self.run, Run::Write(_))
     }
 
+    /// Whether its reply depends on its words alone.
+    pub(crate) fn is_constant(&self) -> bool {
+        constant::COMMANDS.iter().any(|command| command.name == self.name)
+    }
+
     /// Whether it is told which keys it has, and may have none.
     pub(crate) fn may_lack_keys(&self) -> bool {
         self.keys == COUNTED
@@ -166,7 +173,8 @@ fn unknown(words: &[&[u8]]) -> Error {
     Error(format!("ERR unknown command {name}, with args beginning with: {args}").into())
 }
 
-const TABLES: [&[Command]; 8] = [
+const TABLES: [&[Command]; 9] = [
+    constant::COMMANDS,
     strings::COMMANDS,
     keys::COMMANDS,
     hashes::COMMANDS,
@@ -182,7 +190,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     TABLES.into_iter().flatten()
 }
 
-static BY_NAME: LazyLock<HashMap<&[u8], &Command>> =
+static BY_NAME: LazyLock<FxHashMap<&[u8], &Command>> =
     LazyLock::new(|| all().map(|command| (command.name.as_bytes(), command)).collect());
 
 /// The command with this name, in letters of any size.

@@ -295,9 +295,7 @@ impl Connection {
         }
         commands.iter().try_for_each(|words| plan.add(&self.shared, words, false))?;
         let Some(group) = plan.only_group() else {
-            if plan.is_empty() {
-                self.reply(&Reply::List(Vec::new()));
-            } else if self.shared.settings.forwards {
+            if plan.is_empty() || self.shared.settings.forwards {
                 self.execute_across(&plan, true).await;
             } else {
                 return Err(Error::CROSS_SLOT);

@@ -5,12 +5,18 @@
 //! and the decision to commit recorded, both by one entry. After that the others are *finished*: the locks go, and, unless the
 //! transaction was committed, so do the effects.
 //!
-//! Whoever finds locks that nobody seems to release *asks* the home. What is not decided there by then is aborted, so a client or
+//! That takes a round of the log for each group. So the first try *stages* all parts at once, the home's too: they are prepared,
+//! and the home notes who the others are. Once all are durable the transaction is committed, and its client has its answer; the
+//! home *decides* afterwards. If nobody tells it to, it *probes* the others, and commits if all have their parts.
+//!
+//! Whoever finds locks that nobody seems to release *asks* the home. What is neither staged nor decided there by then is aborted, so a client or
 //! server that is gone blocks nobody.
 //!
 //! Invariants:
 //! - An entry that prepares is proposed once, or again only after the group has answered that it had no effect. Proposed twice, it
 //!   could come after its transaction is finished.
+//! - A group that was probed in vain never stages that part, and no staged part is finished before the home has decided. So if the
+//!   client has seen all parts staged, every probe that counts finds them.
 //! - Nothing is forgotten that matters to somebody. A decision to commit stays until all others are finished; and if others than
 //!   its client have finished them, until the time that its entries name, by the home's log. One to abort stays until then too, as
 //!   the entry that commits is taken no longer. Who asks even later learns that nothing is known; a part that is still prepared
@@ -37,6 +43,8 @@ pub(crate) struct Prepared {
 /// What was decided in the transaction's home.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
+    /// Nothing yet: it depends on whether these groups have their parts.
+    Staged { others: Vec<GroupId>, until_ms: u64 },
     Committed {
         /// The groups that are to be finished.
         others: Vec<GroupId>,
@@ -86,12 +94,27 @@ impl Ledger {
     pub(crate) fn ask(&mut self, id: TransactionId, until_ms: u64, now_ms: u64) -> Option<&Decision> {
         self.decided.retain(|_, of| match of {
             Decision::Committed { others, until_ms, .. } => !others.is_empty() || *until_ms >= now_ms,
+            Decision::Staged { .. } => true,
             Decision::Aborted { until_ms } => *until_ms >= now_ms,
         });
         if until_ms >= now_ms {
             self.decided.entry(id).or_insert(Decision::Aborted { until_ms });
         }
         self.decided.get(&id)
+    }
+
+    /// Ends the doubt about a staged transaction of this home. Returns whether there was any.
+    pub(crate) fn decide(&mut self, id: TransactionId, is_committed: bool) -> bool {
+        let Some(Decision::Staged { others, until_ms }) = self.decided.get(&id).cloned() else { return false };
+        // The replies went to the client when the parts were staged.
+        let answer = Told::Done(Vec::new()).encode();
+        let decision = if is_committed {
+            Decision::Committed { others, answer, until_ms }
+        } else {
+            Decision::Aborted { until_ms }
+        };
+        self.decided.insert(id, decision);
+        true
     }
 
     /// All other groups of a committed transaction are finished.
@@ -119,6 +142,12 @@ pub(crate) enum Act {
     Ask,
     /// All others are finished. If nobody will ask about it any more, it is forgotten.
     Settle { is_forgotten: bool },
+    /// Executes a part at the same time as all others. Only the home is told the `others`.
+    Stage { home: GroupId, others: Vec<GroupId> },
+    /// Answers whether the part is staged; if it is not, it never will be.
+    Probe,
+    /// Decides a staged transaction and finishes the home's part. Answers like [`Act::Ask`]: somebody may have decided before.
+    Decide { is_committed: bool },
 }
 
 /// The first word of an entry about a transaction.
@@ -140,6 +169,9 @@ impl Order {
             Act::Finish { is_committed } => (2 + u8::from(*is_committed), &[]),
             Act::Ask => (4, &[]),
             Act::Settle { is_forgotten } => (5 + u8::from(*is_forgotten), &[]),
+            Act::Stage { home, others } => (7, &[&[*home], &others[..]].concat()),
+            Act::Probe => (8, &[]),
+            Act::Decide { is_committed } => (9 + u8::from(*is_committed), &[]),
         };
         let mut out = vec![kind, self.is_strict.into()];
         out.extend_from_slice(&self.id.to_le_bytes());
@@ -160,6 +192,9 @@ impl Order {
             (2 | 3, []) => Act::Finish { is_committed: kind == 3 },
             (4, []) => Act::Ask,
             (5 | 6, []) => Act::Settle { is_forgotten: kind == 6 },
+            (7, [home, others @ ..]) => Act::Stage { home: *home, others: others.to_vec() },
+            (8, []) => Act::Probe,
+            (9 | 10, []) => Act::Decide { is_committed: kind == 10 },
             _ => return None,
         };
         let (id, until_ms) = (TransactionId::from_le_bytes(*id), u64::from_le_bytes(*until_ms));
@@ -182,6 +217,8 @@ pub(crate) enum Told {
     Aborted,
     /// Nothing is known about it any more.
     Forgotten,
+    /// It is staged, and the home has yet to decide.
+    Undecided,
 }
 
 impl Told {
@@ -197,6 +234,7 @@ impl Told {
             Self::Failed(reply) => [&[3], &reply[..]].concat(),
             Self::Aborted => vec![4],
             Self::Forgotten => vec![5],
+            Self::Undecided => vec![6],
         }
     }
 
@@ -209,6 +247,7 @@ impl Told {
             3 => Some(Self::Failed(rest.to_vec())),
             4 => Some(Self::Aborted),
             5 => Some(Self::Forgotten),
+            6 => Some(Self::Undecided),
             _ => None,
         }
     }

@@ -39,6 +39,8 @@ mod request;
 mod script;
 mod scripts;
 mod server;
+#[cfg(test)]
+mod simulation;
 mod slots;
 mod store;
 mod table;

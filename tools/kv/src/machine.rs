@@ -12,7 +12,7 @@ use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint::{self, Frozen};
 use crate::command::{Command, Error, Run};
-use crate::ledger::{Act, Decision, Ledger, Order, Prepared, Told};
+use crate::ledger::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
 use crate::locks::Turn;
 use crate::receipts::{Receipt, Receipts, Seen};
 use crate::reply::{Protocol, Reply};
@@ -31,6 +31,8 @@ const FLAG_TOGETHER: u8 = 4;
 const FLAG_ACROSS: u8 = 8;
 /// A [receipt](Receipt) comes before the words.
 const FLAG_NUMBERED: u8 = 16;
+/// A command that changes nothing leaves its key's version alone. Older entries lack this, and are replayed as they were executed.
+const FLAG_EXACT: u8 = 32;
 
 /// The error of a read if a transaction across groups has locked a key.
 pub(crate) const LOCKED: &str = "LOCKED";
@@ -56,6 +58,8 @@ pub struct Machine {
     pub(crate) ledger: Ledger,
     receipts: Receipts,
     bytes_max: usize,
+    /// Where a leader takes the time from.
+    pub(crate) clock: fn() -> u64,
 }
 
 /// Why an entry is not proposed.
@@ -66,7 +70,13 @@ pub struct Refusal;
 impl Machine {
     /// An empty store. Once its keys take up so many bytes of memory, about, commands that need more are refused.
     pub fn new(bytes_max: usize) -> Self {
-        Self { store: Store::default(), ledger: Ledger::default(), receipts: Receipts::default(), bytes_max }
+        Self {
+            store: Store::default(),
+            ledger: Ledger::default(),
+            receipts: Receipts::default(),
+            bytes_max,
+            clock: now_ms,
+        }
     }
 
     /// The entry for a command that [writes](crate::Command::writes). Its answer is the reply's bytes in this protocol.
@@ -179,6 +189,7 @@ impl Machine {
 
     fn execute_words(&mut self, flags: u8, words: &[&[u8]]) -> Option<Vec<u8>> {
         self.store.is_full = flags & FLAG_FULL != 0;
+        self.store.has_exact_versions = flags & FLAG_EXACT != 0;
         let protocol = if flags & FLAG_THREE != 0 { Protocol::Three } else { Protocol::Two };
         if flags & FLAG_ACROSS != 0 {
             let (order, part) = words.split_first()?;
@@ -234,13 +245,20 @@ impl Machine {
     fn obey(&mut self, order: &Order, part: &[&[u8]], protocol: Protocol) -> Option<Told> {
         let (id, until_ms) = (order.id, order.until_ms);
         match &order.act {
-            Act::Commit { .. } if self.store.now_ms() > until_ms || self.ledger.decided.contains_key(&id) => {
+            Act::Commit { .. } | Act::Stage { .. }
+                if self.store.now_ms() > until_ms || self.ledger.decided.contains_key(&id) =>
+            {
                 return Some(Told::Aborted);
             }
-            Act::Prepare { home } => {
+            Act::Prepare { home } | Act::Stage { home, .. } => {
                 let (told, before) = self.attempt(&Part::decode(part)?, order.is_strict, protocol);
                 if let Told::Done(_) = told {
                     self.ledger.prepare(id, Prepared { home: *home, until_ms, before });
+                    if let Act::Stage { others, .. } = &order.act
+                        && !others.is_empty()
+                    {
+                        self.ledger.decided.insert(id, Decision::Staged { others: others.clone(), until_ms });
+                    }
                 }
                 return Some(told);
             }
@@ -252,20 +270,32 @@ impl Machine {
                 }
                 return Some(told);
             }
-            Act::Finish { is_committed } => {
-                let undone = self.ledger.finish(id).filter(|_| !is_committed);
-                undone.into_iter().flat_map(|part| part.before).for_each(|(key, item)| self.store.put(&key, item));
-            }
-            Act::Ask => {
-                return match self.ledger.ask(id, until_ms, self.store.now_ms()) {
-                    Some(Decision::Committed { answer, .. }) => Told::decode(answer),
-                    Some(Decision::Aborted { .. }) => Some(Told::Aborted),
-                    None => Some(Told::Forgotten),
-                };
+            Act::Finish { is_committed } => self.finish(id, *is_committed),
+            Act::Probe if self.ledger.prepared.contains_key(&id) => {}
+            Act::Ask | Act::Probe => return self.ask(id, until_ms),
+            Act::Decide { is_committed } => {
+                if self.ledger.decide(id, *is_committed) {
+                    self.finish(id, *is_committed);
+                }
+                return self.ask(id, until_ms);
             }
             Act::Settle { is_forgotten } => self.ledger.settle(id, *is_forgotten),
         }
         Some(Told::Done(Vec::new()))
+    }
+
+    fn finish(&mut self, id: TransactionId, is_committed: bool) {
+        let undone = self.ledger.finish(id).filter(|_| !is_committed);
+        undone.into_iter().flat_map(|part| part.before).for_each(|(key, item)| self.store.put(&key, item));
+    }
+
+    fn ask(&mut self, id: TransactionId, until_ms: u64) -> Option<Told> {
+        match self.ledger.ask(id, until_ms, self.store.now_ms()) {
+            Some(Decision::Staged { .. }) => Some(Told::Undecided),
+            Some(Decision::Committed { answer, .. }) => Told::decode(answer),
+            Some(Decision::Aborted { .. }) => Some(Told::Aborted),
+            None => Some(Told::Forgotten),
+        }
     }
 
     /// Executes a part of a transaction, or has no effect. Returns what its keys held before.
@@ -389,7 +419,8 @@ impl StateMachine for Machine {
 
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         decode(entry).ok_or(Refusal)?;
-        let mut entry = Self::at(entry.to_vec(), now_ms());
+        let mut entry = Self::at(entry.to_vec(), (self.clock)());
+        entry[1] |= FLAG_EXACT;
         if self.store.bytes() >= self.bytes_max {
             entry[1] |= FLAG_FULL;
         }
@@ -506,14 +537,17 @@ mod tests {
         let ask = Machine::part(&order(3, Act::Ask), &[], &[], Protocol::Two);
         let told = [prepare, commit, ask].map(|entry| Told::decode(&machine.execute(10, &entry).unwrap()).unwrap());
         assert_eq!(told, [Told::Done(vec![b"+OK\r\n".to_vec()]), Told::Done(Vec::new()), Told::Aborted]);
-        let mut bytes = Vec::new();
-        machine.checkpoint().unwrap().write(&mut bytes).unwrap();
-        assert_eq!(bytes, include_bytes!("machine/checkpoint-2"));
         let mut old = Machine::new(usize::MAX);
         old.restore(9, &mut &include_bytes!("machine/checkpoint-2")[..]).unwrap();
         assert_eq!(old.execute(10, &Machine::entry(&[b"get", b"a"], Protocol::Two)).unwrap(), LOCKED_ANSWER);
         assert_eq!(old.read(&[b"get", b"a"]), Reply::Error(LOCKED.into()));
         assert_eq!(old.ledger.decided, machine.ledger.decided);
+        let stage = Machine::part(&order(4, Act::Stage { home: 3, others: vec![1, 2] }), &[], &[], Protocol::Two);
+        machine.execute(11, &stage).unwrap();
+        let mut bytes = Vec::new();
+        machine.checkpoint().unwrap().write(&mut bytes).unwrap();
+        assert_eq!(bytes, include_bytes!("machine/checkpoint-3"));
+        assert_eq!(restored(&mut machine).ledger.decided, machine.ledger.decided);
         let abort = Machine::part(&order(1, Act::Finish { is_committed: false }), &[], &[], Protocol::Two);
         old.execute(11, &abort).unwrap();
         assert_eq!(run(&mut old, 10, "get a"), "$1\r\n1\r\n");

@@ -10,15 +10,17 @@ use synod::{Executed, GroupId, NodeId, ProposeError, Rejection};
 use crate::connection::LOCKED_PAUSE;
 use crate::machine::{Machine, is_locked};
 use crate::server::Shared;
+use crate::transaction::Proposal;
 
 /// How long a command waits for a leader.
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(10);
-/// How long another node may take to answer.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+/// How long another node may take to answer. One that is paused holds up those who end its transactions for so long.
+const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// The command by which nodes hand over entries.
 pub(crate) const NAME: &str = "synod.execute";
 
+const NO_LEADER: &str = "CLUSTERDOWN no node leads the key's group now";
 /// Errors after which a command can be tried again.
 const NOT_DONE: [&str; 3] = ["MOVED", "CLUSTERDOWN", "TRYAGAIN"];
 
@@ -84,7 +86,7 @@ impl Others {
         mut doubt: Option<String>,
     ) -> Told {
         let end = Instant::now() + PATIENCE;
-        let mut why = "CLUSTERDOWN no node leads the key's group now".to_owned();
+        let mut why = NO_LEADER.to_owned();
         let is_numbered = Machine::is_numbered(entry);
         while Instant::now() < end && (doubt.is_none() || is_numbered) {
             match shared.handle.leader(group) {
@@ -125,18 +127,80 @@ impl Others {
         Err(doubt.unwrap_or(why))
     }
 
-    fn ask(&mut self, node: NodeId, address: SocketAddr, group: GroupId, entry: &[u8]) -> Result<Told, Broken> {
-        let stream = match self.0.entry(node) {
-            std::collections::btree_map::Entry::Occupied(found) => found.into_mut(),
-            std::collections::btree_map::Entry::Vacant(free) => {
-                free.insert(connect(address).map_err(|error| Broken { was_sent: false, error })?)
+    /// Executes entries of several groups at the same time, with one try each.
+    pub(crate) fn execute_all(&mut self, shared: &Shared, entries: &[Proposal]) -> Vec<Told> {
+        let mut told = vec![Err(NO_LEADER.to_owned()); entries.len()];
+        let mut by_node = BTreeMap::<NodeId, Vec<usize>>::new();
+        for (at, (group, _)) in entries.iter().enumerate() {
+            if let Some(leader) = shared.handle.leader(*group) {
+                by_node.entry(leader).or_default().push(at);
             }
-        };
-        let told = exchange(stream, group, entry);
-        if told.is_err() {
-            self.0.remove(&node);
         }
-        told.map_err(|error| Broken { was_sent: true, error })
+        let own = by_node.remove(&shared.handle.node()).unwrap_or_default();
+        let own: Vec<_> =
+            own.into_iter().map(|at| (at, shared.handle.execute(entries[at].0, &entries[at].1))).collect();
+        let mut sent = Vec::new();
+        for (node, places) in by_node {
+            let Some(address) = shared.settings.nodes.get(&node) else { continue };
+            let theirs: Vec<_> = places.iter().map(|at| (entries[*at].0, &entries[*at].1[..])).collect();
+            sent.push((node, places, self.send(node, *address, &theirs)));
+        }
+        for (node, places, sent) in sent {
+            match sent.and_then(|()| self.receive(node, places.len())) {
+                Ok(answers) => places.into_iter().zip(answers).for_each(|(at, answer)| told[at] = answer),
+                Err(Broken { was_sent: true, error }) => {
+                    places.into_iter().for_each(|at| told[at] = Err(unknown(&error)))
+                }
+                Err(_) => {}
+            }
+        }
+        for (at, sent) in own {
+            told[at] = match sent.wait() {
+                Ok(executed) => executed.answer.ok_or_else(|| unknown(&"the reply is lost")),
+                Err(error @ (ProposeError::Rejected(_) | ProposeError::Superseded)) => Err(format!("TRYAGAIN {error}")),
+                Err(error) => Err(unknown(&error)),
+            };
+        }
+        told
+    }
+
+    fn ask(&mut self, node: NodeId, address: SocketAddr, group: GroupId, entry: &[u8]) -> Result<Told, Broken> {
+        self.send(node, address, &[(group, entry)])?;
+        Ok(self.receive(node, 1)?.remove(0))
+    }
+
+    fn send(&mut self, node: NodeId, address: SocketAddr, entries: &[(GroupId, &[u8])]) -> Result<(), Broken> {
+        if let std::collections::btree_map::Entry::Vacant(free) = self.0.entry(node) {
+            free.insert(connect(address).map_err(|error| Broken { was_sent: false, error })?);
+        }
+        let mut command = redis::cmd(NAME);
+        for (group, entry) in entries {
+            command.arg(group).arg(entry);
+        }
+        self.over(node, |stream| stream.get_mut().write_all(&command.get_packed_command()))
+    }
+
+    /// The answers to so many entries that were sent together.
+    fn receive(&mut self, node: NodeId, count: usize) -> Result<Vec<Told>, Broken> {
+        self.over(node, |stream| {
+            let mut head = String::new();
+            if count > 1 && stream.read_line(&mut head).map(|_| head != format!("*{count}\r\n"))? {
+                return Err(io::Error::other(format!("it answers {head:?}")));
+            }
+            (0..count).map(|_| read_answer(stream)).collect()
+        })
+    }
+
+    /// Uses the connection to a node, and drops it if that fails.
+    fn over<T>(
+        &mut self,
+        node: NodeId,
+        talk: impl FnOnce(&mut BufReader<TcpStream>) -> io::Result<T>,
+    ) -> Result<T, Broken> {
+        talk(self.0.get_mut(&node).expect("it was made to send")).map_err(|error| {
+            self.0.remove(&node);
+            Broken { was_sent: true, error }
+        })
     }
 }
 
@@ -155,11 +219,7 @@ fn connect(address: SocketAddr) -> io::Result<BufReader<TcpStream>> {
     Ok(BufReader::new(stream))
 }
 
-fn exchange(stream: &mut BufReader<TcpStream>, group: GroupId, entry: &[u8]) -> io::Result<Told> {
-    let (group, name) = (group.to_string(), NAME);
-    let head = format!("*3\r\n${}\r\n{name}\r\n${}\r\n{group}\r\n${}\r\n", name.len(), group.len(), entry.len());
-    let sent = [head.as_bytes(), entry, b"\r\n"].concat();
-    stream.get_mut().write_all(&sent)?;
+fn read_answer(stream: &mut BufReader<TcpStream>) -> io::Result<Told> {
     let mut line = String::new();
     if stream.read_line(&mut line)? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -284,9 +284,6 @@ impl Server {
             let words = words.iter().map(|word| word.to_vec()).collect();
             plan.add(&self.shared, &words, false)?;
         }
-        if plan.is_empty() {
-            return Ok(Some(Vec::new()));
-        }
         let (mut others, mut out) = (Others::default(), Vec::new());
         let chores = across::execute(&self.shared, &mut others, &plan, true, Protocol::Two, &mut out);
         across::do_chores(&self.shared, &mut others, chores);

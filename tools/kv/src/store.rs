@@ -42,6 +42,8 @@ pub(crate) struct Store {
     now_ms: u64,
     /// The entry that is being executed may take up no more room.
     pub(crate) is_full: bool,
+    /// It gives new versions only to keys that it really changes.
+    pub(crate) has_exact_versions: bool,
     /// The index of the entry that is being executed.
     index: u64,
     /// The last number that was drawn.
@@ -113,14 +115,35 @@ impl Store {
     /// # Errors
     /// If it holds another type.
     pub(crate) fn edit<T: Kind, R>(&mut self, key: &[u8], edit: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
+        self.edit_if(key, edit, |_| true)
+    }
+
+    /// Like [`edit`](Self::edit), for what returns how many elements it has added or removed.
+    pub(crate) fn edit_some<T: Kind>(
+        &mut self,
+        key: &[u8],
+        edit: impl FnOnce(&mut T) -> usize,
+    ) -> Result<usize, Error> {
+        self.edit_if(key, edit, |count| *count > 0)
+    }
+
+    /// Like [`edit`](Self::edit), but the key keeps its version unless the result `is_change`.
+    pub(crate) fn edit_if<T: Kind, R>(
+        &mut self,
+        key: &[u8],
+        edit: impl FnOnce(&mut T) -> R,
+        is_change: impl FnOnce(&R) -> bool,
+    ) -> Result<R, Error> {
         if self.item(key).is_none() {
             self.remove(key);
             self.keys.insert(key, Item { value: Arc::new(T::default().into_value()), deadline_ms: None, version: 0 });
         }
-        let index = self.index;
+        let (index, is_exact) = (self.index, self.has_exact_versions);
         let change = |item: &mut Item| {
-            item.version = index;
             let result = T::of_mut(Arc::make_mut(&mut item.value)).map(edit).ok_or(Error::WRONG_TYPE);
+            if !is_exact || result.as_ref().is_ok_and(is_change) {
+                item.version = index;
+            }
             (result, item.value.is_empty())
         };
         let (result, is_empty) = self.keys.edit(key, change).expect("it is there");
@@ -150,6 +173,12 @@ impl Store {
 
     /// Sets until when a key is there.
     pub(crate) fn keep_until(&mut self, key: &[u8], deadline_ms: Option<u64>) {
+        if self.has_exact_versions
+            && deadline_ms.is_none()
+            && self.item(key).is_some_and(|item| item.deadline_ms.is_none())
+        {
+            return;
+        }
         let index = self.index;
         let change = |item: &mut Item| {
             item.version = index;

@@ -1,9 +1,9 @@
 //! What a client's node does for a transaction across groups. The [`ledger`](crate::ledger) says how such a transaction works.
 //!
-//! Sans-IO: whoever drives it proposes one entry at a time, and says what the group has answered, or that nobody knows.
+//! Sans-IO: whoever drives it proposes its entries, and says what the groups have answered, or that nobody knows.
 //!
-//! Groups take their parts in order of their numbers, and only a transaction that has locks in lower groups waits for locks in
-//! higher ones. So no two wait for each other.
+//! A staged transaction never waits. Otherwise groups take their parts in order of their numbers, and only a transaction
+//! that has locks in lower groups waits for locks in higher ones. So no two wait for each other.
 
 use std::collections::VecDeque;
 
@@ -65,6 +65,8 @@ pub(crate) struct Transaction {
     replies: Vec<Vec<Vec<u8>>>,
     /// It is unknown whether the home has committed.
     asks: bool,
+    /// All parts are proposed at once.
+    is_staged: bool,
 }
 
 impl Transaction {
@@ -77,7 +79,16 @@ impl Transaction {
         protocol: Protocol,
     ) -> Self {
         assert!(parts.is_sorted_by(|(one, _), (next, _)| one < next), "else two could wait for each other");
-        Self { id, until_ms: now_ms + TIME_MS, is_strict, protocol, parts, replies: Vec::new(), asks: false }
+        Self {
+            id,
+            until_ms: now_ms + TIME_MS,
+            is_strict,
+            protocol,
+            parts,
+            replies: Vec::new(),
+            asks: false,
+            is_staged: false,
+        }
     }
 
     fn order(&self, act: Act) -> Order {
@@ -88,23 +99,64 @@ impl Transaction {
         self.parts.last().expect("it has parts").0
     }
 
-    /// The entry to propose now.
-    pub(crate) fn proposal(&self) -> Proposal {
-        if self.asks {
-            return (self.home(), entry(&self.order(Act::Ask)));
-        }
-        let (group, part) = &self.parts[self.replies.len()];
-        let act = if *group == self.home() {
-            Act::Commit { others: self.parts.iter().map(|(group, _)| *group).filter(|of| of != group).collect() }
-        } else {
-            Act::Prepare { home: self.home() }
-        };
-        let watched: Vec<(&[u8], u64)> = part.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
-        (*group, Machine::part(&self.order(act), &part.commands, &watched, self.protocol))
+    /// The groups besides the home.
+    fn others(&self) -> impl Iterator<Item = GroupId> {
+        self.parts.iter().map(|(group, _)| *group).filter(|group| *group != self.home())
     }
 
-    /// What the group has answered; `None` if nobody knows.
-    pub(crate) fn told(&mut self, told: Option<Told>) -> Step {
+    /// Has all parts staged at once. It is aborted then if a key is locked.
+    pub(crate) fn stage(&mut self) {
+        self.is_staged = self.parts.len() > 1;
+    }
+
+    /// The entries to propose now, all at the same time.
+    pub(crate) fn proposals(&self) -> Vec<Proposal> {
+        if self.asks {
+            let act = if self.is_staged { Act::Decide { is_committed: false } } else { Act::Ask };
+            return vec![(self.home(), entry(&self.order(act)))];
+        }
+        let proposal = |(group, part): &(GroupId, Part)| {
+            let home = self.home();
+            let act = match (self.is_staged, *group == home) {
+                (true, true) => Act::Stage { home, others: self.others().collect() },
+                (true, false) => Act::Stage { home, others: Vec::new() },
+                (false, true) => Act::Commit { others: self.others().collect() },
+                (false, false) => Act::Prepare { home },
+            };
+            let watched: Vec<(&[u8], u64)> = part.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
+            (*group, Machine::part(&self.order(act), &part.commands, &watched, self.protocol))
+        };
+        self.parts[self.replies.len()..]
+            .iter()
+            .take(if self.is_staged { usize::MAX } else { 1 })
+            .map(proposal)
+            .collect()
+    }
+
+    /// What the groups have answered to each of them; `None` if nobody knows.
+    pub(crate) fn told(&mut self, mut told: Vec<Option<Told>>) -> Step {
+        if !self.is_staged {
+            return self.told_one(told.pop().flatten());
+        }
+        if self.asks {
+            // If others have committed it meanwhile, a reply is missing.
+            return Step::End(if told == [Some(Told::Aborted)] { Outcome::Aborted } else { Outcome::Unknown });
+        }
+        let mut replies = Vec::new();
+        for told in told.into_iter().flatten() {
+            // One part that is not staged, and never will be, settles it.
+            match told {
+                Told::Done(of_part) => replies.push(of_part),
+                Told::Changed => return Step::End(Outcome::Changed),
+                Told::Failed(reply) => return Step::End(Outcome::Failed(reply)),
+                _ => return Step::End(Outcome::Aborted),
+            }
+        }
+        self.asks = replies.len() < self.parts.len();
+        if self.asks { Step::Go } else { Step::End(Outcome::Done(replies)) }
+    }
+
+    fn told_one(&mut self, told: Option<Told>) -> Step {
         let commits = self.replies.len() + 1 == self.parts.len();
         match told {
             Some(Told::Done(replies)) => {
@@ -119,8 +171,8 @@ impl Transaction {
                 self.asks = true;
                 Step::Go
             }
-            None | Some(Told::Forgotten) if commits => Step::End(Outcome::Unknown),
-            None | Some(Told::Forgotten) => Step::End(Outcome::Aborted),
+            None | Some(Told::Forgotten | Told::Undecided) if commits => Step::End(Outcome::Unknown),
+            None | Some(Told::Forgotten | Told::Undecided) => Step::End(Outcome::Aborted),
         }
     }
 
@@ -131,15 +183,19 @@ impl Transaction {
 
     /// What remains to be done after such an end. If nobody does it, others will, later.
     pub(crate) fn chores(&self, outcome: &Outcome) -> Chores {
-        let others = self.parts.iter().map(|(group, _)| *group).filter(|group| *group != self.home());
-        let (is_committed, settles) = match outcome {
-            Outcome::Done(_) => (true, Some((self.home(), Act::Settle { is_forgotten: true }))),
-            Outcome::Unknown => return Chores::default(),
-            _ => (false, None),
-        };
+        if *outcome == Outcome::Unknown || self.parts.is_empty() {
+            return Chores::default();
+        }
+        let is_committed = matches!(outcome, Outcome::Done(_));
+        let decides = self.is_staged.then(|| (self.home(), Act::Decide { is_committed }));
         // The last of them may have been prepared although it did not say so.
-        let finished = others.take(self.replies.len() + 1).map(|group| (group, Act::Finish { is_committed }));
-        Chores { id: self.id, until_ms: self.until_ms, asker: 0, left: finished.chain(settles).collect() }
+        let begun = if self.is_staged { usize::MAX } else { self.replies.len() + 1 };
+        let finishes = self.others().take(begun).map(|group| (group, Act::Finish { is_committed }));
+        // If a part has refused to be staged, no late entry can commit it: so an abort need not be remembered either.
+        let is_over = is_committed || self.is_staged && !self.asks;
+        let settles = is_over.then(|| (self.home(), Act::Settle { is_forgotten: true }));
+        let left = decides.into_iter().chain(finishes).chain(settles).collect();
+        Chores { id: self.id, until_ms: self.until_ms, asker: 0, left }
     }
 }
 
@@ -152,7 +208,7 @@ fn entry(order: &Order) -> Vec<u8> {
 pub(crate) struct Chores {
     id: TransactionId,
     until_ms: u64,
-    /// The group that is finished as the home says.
+    /// The group in which these were found.
     asker: GroupId,
     left: VecDeque<(GroupId, Act)>,
 }
@@ -160,7 +216,7 @@ pub(crate) struct Chores {
 impl Chores {
     /// What there is to do about transactions that this group is part of and whose clients may be gone.
     pub(crate) fn of(group: GroupId, ledger: &Ledger) -> Vec<Self> {
-        let prepared = ledger.prepared.iter().map(|(id, part)| Self {
+        let prepared = ledger.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
             id: *id,
             until_ms: part.until_ms,
             asker: group,
@@ -172,7 +228,13 @@ impl Chores {
             let left = finished.chain([(group, Act::Settle { is_forgotten: false })]).collect();
             (!others.is_empty()).then_some(Self { id: *id, until_ms: *until_ms, asker: group, left })
         });
-        prepared.chain(committed).collect()
+        let staged = ledger.decided.iter().filter_map(|(id, decision)| {
+            let Decision::Staged { others, until_ms } = decision else { return None };
+            let probes = others.iter().map(|group| (*group, Act::Probe));
+            let left = probes.chain([(group, Act::Decide { is_committed: true })]).collect();
+            Some(Self { id: *id, until_ms: *until_ms, asker: group, left })
+        });
+        prepared.chain(staged).chain(committed).collect()
     }
 
     pub(crate) fn id(&self) -> TransactionId {
@@ -181,14 +243,29 @@ impl Chores {
 
     /// The next entry to propose.
     pub(crate) fn proposal(&self) -> Option<Proposal> {
-        let (group, act) = self.left.front()?;
-        Some((*group, entry(&Order { id: self.id, until_ms: self.until_ms, is_strict: false, act: act.clone() })))
+        self.left.front().map(|next| self.proposal_of(next))
+    }
+
+    /// The next entries, as far as they finish parts: those need no order.
+    pub(crate) fn finishes(&self) -> Vec<Proposal> {
+        self.left
+            .iter()
+            .take_while(|(_, act)| matches!(act, Act::Finish { .. }))
+            .map(|next| self.proposal_of(next))
+            .collect()
+    }
+
+    fn proposal_of(&self, (group, act): &(GroupId, Act)) -> Proposal {
+        (*group, entry(&Order { id: self.id, until_ms: self.until_ms, is_strict: false, act: act.clone() }))
     }
 
     /// What the group has answered; `None` if nobody knows.
     pub(crate) fn told(&mut self, told: Option<&Told>) {
         match (self.left.pop_front(), told) {
-            (_, None) => self.left.clear(),
+            (_, None | Some(Told::Undecided)) => self.left.clear(),
+            (Some((_, Act::Probe)), Some(Told::Aborted | Told::Forgotten)) => {
+                self.left = [(self.asker, Act::Decide { is_committed: false })].into();
+            }
             (Some((_, Act::Ask)), Some(told)) => {
                 let is_committed = matches!(told, Told::Done(_));
                 self.left.push_back((self.asker, Act::Finish { is_committed }));

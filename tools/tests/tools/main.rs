@@ -12,6 +12,7 @@ mod group;
 mod identity;
 mod keep;
 mod kills;
+mod kv;
 mod local;
 mod lock;
 mod member;

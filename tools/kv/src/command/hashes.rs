@@ -28,7 +28,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     free("hdel", -3, ONE, |store, args| {
         let remove = |hash: &mut Hash| args[1..].iter().filter(|field| hash.remove(field).is_some()).count();
-        store.edit(args[0], remove).map(Reply::count)
+        store.edit_some(args[0], remove).map(Reply::count)
     }),
     read("hlen", 2, ONE, |store, args| Ok(Reply::count(store.read::<Hash>(args[0])?.map_or(0, Table::len)))),
     read("hstrlen", 3, ONE, |store, args| Ok(Reply::count(field(store, args)?.map_or(0, Vec::len)))),

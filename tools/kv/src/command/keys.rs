@@ -104,6 +104,9 @@ fn keep(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Ans
 }
 
 fn rename(store: &mut Store, from: &[u8], to: &[u8]) -> Result<(), Error> {
+    if from == to && store.has_exact_versions {
+        return store.item(from).map(drop).ok_or(Error::NO_KEY);
+    }
     let item = store.remove(from).ok_or(Error::NO_KEY)?;
     store.set(to, item.value, item.deadline_ms);
     Ok(())

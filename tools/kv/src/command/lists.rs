@@ -88,10 +88,11 @@ fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> 
     if list(store, args[0])?.is_none() {
         return Ok(if count.is_some() { Reply::NoList } else { Reply::Nothing });
     }
-    store.edit(args[0], |list: &mut List| match count {
+    let pop = |list: &mut List| match count {
         None => Reply::maybe(list.pop(at_front)),
         Some(count) => Reply::List((0..count).map_while(|_| list.pop(at_front)).map(Reply::Bytes).collect()),
-    })
+    };
+    store.edit_if(args[0], pop, |_| count != Some(0))
 }
 
 fn insert(store: &mut Store, args: Args<'_, '_>) -> Answer {
@@ -124,10 +125,10 @@ fn remove(store: &mut Store, args: Args<'_, '_>) -> Answer {
             } else {
                 items.retain(&mut stays);
             }
-            Reply::Whole(removed as i64)
+            removed as usize
         })
     };
-    store.edit(args[0], remove)
+    store.edit_some(args[0], remove).map(Reply::count)
 }
 
 fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> Answer {

@@ -12,11 +12,11 @@ type Set = Table<()>;
 pub(super) const COMMANDS: &[Command] = &[
     write("sadd", -3, ONE, |store, args| {
         let add = |set: &mut Set| args[1..].iter().filter(|member| set.insert(member, ()).is_none()).count();
-        store.edit(args[0], add).map(Reply::count)
+        store.edit_some(args[0], add).map(Reply::count)
     }),
     free("srem", -3, ONE, |store, args| {
         let remove = |set: &mut Set| args[1..].iter().filter(|member| set.remove(member).is_some()).count();
-        store.edit(args[0], remove).map(Reply::count)
+        store.edit_some(args[0], remove).map(Reply::count)
     }),
     read("sismember", 3, ONE, |store, args| Ok(Reply::is(has(set(store, args[0])?, args[1])))),
     read("smismember", -3, ONE, |store, args| {
@@ -33,8 +33,11 @@ pub(super) const COMMANDS: &[Command] = &[
         if !has(Some(from), args[2]) {
             return Ok(Reply::Whole(0));
         }
+        if args[0] == args[1] && store.has_exact_versions {
+            return Ok(Reply::Whole(1));
+        }
         store.edit(args[0], |set: &mut Set| set.remove(args[2]))?;
-        store.edit(args[1], |set: &mut Set| set.insert(args[2], ()))?;
+        store.edit_if(args[1], |set: &mut Set| set.insert(args[2], ()), Option::is_none)?;
         Ok(Reply::Whole(1))
     }),
     read("sunion", -2, ALL, |store, args| unite(store, args).map(|set| told(members(&set)))),

@@ -17,12 +17,12 @@ pub(super) const COMMANDS: &[Command] = &[
         if sum.is_nan() {
             return Err(NAN);
         }
-        store.edit(args[0], |set: &mut Sorted| set.insert(args[2], sum))?;
+        store.edit_if(args[0], |set: &mut Sorted| set.insert(args[2], sum), |old| *old != Some(sum))?;
         Ok(Reply::Real(sum))
     }),
     free("zrem", -3, ONE, |store, args| {
         let remove = |set: &mut Sorted| args[1..].iter().filter(|member| set.remove(member)).count();
-        store.edit(args[0], remove).map(Reply::count)
+        store.edit_some(args[0], remove).map(Reply::count)
     }),
     read("zscore", 3, ONE, |store, args| Ok(score(set(store, args[0])?, args[1]))),
     read("zmscore", -3, ONE, |store, args| {
@@ -95,7 +95,7 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
         return Err(Error::new("ERR INCR option supports a single increment-element pair"));
     }
     let pairs = rest.chunks(2).map(|pair| Ok((real(pair[0])?, pair[1]))).collect::<Result<Vec<_>, Error>>()?;
-    store.edit(args[0], |set: &mut Sorted| {
+    let add = |set: &mut Sorted| {
         let (mut added, mut changed, mut last) = (0, 0, Reply::Nothing);
         for (given, member) in pairs {
             let old = set.score(member);
@@ -113,8 +113,9 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
                 (added, changed) = (added + usize::from(old.is_none()), changed + 1);
             }
         }
-        Ok(if adds_up { last } else { Reply::count(if tells_changes { changed } else { added }) })
-    })?
+        Ok((if adds_up { last } else { Reply::count(if tells_changes { changed } else { added }) }, changed))
+    };
+    store.edit_if(args[0], add, |done| matches!(done, Ok((_, 1..))))?.map(|(reply, _)| reply)
 }
 
 fn rank(store: &Store, args: Args<'_, '_>, is_back: bool) -> Answer {
@@ -193,7 +194,7 @@ fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> Answer {
         let names: Vec<_> = set.ranks.range(ranks).map(|(_, name)| name.clone()).collect();
         names.iter().filter(|name| set.remove(name)).count()
     };
-    store.edit(args[0], remove).map(Reply::count)
+    store.edit_some(args[0], remove).map(Reply::count)
 }
 
 fn pop(store: &mut Store, args: Args<'_, '_>, is_back: bool) -> Answer {

@@ -15,12 +15,8 @@ const REDIS_VERSION: &str = "7.2.0";
 
 /// Name, number of words as in [`Command::arity`](crate::Command::arity), and what to do.
 const COMMANDS: &[(&str, isize, Run)] = &[
-    ("ping", -1, |_, args| match args {
-        [] => Ok(Reply::Word("PONG")),
-        [word] => Ok(Reply::bytes(word)),
-        _ => Err(Error::arguments("ping")),
-    }),
-    ("echo", 2, |_, args| Ok(Reply::bytes(args[0]))),
+    ("ping", -1, |_, args| command::constant::ping(args)),
+    ("echo", 2, |_, args| command::constant::ping(args)),
     ("quit", -1, |client, _| {
         client.ends = true;
         Ok(Reply::OK)
@@ -72,16 +68,7 @@ const COMMANDS: &[(&str, isize, Run)] = &[
         Ok(Reply::List(vec![text(now.as_secs()), text(now.subsec_micros().into())]))
     }),
     // From another node, for a client of that one.
-    (crate::others::NAME, 3, |client, args| {
-        let group = crate::number::whole(args[0]).and_then(|group| u64::try_from(group).ok()).ok_or(Error::NO_WHOLE)?;
-        match client.shared.handle.execute(group, args[1]).wait() {
-            Ok(executed) => Ok(Reply::maybe(executed.answer)),
-            Err(error @ synod::ProposeError::Unknown) => {
-                Ok(Reply::Error(format!("{} {error}", crate::others::UNKNOWN)))
-            }
-            Err(error) => Ok(client.refusal(0, error)),
-        }
-    }),
+    (crate::others::NAME, -3, execute),
     ("multi", 1, |client, _| {
         if client.transaction.is_some() {
             return Ok(Reply::Error("ERR MULTI calls can not be nested".into()));
@@ -131,6 +118,22 @@ pub(super) fn find(words: &Words) -> Result<Option<Run>, Error> {
     let Some((name, arity, run)) = COMMANDS.iter().find(|(name, ..)| is(&words[0], name)) else { return Ok(None) };
     let (fits, count) = (words.len() == arity.unsigned_abs(), arity.unsigned_abs());
     if fits || *arity < 0 && words.len() > count { Ok(Some(*run)) } else { Err(Error::arguments(name)) }
+}
+
+/// Executes entries, each in the group that is named before it, all at the same time. Several are answered with a list.
+fn execute(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> {
+    let (pairs, []) = args.as_chunks() else { return Err(Error::SYNTAX) };
+    let group = |[group, _]: &[&[u8]; 2]| crate::number::whole(group).and_then(|group| u64::try_from(group).ok());
+    let groups: Vec<u64> = pairs.iter().map(group).collect::<Option<_>>().ok_or(Error::NO_WHOLE)?;
+    let sent: Vec<_> =
+        groups.iter().zip(pairs).map(|(group, [_, entry])| client.shared.handle.execute(*group, entry)).collect();
+    let replies = sent.into_iter().map(|sent| match sent.wait() {
+        Ok(executed) => Reply::maybe(executed.answer),
+        Err(error @ synod::ProposeError::Unknown) => Reply::Error(format!("{} {error}", crate::others::UNKNOWN)),
+        Err(error) => client.refusal(0, error),
+    });
+    let mut replies: Vec<Reply> = replies.collect();
+    Ok(if replies.len() == 1 { replies.remove(0) } else { Reply::List(replies) })
 }
 
 fn text(text: &str) -> Reply {
@@ -294,6 +297,31 @@ fn cluster(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> 
                 Some(Reply::List(ends.into_iter().chain(first.into_iter().chain(others).map(node)).collect()))
             });
             Ok(Reply::List(told.collect()))
+        }
+        [what] if is(what, "shards") => {
+            let map = |pairs: Vec<(&str, Reply)>| {
+                Reply::Map(pairs.into_iter().flat_map(|(name, value)| [text(name), value]).collect())
+            };
+            let shard = |group| {
+                let (leader, slots) = (shared.handle.leader(group), shared.slots_of(group));
+                let node = |(node, address): (&u64, &std::net::SocketAddr)| {
+                    map(vec![
+                        ("id", node_id(*node)),
+                        ("port", Reply::Whole(address.port().into())),
+                        ("ip", text(&address.ip().to_string())),
+                        ("endpoint", text(&address.ip().to_string())),
+                        ("role", text(if leader == Some(*node) { "master" } else { "replica" })),
+                        ("replication-offset", Reply::Whole(0)),
+                        ("health", text("online")),
+                    ])
+                };
+                let ends = [slots.start, slots.end - 1].map(|slot| Reply::Whole(slot.into()));
+                map(vec![
+                    ("slots", Reply::List(ends.into())),
+                    ("nodes", Reply::List(shared.settings.nodes.iter().map(node).collect())),
+                ])
+            };
+            Ok(Reply::List(groups.map(shard).collect()))
         }
         [what] if is(what, "nodes") => {
             let own = shared.handle.node();

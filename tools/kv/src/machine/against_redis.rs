@@ -186,11 +186,18 @@ fn replies_are_those_of_redis() {
         });
         let words: Vec<String> = words.collect();
         let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
-        let mut entry = Machine::entry(&words, Protocol::Two);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
-        entry[2..ENTRY_HEAD].copy_from_slice(&now.to_le_bytes());
+        let entry = machine.before_propose(&Machine::entry(&words, Protocol::Two)).unwrap().unwrap();
+        let watched = words.get(1).filter(|_| index % 3 == 0).map(|key| (*key, machine.version(key)));
+        if let Some((key, _)) = watched {
+            redis.ask(&[b"watch", key]);
+        }
         let ours = Told::read(&mut &machine.execute(index, &entry).unwrap()[..]);
         let theirs = redis.ask(&words);
+        if let Some((key, version)) = watched {
+            redis.ask(&[b"multi"]);
+            let is_changed = redis.ask(&[b"exec"]) == Told::List(None);
+            assert_eq!(machine.version(key) != version, is_changed, "for WATCH: {line} -> {theirs:?}");
+        }
         let step = match line.split(' ').next().unwrap() {
             "KEYS" | "HKEYS" | "HVALS" | "SMEMBERS" | "SUNION" | "SINTER" | "SDIFF" => 1,
             "HGETALL" => 2,

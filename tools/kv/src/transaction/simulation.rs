@@ -30,6 +30,12 @@ enum Flaw {
     NothingIsWatched,
     /// The home may commit what it has aborted.
     AbortsAreForgotten,
+    /// The home commits what is staged there without a look at the others.
+    NobodyIsProbed,
+    /// The home aborts what is staged, though the client may have its answer.
+    StagedIsAborted,
+    /// Staged parts are finished before the home has decided.
+    DecidedLate,
 }
 
 struct Random(u64);
@@ -57,8 +63,8 @@ struct World {
 
 enum Work {
     Nothing,
-    /// A transaction, and what it asked for.
-    Transaction(Transaction, Asked),
+    /// A transaction, and what it asked for, and the answers so far to the entries that are under way.
+    Transaction(Transaction, Asked, BTreeMap<usize, Option<Told>>),
     Chores(Chores),
 }
 
@@ -185,7 +191,12 @@ impl World {
         for (group, part) in &mut parts {
             part.commands.push(words(&format!("rpush seen{group} {id}")));
         }
-        (Transaction::new(id, self.now_ms, parts.into_iter().collect(), true, Protocol::Two), asked)
+        let mut transaction = Transaction::new(id, self.now_ms, parts.into_iter().collect(), true, Protocol::Two);
+        // Under this contention most tries are second ones, which take the groups in order.
+        if self.random.is(25) {
+            transaction.stage();
+        }
+        (transaction, asked)
     }
 
     /// Somebody looks for what is left over in a group.
@@ -195,6 +206,9 @@ impl World {
         let mut chores = (at < all.len()).then(|| all.swap_remove(at))?;
         if self.flaw == Flaw::HomeIsNotAsked && chores.left[0].1 == Act::Ask {
             chores.left = [(group, Act::Finish { is_committed: false })].into();
+        }
+        if matches!(self.flaw, Flaw::NobodyIsProbed | Flaw::StagedIsAborted) && chores.left[0].1 == Act::Probe {
+            chores.left = [(group, Act::Decide { is_committed: self.flaw == Flaw::NobodyIsProbed })].into();
         }
         Some(chores)
     }
@@ -208,20 +222,31 @@ impl World {
                 chores.told(told.as_ref());
                 Ok(Work::Chores(chores))
             }
-            Work::Transaction(mut transaction, asked) => {
+            Work::Transaction(mut transaction, asked, mut answers) => {
                 if self.random.is(3) {
                     // The entry is refused.
-                    return Ok(Work::Transaction(transaction, asked));
+                    return Ok(Work::Transaction(transaction, asked, answers));
                 }
-                let proposal = transaction.proposal();
+                // Entries that are proposed together arrive in any order, with anything in between.
+                let mut open: Vec<_> = transaction
+                    .proposals()
+                    .into_iter()
+                    .enumerate()
+                    .filter(|(at, _)| !answers.contains_key(at))
+                    .collect();
+                let (at, proposal) = open.swap_remove(self.random.below(open.len() as u64) as usize);
                 let mut told = self.propose(proposal.clone());
                 if told.is_none() && self.flaw == Flaw::PreparedTwice {
                     told = self.propose(proposal);
                 }
-                let outcome = match transaction.told(told) {
+                answers.insert(at, told);
+                if !open.is_empty() {
+                    return Ok(Work::Transaction(transaction, asked, answers));
+                }
+                let outcome = match transaction.told(answers.into_values().collect()) {
                     Step::End(outcome) => outcome,
                     Step::Wait if self.random.is(5) => transaction.give_up(),
-                    _ => return Ok(Work::Transaction(transaction, asked)),
+                    _ => return Ok(Work::Transaction(transaction, asked, BTreeMap::new())),
                 };
                 if let (Outcome::Done(replies), Asked::Sum) = (&outcome, asked) {
                     let sum: i64 = replies.iter().map(|of_group| whole(&of_group[0])).sum();
@@ -232,6 +257,9 @@ impl World {
                 let mut chores = transaction.chores(&outcome);
                 if self.flaw == Flaw::HomeForgetsEarly {
                     chores.left.make_contiguous().reverse();
+                }
+                if self.flaw == Flaw::DecidedLate && transaction.is_staged && chores.left.len() > 1 {
+                    chores.left.swap(0, 1);
                 }
                 ends.insert(transaction.id, outcome);
                 Ok(Work::Chores(chores))
@@ -290,7 +318,7 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
                     let (transaction, asked) = world.begin(next);
                     groups_of.insert(next, transaction.parts.iter().map(|(group, _)| *group).collect::<BTreeSet<_>>());
                     next += 1;
-                    Work::Transaction(transaction, asked)
+                    Work::Transaction(transaction, asked, BTreeMap::new())
                 }
                 None => Work::Nothing,
             };
@@ -308,7 +336,7 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
     }
     for _ in 0..100 {
         for group in 1..=GROUPS {
-            while let Some(mut chores) = world.look_after(group) {
+            if let Some(mut chores) = world.look_after(group) {
                 while let Some((group, entry)) = chores.proposal() {
                     chores.told(world.apply(group, entry).as_ref());
                 }
@@ -359,6 +387,9 @@ fn the_checks_find_planted_bugs() {
         Flaw::HomeForgetsEarly,
         Flaw::PreparedTwice,
         Flaw::AbortsAreForgotten,
+        Flaw::NobodyIsProbed,
+        Flaw::StagedIsAborted,
+        Flaw::DecidedLate,
     ] {
         let found = (0..2000).find_map(|seed| run(seed, flaw).err());
         assert!(found.is_some(), "{flaw:?}");

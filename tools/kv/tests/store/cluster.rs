@@ -136,9 +136,22 @@ fn transactions_span_groups_and_lose_nothing_when_their_server_dies() {
         ("incr b", "+QUEUED"),
         ("exec", "*-1"),
         ("mget a b c", "2 2 4"),
+        ("multi", "+OK"),
+        ("ping", "+QUEUED"),
+        ("exec", "+PONG"),
+        ("multi", "+OK"),
+        ("get a", "+QUEUED"),
+        ("echo x", "+QUEUED"),
+        ("exec", "2 x"),
+        ("multi", "+OK"),
+        ("mget a c", "+QUEUED"),
+        ("unwatch", "+QUEUED"),
+        ("exec", "2 4 +OK"),
     ] {
         assert_eq!(client.ask(line), reply, "{line}");
     }
+    let shards = client.ask("cluster shards");
+    assert!(shards.starts_with("slots :0 :5461 nodes id ") && shards.matches(" role ").count() == 9, "{shards}");
     // Money goes round while a node is lost, with all transactions that its server has begun.
     assert_eq!(client.ask("mset a 100 b 100 c 100"), "+OK");
     let done: usize = std::thread::scope(|scope| {

@@ -1,0 +1,188 @@
+//! What simulated clients and servers do, and what they check.
+
+use std::collections::BTreeMap;
+
+use synod::{Consistency, GroupId};
+use synod_sim::check::porcupine::{Event, Kind, Operation};
+
+use super::{Flaw, GROUPS, NOW_MS, World, hear, sleep};
+use crate::connection::slices;
+use crate::ledger::Told;
+use crate::locks::{Watch, usable_ms};
+use crate::machine::Machine;
+use crate::receipts::Numbers;
+use crate::reply::{Protocol, Reply};
+use crate::request::Words;
+use crate::transaction::{Chores, Outcome, Part, Step, Transaction};
+
+const LEASE_MS: u64 = 400;
+
+/// What the clients have seen.
+#[derive(Default)]
+pub(super) struct Seen {
+    pub(super) wrong: Vec<String>,
+    pub(super) register: Vec<Event>,
+    /// When each kind of work last succeeded.
+    pub(super) last_ms: BTreeMap<&'static str, u64>,
+    /// Who last got the lock: its token, and until when it relies on it.
+    holder: (i64, u64),
+}
+
+fn words(line: &str) -> Words {
+    line.split(' ').map(Vec::from).collect()
+}
+
+fn entry(line: &str) -> Vec<u8> {
+    Machine::entry(&slices(&words(line)), Protocol::Two)
+}
+
+/// The first number in a reply.
+fn number(reply: &Reply) -> Option<i64> {
+    match reply {
+        Reply::Whole(number) => Some(*number),
+        Reply::Bytes(text) => crate::number::whole(text),
+        Reply::List(list) => number(list.first()?),
+        _ => None,
+    }
+}
+
+impl World {
+    fn check(&self, work: &'static str, holds: bool) {
+        let mut seen = self.seen.borrow_mut();
+        seen.last_ms.insert(work, NOW_MS.get());
+        seen.wrong.extend((!holds).then(|| format!("the {work} at {} ms", NOW_MS.get())));
+    }
+
+    /// Repeats a command until it is answered.
+    async fn execute(&self, numbers: &Numbers, group: GroupId, line: &str) -> Option<i64> {
+        let (mut entry, receipt) = (entry(line), numbers.next());
+        if self.flaw != Flaw::NoReceipts {
+            Machine::number(&mut entry, receipt);
+        }
+        loop {
+            if let Some(answer) = hear(self.send(group, &entry)).await {
+                numbers.settle([receipt.number]);
+                return number(&Reply::read(&answer)?.0);
+            }
+        }
+    }
+
+    pub(super) async fn count(&self) {
+        let numbers = Numbers::new(100);
+        for count in 1.. {
+            self.check("counter", self.execute(&numbers, 2, "incr n").await == Some(count));
+            sleep(self.below(30)).await;
+        }
+    }
+
+    pub(super) async fn register(&self, client: u32) {
+        let numbers = Numbers::new(client.into());
+        let consistency = if self.flaw == Flaw::StaleReads { Consistency::Stale } else { Consistency::Linearizable };
+        let event = |kind, operation| Event { process: client.into(), kind, operation };
+        let record = |kind, operation| self.seen.borrow_mut().register.push(event(kind, operation));
+        for value in (client..).step_by(2) {
+            record(Kind::Invoke, Operation::Write(value));
+            self.execute(&numbers, 1, &format!("set r {value}")).await;
+            record(Kind::Ok, Operation::Write(value));
+            sleep(self.below(150)).await;
+            record(Kind::Invoke, Operation::Read(None));
+            let read = loop {
+                if let Some(read) =
+                    hear(self.look(self.any_node(), 1, consistency, |machine| machine.read(&[b"get", b"r"]))).await
+                {
+                    break number(&read).map(|value| value as u32);
+                }
+            };
+            record(Kind::Ok, Operation::Read(read));
+            self.check("register", read.is_some());
+        }
+    }
+
+    /// Moves money among accounts that begin empty, and sees all balances as it does.
+    pub(super) async fn bank(&self) {
+        loop {
+            sleep(self.below(100)).await;
+            let from = 1 + self.below(GROUPS);
+            let part = |group| {
+                let amount = if group == from { 1 - GROUPS as i64 } else { 1 };
+                (group, Part { commands: vec![words(&format!("incrby account {amount}"))], watched: Vec::new() })
+            };
+            let (parts, mut replies): (Vec<_>, _) = ((1..=GROUPS).map(part).collect(), Vec::new());
+            for parts in parts.chunks(if self.flaw == Flaw::PartsAlone { 1 } else { parts.len() }) {
+                if let Outcome::Done(done) = self.transact(parts.to_vec()).await {
+                    replies.extend(done.concat());
+                }
+            }
+            let sum: Option<i64> = replies.iter().map(|reply| number(&Reply::read(reply)?.0)).sum();
+            if !replies.is_empty() {
+                self.check("accounts", sum == Some(0));
+            }
+        }
+    }
+
+    async fn transact(&self, parts: Vec<(GroupId, Part)>) -> Outcome {
+        let mut transaction = Transaction::new(self.below(u64::MAX).into(), NOW_MS.get(), parts, true, Protocol::Two);
+        if self.below(3) > 0 {
+            transaction.stage();
+        }
+        let outcome = loop {
+            let sent: Vec<_> = transaction.proposals().iter().map(|(group, entry)| self.send(*group, entry)).collect();
+            let mut told = Vec::new();
+            for sent in sent {
+                told.push(hear(sent).await.and_then(|answer| Told::decode(&answer)));
+            }
+            match transaction.told(told) {
+                Step::End(outcome) => break outcome,
+                Step::Wait => sleep(20).await,
+                Step::Go => {}
+            }
+        };
+        // Now and then its server is lost here.
+        if self.below(10) > 0 {
+            self.do_chores(transaction.chores(&outcome)).await;
+        }
+        outcome
+    }
+
+    async fn do_chores(&self, mut chores: Chores) {
+        while let Some((group, entry)) = chores.proposal() {
+            chores.told(hear(self.send(group, &entry)).await.and_then(|answer| Told::decode(&answer)).as_ref());
+        }
+    }
+
+    /// Takes a lock again and again, and never gives it back.
+    pub(super) async fn lock(&self, client: u32) {
+        let numbers = Numbers::new(client.into());
+        for turn in 0.. {
+            let until_ms = NOW_MS.get() + usable_ms(LEASE_MS);
+            let token =
+                self.execute(&numbers, 3, &format!("lock.take l {client}-{turn} {LEASE_MS} nowait")).await.unwrap();
+            if token > 0 && NOW_MS.get() < until_ms {
+                let before = std::mem::replace(&mut self.seen.borrow_mut().holder, (token, until_ms));
+                self.check("lock", before.0 < token && before.1 <= NOW_MS.get());
+            }
+            sleep(self.below(100)).await;
+        }
+    }
+
+    /// What a server does for a group that it leads, but without any patience for transactions under way.
+    pub(super) async fn look_after(&self, at: usize, group: GroupId) {
+        let mut watch = Watch::default();
+        let speed = if self.flaw == Flaw::ShortLeases { 4 } else { 1 };
+        loop {
+            sleep(100).await;
+            if !self.shards.borrow().leads_in(group, at) {
+                watch = Watch::default();
+                continue;
+            }
+            let look = move |machine: &Machine| (Chores::of(group, &machine.ledger), machine.leases());
+            let Some((chores, leases)) = hear(self.look(at, group, Consistency::Stale, look)).await else { continue };
+            for (_, turn) in watch.look(leases, speed * NOW_MS.get()) {
+                self.send(group, &entry(&format!("lock.end l {} {}", turn.owner.escape_ascii(), turn.renewed)));
+            }
+            for chores in chores {
+                self.do_chores(chores).await;
+            }
+        }
+    }
+}

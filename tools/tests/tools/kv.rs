@@ -1,0 +1,74 @@
+//! `synod kv` as real processes that are killed and paused, with a client of Redis.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use redis::RedisResult;
+use rustix::process::Signal;
+use synod_sim::free_addresses;
+
+use crate::cluster::TestCluster;
+use crate::process::{Running, arg, wait_for};
+
+/// Adds to keys of three groups in one transaction: `a` gets what `b` loses, and `c` counts.
+fn transfer(address: SocketAddr, amount: i64) -> RedisResult<(i64, i64, u64)> {
+    let patience = Duration::from_secs(3);
+    let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection_with_timeout(patience)?;
+    connection.set_read_timeout(Some(patience))?;
+    redis::pipe().atomic().incr("a", amount).decr("b", amount).incr("c", 1).query(&mut connection)
+}
+
+/// Tells the clients to stop, also when the test fails.
+struct Stop<'a>(&'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn transactions_are_whole_and_stay_while_processes_are_killed_and_paused() {
+    let (cluster, addresses) = (TestCluster::prepare(3, 3, 1, |_| ()), free_addresses(3));
+    let start = |at: usize| {
+        let clients = addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));
+        Running::start_with(
+            &["kv", "serve", "--forward", "--config", arg(&cluster.config_file(at as u64 + 1))],
+            |command| {
+                command.args(clients);
+            },
+        )
+    };
+    let mut nodes: Vec<Running> = (0..3).map(start).collect();
+    let (stops, newest, tried) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let work = |address| {
+        while !stops.load(Ordering::SeqCst) {
+            tried.fetch_add(1, Ordering::SeqCst);
+            let before = newest.load(Ordering::SeqCst);
+            if let Ok((a, b, count)) = transfer(address, 7) {
+                assert_eq!((a, b), (7 * count as i64, -a), "a transaction took effect in part");
+                assert!(before < count && count <= tried.load(Ordering::SeqCst), "{count} after {before}");
+                newest.fetch_max(count, Ordering::SeqCst);
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    };
+    let goes_on = || {
+        let before = newest.load(Ordering::SeqCst);
+        wait_for("transactions", || (newest.load(Ordering::SeqCst) > before + 10).then_some(()));
+    };
+    std::thread::scope(|scope| {
+        let _stop = Stop(&stops);
+        addresses.iter().for_each(|address| drop(scope.spawn(|| work(*address))));
+        goes_on();
+        nodes[0].signal(Signal::STOP);
+        goes_on();
+        nodes[0].signal(Signal::CONT);
+        nodes.pop();
+        goes_on();
+        nodes.clear();
+        nodes.extend((0..3).map(start));
+        goes_on();
+    });
+}
