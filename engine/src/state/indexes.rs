@@ -28,6 +28,15 @@ impl Indexes {
         self.large.get(&slot).copied().unwrap_or(1)
     }
 
+    /// How many at the front are `is_before`. Most searches end at the newest, and each step of one is a cache miss.
+    pub(crate) fn partition_point(&self, is_before: impl Fn(&(Slot, u64)) -> bool) -> usize {
+        if self.firsts.back().is_some_and(&is_before) {
+            self.firsts.len()
+        } else {
+            self.firsts.partition_point(is_before)
+        }
+    }
+
     /// Everything that begins in this slot or before is gone.
     pub(crate) fn trim(&mut self, slot: Slot) {
         while self.firsts.front().is_some_and(|(of, _)| *of <= slot) {

@@ -3,7 +3,7 @@
 //! A copy of all of them costs one pointer per slot. Whoever changes a slot that is part of a copy copies the slot first, but
 //! none of the values in it.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::store::Item;
@@ -45,8 +45,9 @@ fn crc16(bytes: &[u8]) -> u16 {
 /// All keys.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Slots {
-    /// Only those with keys.
-    tables: BTreeMap<u16, Arc<Table<Item>>>,
+    /// From the slot `first` on: a group has a range of them. One without keys has no table.
+    tables: VecDeque<Option<Arc<Table<Item>>>>,
+    first: u16,
     len: usize,
     bytes: usize,
 }
@@ -61,17 +62,37 @@ impl Slots {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Item> {
-        self.tables.get(&slot_of(key))?.get(key)
+        self.tables.get(usize::from(slot_of(key).checked_sub(self.first)?))?.as_ref()?.get(key)
+    }
+
+    /// Where a slot's table is, once there is room for it.
+    fn reach(&mut self, slot: u16) -> usize {
+        if self.tables.is_empty() {
+            self.first = slot;
+        }
+        (slot..self.first).for_each(|_| self.tables.push_front(None));
+        self.first = self.first.min(slot);
+        let at = usize::from(slot - self.first);
+        if at >= self.tables.len() {
+            self.tables.resize(at + 1, None);
+        }
+        at
+    }
+
+    /// The slots with keys, from this one on.
+    fn tables_from(&self, slot: u16) -> impl Iterator<Item = (u16, &Table<Item>)> {
+        let tables = self.tables.iter().skip(slot.saturating_sub(self.first).into());
+        tables.zip(slot.max(self.first)..).filter_map(|(table, slot)| Some((slot, table.as_deref()?)))
     }
 
     fn change<R>(&mut self, key: &[u8], change: impl FnOnce(&mut Table<Item>) -> R) -> R {
-        let slot = slot_of(key);
-        let table = Arc::make_mut(self.tables.entry(slot).or_default());
+        let at = self.reach(slot_of(key));
+        let table = Arc::make_mut(self.tables[at].get_or_insert_default());
         let (len, bytes) = (table.len(), table.bytes());
         let result = change(table);
         (self.len, self.bytes) = (self.len - len + table.len(), self.bytes - bytes + table.bytes());
         if table.len() == 0 {
-            self.tables.remove(&slot);
+            self.tables[at] = None;
         }
         result
     }
@@ -91,19 +112,19 @@ impl Slots {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &Item)> {
-        self.tables.values().flat_map(|table| table.iter())
+        self.tables.iter().flatten().flat_map(|table| table.iter())
     }
 
     /// At least `count` keys from a place on, if there are so many, and where to go on; 0 at the end.
     pub(crate) fn walk(&self, from: u64, count: usize) -> (u64, Vec<(&[u8], &Item)>) {
         let (first, mut place) = ((from >> 32) as u16, from & u64::from(u32::MAX));
         let mut found = Vec::new();
-        for (slot, table) in self.tables.range(first..) {
-            let before = u64::from(*slot) << 32;
+        for (slot, table) in self.tables_from(first) {
+            let before = u64::from(slot) << 32;
             if found.len() >= count {
                 return (before, found);
             }
-            let (next, more) = table.walk(if *slot == first { place } else { 0 }, count - found.len());
+            let (next, more) = table.walk(if slot == first { place } else { 0 }, count - found.len());
             found.extend(more);
             if next > 0 {
                 return (before | next, found);
@@ -116,7 +137,7 @@ impl Slots {
     /// One of the keys, chosen by a number.
     pub(crate) fn pick(&self, number: u64) -> Option<(&[u8], &Item)> {
         let slot = (number >> 32) as u16 % SLOTS;
-        let after = self.tables.range(slot..).next().or_else(|| self.tables.first_key_value());
+        let after = self.tables_from(slot).next().or_else(|| self.tables_from(0).next());
         after.and_then(|(_, table)| table.pick(number & u64::from(u32::MAX)))
     }
 }

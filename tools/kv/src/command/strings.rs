@@ -121,7 +121,7 @@ fn set(store: &mut Store, args: Args<'_, '_>) -> Answer {
         }
     }
     let old = if gets { text(store, key)?.map_or(Reply::Nothing, |old| Reply::bytes(old)) } else { Reply::OK };
-    let item = store.item(key);
+    let item = if if_there.is_some() || keeps { store.item(key) } else { None };
     if if_there.is_some_and(|wanted| wanted != item.is_some()) {
         return Ok(if gets { old } else { Reply::Nothing });
     }
