@@ -15,8 +15,8 @@
 //! Invariants:
 //! - An entry that prepares is proposed once, or again only after the group has answered that it had no effect. Proposed twice, it
 //!   could come after its transaction is finished.
-//! - A group that was probed in vain never stages that part, and no staged part is finished before the home has decided. So if the
-//!   client has seen all parts staged, every probe that counts finds them.
+//! - A group that was probed in vain never stages that part, and no staged part is committed before the home has decided. So if
+//!   the client has seen all parts staged, every probe that counts finds them.
 //! - Nothing is forgotten that matters to somebody. A decision to commit stays until all others are finished; and if others than
 //!   its client have finished them, until the time that its entries name, by the home's log. One to abort stays until then too, as
 //!   the entry that commits is taken no longer. Who asks even later learns that nothing is known; a part that is still prepared

@@ -1,6 +1,7 @@
 //! Commands as clients send them: lists of words with their lengths, or a line that a person has typed.
 //!
 //! Nothing is stored that is beyond a limit, and each byte is looked at once, however small the pieces are that it comes in.
+//! That is why the parser is not `redis-protocol`, which begins again with each piece and recurses into nested lists.
 
 /// The longest word: a command must fit into one entry of the log.
 const WORD_BYTES_MAX: usize = 32 << 20;

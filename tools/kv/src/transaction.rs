@@ -246,11 +246,12 @@ impl Chores {
         self.left.front().map(|next| self.proposal_of(next))
     }
 
-    /// The next entries, as far as they finish parts: those need no order.
+    /// The next entries, as far as they finish parts: those need no order, so a group that is away holds up no other.
+    /// Neither does the decision to abort, which stands before them only if it is certain.
     pub(crate) fn finishes(&self) -> Vec<Proposal> {
         self.left
             .iter()
-            .take_while(|(_, act)| matches!(act, Act::Finish { .. }))
+            .take_while(|(_, act)| matches!(act, Act::Finish { .. } | Act::Decide { is_committed: false }))
             .map(|next| self.proposal_of(next))
             .collect()
     }

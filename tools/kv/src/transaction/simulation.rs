@@ -217,6 +217,9 @@ impl World {
         match work {
             Work::Nothing => Ok(Work::Nothing),
             Work::Chores(mut chores) => {
+                if let count @ 2.. = chores.finishes().len() {
+                    chores.left.swap(0, self.random.below(count as u64) as usize);
+                }
                 let Some(next) = chores.proposal() else { return Ok(Work::Nothing) };
                 let told = self.propose(next);
                 chores.told(told.as_ref());
