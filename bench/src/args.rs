@@ -139,6 +139,9 @@ pub struct LocalArgs {
     /// Microseconds for which an idle shard looks for work before it sleeps (0 to 100000); each needs a core of its own
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub spin_us: i64,
+    /// Encrypt all connections with mutual TLS
+    #[arg(long)]
+    pub tls: bool,
 }
 
 /// The run directory when none is given: inside cargo's `target` directory if there is one, since an installed program
@@ -201,6 +204,7 @@ impl LocalArgs {
             disk: self.disk,
             retain_mib: in_range("retain-mib", self.retain_mib, 64, 1 << 20)?,
             spin_us: in_range("spin-us", self.spin_us, 0, 100_000)?,
+            tls: self.tls,
         };
         let at = |given: Option<PathBuf>, name: &str| given.unwrap_or_else(|| self.dir.join(name));
         let outputs = Outputs {

@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use synod::client::protocol::{RejectionV1, ReplyV1, Request};
-use synod::client::{Client, NodeClient};
-use synod::{Cluster, Entries, GroupId, NodeId, now_ns};
+use synod::client::{Connector, NodeClient};
+use synod::{Entries, GroupId, NodeId, now_ns};
 
 use crate::child::{answer, log, orders};
 use crate::messages::{Answer, LoadPlan, Order, Sample};
@@ -41,7 +41,7 @@ const RECEIVER_STEP: Duration = Duration::from_secs(1);
 /// Runs the load against the cluster of a file until the controller is gone. Returns only when it cannot start.
 pub fn run(cluster: &Path) {
     log();
-    let cluster = match Cluster::read(cluster) {
+    let cluster = match Connector::read(cluster) {
         Ok(cluster) => cluster,
         Err(error) => return answer(&Answer::Failed { text: error.to_string() }),
     };
@@ -82,7 +82,7 @@ struct DriverHandle {
 }
 
 impl DriverHandle {
-    fn start(cluster: &Cluster, plan: &LoadPlan, shard: u64, pace: Pace) -> Self {
+    fn start(cluster: &Connector, plan: &LoadPlan, shard: u64, pace: Pace) -> Self {
         let (inbox, events) = channel();
         let (tell, told) = channel();
         let sample = Arc::new(Mutex::new(Sample::default()));
@@ -133,7 +133,7 @@ struct Outgoing {
 }
 
 struct Driver {
-    cluster: Cluster,
+    cluster: Connector,
     pace: Pace,
     payload: u64,
     shard: u64,
@@ -154,7 +154,7 @@ struct Driver {
 
 impl Driver {
     fn new(
-        cluster: Cluster,
+        cluster: Connector,
         plan: &LoadPlan,
         shard: u64,
         pace: Pace,
@@ -302,8 +302,8 @@ impl Driver {
             return true;
         }
         let Some(member) = self.cluster.members.iter().find(|member| member.node == node) else { return false };
-        let connected = NodeClient::connect(&self.cluster, *member, self.shard, CONNECT_MAX)
-            .and_then(|sender| Ok((sender.try_clone()?, sender)));
+        let connected =
+            self.cluster.connect(*member, self.shard, CONNECT_MAX).and_then(|sender| Ok((sender.try_clone()?, sender)));
         let (mut receiver, sender) = match connected {
             Ok(both) => both,
             Err(error) => {
@@ -403,11 +403,11 @@ impl Driver {
 }
 
 /// Starts the thread that looks for leaders, once for each request.
-fn start_scout(cluster: Cluster, inbox: Sender<Event>) -> Sender<()> {
+fn start_scout(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
     let (ask, asked) = channel();
     std::thread::spawn(move || {
         let members = cluster.members.clone();
-        let mut client = Client::new(cluster);
+        let mut client = cluster.client();
         for () in asked {
             let mut found: HashMap<GroupId, (u64, NodeId)> = HashMap::new();
             for member in &members {

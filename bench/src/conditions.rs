@@ -39,6 +39,9 @@ pub struct Conditions {
     /// Microseconds for which a shard spins before it sleeps.
     #[serde(default)]
     pub spin_us: u64,
+    /// Whether all connections have TLS.
+    #[serde(default)]
+    pub tls: bool,
 }
 
 impl Conditions {
@@ -216,6 +219,7 @@ pub(crate) fn sample() -> Conditions {
         disk: Disk::Uring,
         retain_mib: 256,
         spin_us: 0,
+        tls: false,
     }
 }
 

@@ -163,6 +163,7 @@ fn conditions(report: &Report) -> String {
         ("leaders", run.leaders.to_string()),
         ("leader killed after", run.kill_leader_after.map_or_else(|| ABSENT.to_owned(), seconds)),
         ("disk backend", run.disk.to_string()),
+        ("connections", if run.tls { "mutual TLS" } else { "plain text" }.into()),
         ("log kept per shard", format!("{} MiB", count(run.retain_mib))),
         ("commits measured", count(report.commits)),
         ("refused", count(report.refused)),

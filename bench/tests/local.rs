@@ -91,6 +91,12 @@ fn an_open_loop_from_another_process() {
 }
 
 #[test]
+fn a_load_from_another_process_over_tls() {
+    let (report, _) = run("--seconds 0.5 --groups 2 --client process --payload 5000 --tls");
+    assert_eq!(report["tls"], true);
+}
+
+#[test]
 fn a_killed_leader_comes_back_and_nothing_is_lost() {
     let (report, _) = run("--seconds 2.5 --groups 2 --window 8 --kill-leader-after 0.4");
     assert_eq!(report["client"], "process");

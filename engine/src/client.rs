@@ -1,20 +1,21 @@
-//! A small blocking client on plain sockets: what the tools and the load generator use.
+//! A small blocking client: what the tools and the load generator use.
 //!
 //! [`NodeClient`] is one connection to one node, with as many requests in flight as its user likes. [`Client`] finds the
 //! leader of a group and repeats what is safe to repeat; its [`Appender`] does the same with many batches in flight.
 
 mod appender;
+mod connector;
 pub mod log_requests;
 pub mod protocol;
+pub(crate) mod roles;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use synod_transport::frame::{Decoder, append_frame};
 use synod_transport::hello::{Hello, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
-use synod_transport::net::listen::{DialError, dial};
+use synod_transport::net::listen::DialError;
 
 use crate::api::batch::Entries;
 use crate::api::groups::{directory_number, name_of};
@@ -29,8 +30,11 @@ use crate::config::hosts;
 use crate::config::introductions::Introduction;
 use crate::config::{Cluster, Member};
 pub use appender::{Appended, Appender};
+pub use connector::Connector;
+use connector::Stream;
 use log_requests::{LogInfo, LogReply, LogRequest, MALFORMED, NodeHealth, PeerInfo, ReaderPlace};
 use protocol::{GroupInfoV1, MadeGroupV1, RejectionV1, ReplyV1, Request, SHARDS};
+use roles::DENIED;
 
 /// Why a client could not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -84,10 +88,19 @@ pub enum ClientError {
     Failed(String),
 }
 
+const OLDER_RELEASE: &str = "runs an older release, which cannot do this: upgrade it";
+
+impl ClientError {
+    /// Whether the node does not know the request yet.
+    pub fn is_older_release(&self) -> bool {
+        matches!(self, Self::Failed(text) if text.ends_with(OLDER_RELEASE))
+    }
+}
+
 /// One connection to a node.
 pub struct NodeClient {
     member: Member,
-    stream: TcpStream,
+    stream: Stream,
     decoder: Decoder,
     next_request: u64,
 }
@@ -98,9 +111,7 @@ impl NodeClient {
     /// # Errors
     /// When the node does not answer or refuses.
     pub fn connect(cluster: &Cluster, member: Member, group: GroupId, timeout: Duration) -> Result<Self, ClientError> {
-        let stream = knock(cluster, member, group, timeout)?.map_err(|error| lost(member, error))?;
-        stream.set_nodelay(true).map_err(|error| lost(member, error))?;
-        Ok(Self { member, stream, decoder: Decoder::new(), next_request: 1 })
+        Connector::from(cluster.clone()).connect(member, group, timeout)
     }
 
     fn failed(&self, reason: impl ToString) -> ClientError {
@@ -113,7 +124,7 @@ impl NodeClient {
     /// # Errors
     /// When the system refuses.
     pub fn try_clone(&self) -> Result<Self, ClientError> {
-        let stream = self.stream.try_clone().map_err(|error| self.failed(error))?;
+        let stream = self.stream.clone();
         Ok(Self { member: self.member, stream, decoder: Decoder::new(), next_request: self.next_request })
     }
 
@@ -151,7 +162,10 @@ impl NodeClient {
         timeout: Duration,
         decode: impl Fn(&[u8]) -> Option<R>,
     ) -> Result<Option<(u64, R)>, ClientError> {
-        self.stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1)))).map_err(|e| self.failed(e))?;
+        self.stream
+            .socket()
+            .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
+            .map_err(|e| self.failed(e))?;
         loop {
             let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
             match frame {
@@ -192,10 +206,9 @@ impl NodeClient {
         let id = self.send_bodies(std::iter::once(asked.encode()))?;
         let decode = |body: &[u8]| LogReply::decode(body).map(Ok).or_else(|| ReplyV1::decode(body).ok().map(Err));
         match self.await_reply(id, timeout, decode)? {
-            Err(ReplyV1::Failed { text }) if text == MALFORMED => Err(ClientError::Failed(format!(
-                "node {} runs an older release, which cannot do this: upgrade it",
-                self.member.node
-            ))),
+            Err(ReplyV1::Failed { text }) if text == MALFORMED => {
+                Err(ClientError::Failed(format!("node {} {OLDER_RELEASE}", self.member.node)))
+            }
             reply => Ok(reply),
         }
     }
@@ -303,19 +316,6 @@ const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// How long a node may take to answer, on top of the time that it was given for the request itself.
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
-/// Dials the shard of `group` on a node, as a client.
-fn knock(
-    cluster: &Cluster,
-    member: Member,
-    group: GroupId,
-    timeout: Duration,
-) -> Result<Result<TcpStream, DialError>, ClientError> {
-    let id = cluster.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
-    let hello = client_hello(id, member.node, group, cluster.shards);
-    let dial = |at, timeout| dial(at, &hello, timeout).map(|(_, stream)| stream);
-    hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))
-}
-
 /// There is no connection to a node.
 fn lost(member: Member, reason: impl ToString) -> ClientError {
     let Member { node, address } = member;
@@ -368,15 +368,19 @@ pub struct NodeInfo {
 
 /// A client of a cluster.
 pub struct Client {
-    cluster: Cluster,
+    cluster: Connector,
     timeout: Duration,
     connections: HashMap<(NodeId, u64), NodeClient>,
     leaders: HashMap<GroupId, NodeId>,
 }
 
 impl Client {
-    /// A client of the nodes in `cluster`. It connects when it needs to.
+    /// A client of the nodes in `cluster`. It connects when it needs to, without TLS: for that, see [`Connector`].
     pub fn new(cluster: Cluster) -> Self {
+        Self::of(cluster.into())
+    }
+
+    fn of(cluster: Connector) -> Self {
         Self { cluster, timeout: Duration::from_secs(30), connections: HashMap::new(), leaders: HashMap::new() }
     }
 
@@ -387,6 +391,11 @@ impl Client {
 
     /// The cluster that it is a client of.
     pub fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// How it connects: to make more clients like it.
+    pub fn connector(&self) -> &Connector {
         &self.cluster
     }
 
@@ -411,7 +420,7 @@ impl Client {
         let key = (node, shard);
         if !self.connections.contains_key(&key) {
             let limit = timeout.min(CONNECT_TIME);
-            self.connections.insert(key, NodeClient::connect(&self.cluster, member, group, limit)?);
+            self.connections.insert(key, self.cluster.connect(member, group, limit)?);
         }
         let connection = self.connections.get_mut(&key).expect("it is there now");
         let reply = ask(connection);
@@ -424,8 +433,9 @@ impl Client {
     /// Dials a node to find out whether it refuses this client for good, and why: it belongs to another cluster, has another
     /// number, or speaks other protocol versions. `None` when it accepts the client, or cannot be reached just now.
     pub fn refusal(&self, node: NodeId) -> Option<String> {
-        match knock(&self.cluster, member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()? {
+        match self.cluster.knock(member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()? {
             DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Some(reply.text),
+            DialError::Handshake { source, .. } if source.is_denial() => Some(source.to_string()),
             _ => None,
         }
     }
@@ -515,6 +525,7 @@ impl Client {
                 }
                 // Another try would fail in the same way.
                 Err(error @ ClientError::Failed(_)) => return Err(error),
+                Ok(ReplyV1::Failed { text }) if text.starts_with(DENIED) => return Err(ClientError::Failed(text)),
                 // After any of these answers it is safe to repeat the request.
                 Ok(reply) => {
                     unknown |= !matches!(reply, ReplyV1::Superseded);
@@ -819,7 +830,9 @@ impl Client {
     /// Asks a node about logs; a failure reported by the node becomes an error here.
     fn ask_of_log(&mut self, node: NodeId, asked: &LogRequest, timeout: Duration) -> Result<LogReply, ClientError> {
         match self.over(node, asked.group(), timeout, |connection| connection.ask_of_log(asked, timeout))? {
-            Ok(LogReply::Failed { text }) => Err(ClientError::Failed(format!("node {node}: {text}"))),
+            Ok(LogReply::Failed { text }) | Err(ReplyV1::Failed { text }) => {
+                Err(ClientError::Failed(format!("node {node}: {text}")))
+            }
             Ok(reply) => Ok(reply),
             Err(reply) => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
         }
@@ -1121,6 +1134,9 @@ fn membership(node: NodeId, reply: ReplyV1) -> Result<Membership, ClientError> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+
     use synod_transport::hello::HelloReply;
     use synod_transport::net::listen::{Listener, ServingListener, reply};
     use synod_transport::net::socket::Socket;

@@ -14,9 +14,16 @@ use crate::api::limits::{BATCH_ENTRIES_MAX, SESSIONS_MAX};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
 
+mod cluster_file;
 pub mod hosts;
 pub(crate) mod introductions;
+mod metrics;
+mod tls;
 pub(crate) mod typed_file;
+
+pub use cluster_file::ClusterConfig;
+pub use metrics::MetricsConfig;
+pub use tls::TlsConfig;
 
 /// An hour: the longest that `queue_ms_max` may let a proposal wait.
 const QUEUE_MS_MAX: u64 = 3_600_000;
@@ -132,21 +139,16 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Reads and checks a file.
+    /// Reads and checks a file, and leaves out its `[tls]`: for that, see [`Connector`](crate::client::Connector).
     ///
     /// # Errors
     /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let cluster: Self = typed_file::read(path)?;
-        if cluster.id().is_none() {
-            return Err(ConfigError::Invalid("`cluster` must be 32 hexadecimal digits, not all zero".into()));
-        }
-        check_cluster(cluster.groups, cluster.shards, &cluster.members)?;
-        Ok(cluster)
+        ClusterConfig::read(path).map(|config| config.cluster)
     }
 
-    /// The cluster's id as a number.
-    pub(crate) fn id(&self) -> Option<u128> {
+    /// The cluster's id as a number; `None` if it is malformed.
+    pub fn id(&self) -> Option<u128> {
         cluster_id(&self.cluster)
     }
 }
@@ -280,7 +282,7 @@ pub struct Config {
     /// behind NAT, often `"0.0.0.0:7000"`.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "as_text::optional")]
     pub listen: Option<SocketAddr>,
-    /// Allow addresses other than loopback, although nothing is encrypted.
+    /// Allow addresses other than loopback although there is no TLS.
     #[serde(default)]
     pub allow_plaintext: bool,
     /// Send heartbeats and their answers by UDP, next to the TCP connections, between nodes that both enable it, so that they
@@ -292,6 +294,12 @@ pub struct Config {
     /// is added here later, or introduced to the running nodes ([`Handle::introduce`](crate::Handle::introduce)), has no vote
     /// until it is given one. This list takes precedence over introductions.
     pub members: Vec<Member>,
+    /// Mutual TLS with peers and clients.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls: Option<TlsConfig>,
+    /// Serve metrics, health checks and a status page. [`Node::metrics`](crate::Node::metrics) works without.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics: Option<MetricsConfig>,
 }
 
 mod defaults {
@@ -415,11 +423,13 @@ impl Config {
             listen: None,
             allow_plaintext: false,
             udp_lane: false,
+            tls: None,
+            metrics: None,
             members,
         }
     }
 
-    /// Reads and checks a file. A relative `dir` is relative to the file.
+    /// Reads and checks a file. Relative paths are relative to the file.
     ///
     /// # Errors
     /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
@@ -430,6 +440,7 @@ impl Config {
         {
             config.dir = parent.join(&config.dir);
         }
+        config.tls.iter_mut().for_each(|tls| tls.beside(path));
         config.validate()?;
         Ok(config)
     }
@@ -490,10 +501,14 @@ impl Config {
         check(self.learn_mib_per_second <= 1 << 20, "`learn_mib_per_second` must be at most 1048576; 0: no limit")?;
         check(self.spin_us <= 100_000, "`spin_us` must be at most 100000, a tenth of a second")?;
         check(self.spare_segments <= 1024, "`spare_segments` must be at most 1024")?;
+        if let Some(tls) = &self.tls {
+            tls.principals()?;
+            check(!self.udp_lane, "`udp_lane` is not encrypted: leave it out with [tls]")?;
+        }
         check(self.listen.is_none_or(|at| at.port() > 0), "`listen` must have a port")?;
         check(
             self.members.iter().map(|m| m.address).chain(self.listen).all(|at| self.allows(at)),
-            "nothing is encrypted yet: set `allow_plaintext = true` to use addresses other than loopback",
+            "addresses other than loopback need a [tls] table without `accept_plaintext`, or `allow_plaintext = true`",
         )
     }
 
@@ -515,9 +530,11 @@ impl Config {
         )))
     }
 
-    /// Whether a node may be at this address although nothing is encrypted.
+    /// Whether a node may be at this address: plain text leaves the machine only if that is allowed.
     pub(crate) fn allows(&self, address: SocketAddr) -> bool {
-        self.allow_plaintext || hosts::is_loopback(address)
+        self.allow_plaintext
+            || hosts::is_loopback(address)
+            || self.tls.as_ref().is_some_and(|tls| !tls.accept_plaintext)
     }
 
     /// Whether a node is a witness.
@@ -689,6 +706,7 @@ mod tests {
         check(same_name, "same `address`, localhost:7000");
         check(|c| c.node = 9, "node");
         check(|c| c.spin_us = 100_001, "spin_us");
+        check(|c| (c.tls, c.udp_lane) = (Some(TlsConfig::new("a", "b", "c")), true), "udp_lane");
         check(|c| c.groups = 0, "groups");
         check(|c| c.shards = 2, "shards");
         check(|c| c.first_shards = Some(0), "first_shards");
@@ -781,7 +799,9 @@ mod tests {
         let page = std::fs::read_to_string(path).unwrap();
         check_page(&page, "Node file", &config());
         check_page(&page, "Members", &config().members[0]);
-        check_page(&page, "Cluster file", &config().cluster());
+        check_page(&page, "Cluster file", &ClusterConfig::new(config().cluster(), None));
+        check_page(&page, "TLS", &TlsConfig::new("a", "b", "c"));
+        check_page(&page, "Metrics", &MetricsConfig::default());
         let example = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
         toml::from_str::<Config>(example).unwrap().validate().unwrap();
     }

@@ -44,6 +44,7 @@ pub mod fuzzing;
 pub mod log_store;
 mod marks;
 mod metrics;
+pub mod monitoring;
 mod node;
 mod random;
 mod shard;
@@ -54,11 +55,16 @@ mod state;
 
 pub use api::{batch, limits};
 pub use config::hosts;
-pub use start::repair;
+pub use start::{inspect, repair};
 
 /// How nodes are connected: the interface for bringing your own connections, through
 /// [`Options::transport`](crate::Options::transport).
 pub use synod_transport::net::transport;
+
+/// Whom certificates name, and certificates for trials. [`TlsConfig`] turns TLS on.
+pub mod tls {
+    pub use synod_transport::tls::{Access, DevAuthority, Principal, TlsError};
+}
 
 pub use crate::api::reads::{CommittedEntries, ReadError};
 pub use api::batch::{Batch, Entries};
@@ -74,7 +80,9 @@ pub use api::reads::{Consistency, ReadPoint};
 pub use api::router::Router;
 pub use clock::{now_ns, time_text};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
-pub use config::{Cluster, Config, ConfigError, DiskBackend, LoneWrite, Member, Sync};
+pub use config::{
+    Cluster, ClusterConfig, Config, ConfigError, DiskBackend, LoneWrite, Member, MetricsConfig, Sync, TlsConfig,
+};
 pub use data_dir::error::DirectoryError;
 pub use metrics::{Datagrams, Phases};
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};

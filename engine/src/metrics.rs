@@ -27,7 +27,7 @@ pub struct Phases {
     pub total: Histogram<u64>,
 }
 
-fn histogram() -> Histogram<u64> {
+pub(crate) fn histogram() -> Histogram<u64> {
     // 1 ns to 120 s with two significant digits: about 50 KiB.
     Histogram::new_with_bounds(1, 120_000_000_000, 2).expect("legal bounds")
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, mpsc};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, Refusal, 
 use synod_transport::net::listen::{HandshakeLimits, Listener, ServingListener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
+use synod_transport::tls::Tls;
 
 use crate::api::machine::MachineFactory;
 use crate::api::outcome::NodeId;
@@ -27,6 +28,7 @@ use crate::data_dir::peers::{Me, Met, Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::Seen;
 use crate::log_store::{CheckedStore, LogStore};
+use crate::monitoring::server::Server;
 use crate::node::dialers::{Dialers, News};
 use crate::node::handle::Handle;
 use crate::node::introductions::Introducer;
@@ -40,6 +42,7 @@ use crate::start::repair;
 use crate::start::reshard::{self, RehomeError};
 use crate::state::large::LargeBudget;
 
+mod certificates;
 mod checkpoint_thread;
 mod copies;
 pub(crate) mod dialers;
@@ -52,6 +55,7 @@ pub(crate) mod introductions;
 mod leads;
 mod machine_restored;
 pub(crate) mod mailbox;
+mod monitor;
 mod peer_watch;
 pub(crate) mod runtime;
 mod telling;
@@ -130,6 +134,7 @@ pub struct Node {
     /// When this is dropped, the directory is no longer watched.
     watch: Option<mpsc::Sender<()>>,
     teller: Teller,
+    server: Option<Server>,
     /// Released last: after that another process may use the directory.
     _lock: DirectoryLock,
 }
@@ -146,6 +151,8 @@ struct Shared {
     seen: Arc<Seen>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
+    tls: Option<Arc<Tls>>,
+    started: AtomicBool,
     stopping: AtomicBool,
     ended: AtomicBool,
     /// Where the groups are.
@@ -155,6 +162,10 @@ struct Shared {
     away: Mutex<BTreeMap<NodeId, (u64, String)>>,
     /// Why others were refused, as far as that was logged.
     refusals: Refusals,
+    /// How many were refused.
+    refused: AtomicU64,
+    overdue: Mutex<monitor::Overdue>,
+    metrics_address: Arc<OnceLock<SocketAddr>>,
 }
 
 /// Why a directory is created.
@@ -248,6 +259,11 @@ impl Node {
             .into());
         }
         let cluster = config.cluster_id().expect("validated");
+        if config.tls.is_some() && options.transport.is_some() {
+            let text = "[tls] goes with the system's TCP only, and this node has a transport of its own: leave it out";
+            return Err(ConfigError::Invalid(text.into()).into());
+        }
+        let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
         // The directory's lock comes first: two processes with the same config should fail on that.
         let (directory, lock) = Directory::open(
             &config.dir,
@@ -294,12 +310,17 @@ impl Node {
             seen: Arc::default(),
             logs,
             transport: options.transport.clone(),
+            tls,
+            started: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             placement: Arc::new(placement),
             pins: Arc::new(Pins::open(&config.dir)),
             away: Mutex::default(),
             refusals: Refusals::default(),
+            refused: AtomicU64::new(0),
+            overdue: Mutex::default(),
+            metrics_address: Arc::default(),
             config,
         });
         let config = &shared.config;
@@ -331,11 +352,14 @@ impl Node {
             introducer,
             watch: None,
             teller: Teller::start(),
+            server: None,
             _lock: lock,
             shared: Arc::clone(&shared),
         };
         // A shard may have to be woken before its log is open: see `Post::rescue`.
         node.start_watch();
+        node.serve_metrics();
+        node.watch_certificates();
         node.start_introducer(introducing);
         node.start_shards(mailboxes, &options, &large, listener.local_addr())?;
         node.watch =
@@ -345,6 +369,12 @@ impl Node {
         shared.start_dialers(&node.dialers, &node.posts);
         // No connection is accepted before the shards have recovered.
         let (posts, dialers) = (node.posts.clone(), Arc::clone(&node.dialers));
+        let guard = Arc::clone(&shared);
+        let listener = listener.guarded(shared.tls.clone(), move |from, reason| {
+            if guard.note_refusal(reason) {
+                tracing::warn!(from, reason, "a connection is refused");
+            }
+        });
         let welcome = move |hello: Hello, from: &str, stream| {
             if shared.welcome(&hello, stream, &posts) && !from.is_empty() {
                 dialers.tell(hello.node, News::Says(from.to_owned()));
@@ -352,6 +382,7 @@ impl Node {
         };
         let serving = listener.serve_told(HandshakeLimits::default(), welcome).map_err(failed)?;
         node.listener = Some(serving);
+        node.shared.started.store(true, Ordering::Relaxed);
         Ok(node)
     }
 
@@ -392,6 +423,7 @@ impl Node {
                 spin: Duration::from_micros(self.shared.config.spin_us),
                 posts: self.posts.clone(),
                 lane: self.shared.config.udp_lane.then_some(listening),
+                tls: self.shared.tls.clone(),
                 peers: Box::new(move |node, news| dialers.tell(node, news)),
                 introducer: self.introducer.clone(),
                 pins: Arc::clone(&self.shared.pins),
@@ -475,6 +507,7 @@ impl Node {
         self.threads.iter().for_each(|thread| thread.thread().unpark());
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
         self.dialers.join();
+        self.server = None;
     }
 }
 
@@ -526,7 +559,7 @@ impl Shared {
         let met = match self.judge(hello, shard) {
             Ok(met) => met,
             Err(refusal) => {
-                if self.refusals.is_news(&refusal.text, now_ns()) {
+                if self.note_refusal(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
                 // Best effort: the connection is closed in any case.
@@ -560,6 +593,12 @@ impl Shared {
             None => {}
         }
         false
+    }
+
+    /// Counts a refused connection, and returns whether to log it.
+    fn note_refusal(&self, reason: &str) -> bool {
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        self.refusals.is_news(reason, now_ns())
     }
 
     /// Judges a hello. A peer that is accepted is remembered; a client is not.

@@ -59,6 +59,7 @@ mod learners;
 pub(crate) mod links;
 mod log_info;
 pub(crate) mod made;
+mod measures;
 pub(crate) mod membership;
 pub(crate) mod memory;
 pub(crate) mod moving;
@@ -97,6 +98,7 @@ use lane::{Lanes, Way};
 use large::Large;
 use links::{Part, Peer};
 use made::{MadeGroups, Maker};
+use measures::Measures;
 use memory::Memory;
 use moving::{Moves, Pass};
 use own_log::OwnLog;
@@ -183,6 +185,7 @@ pub(crate) struct Shard {
     catch_up_limit: CatchUpLimit,
     pub(crate) notices: Vec<Notice>,
     pub(crate) phases: Phases,
+    measures: Measures,
     pub(crate) now_ns: u64,
     pub(crate) started: bool,
     actions: Vec<Action<Payload>>,
@@ -262,6 +265,7 @@ impl Shard {
             catch_up_limit: CatchUpLimit::new(parts.catch_up_limit),
             notices: Vec::new(),
             phases: Phases::default(),
+            measures: Measures::default(),
             now_ns: 1,
             started: false,
             actions: Vec::new(),
@@ -302,6 +306,7 @@ impl Shard {
 
     /// Opens the log. Elections begin once it is open.
     pub(crate) fn start(&mut self, spares: usize) {
+        self.measures.started_ns = self.now_ns;
         self.wait_before_voting();
         self.wait_before_promising();
         self.open_stock(spares);
@@ -775,6 +780,7 @@ impl Shard {
             let Flying { id, submitted_ns, waits, .. } = self.frames.flying.pop_front().expect("it is the front");
             self.made.note_durable(id);
             let wal_us = ((self.now_ns - submitted_ns.min(self.now_ns)) / 1000) as u32;
+            self.measures.log_sync.record_weighted(self.now_ns.saturating_sub(submitted_ns), 1);
             for (at, seq) in waits.marks {
                 self.groups[at as usize].durable = seq;
                 let group = &mut self.groups[at as usize];

@@ -14,6 +14,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "metrics",
             "api",
             "config",
+            "monitoring",
             "state",
             "checkpoint",
             "codec",

@@ -70,6 +70,16 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// Asks for a page. Returns the status and the whole answer; `None` if there is none.
+pub fn http_get(address: SocketAddr, path: &str, accept: &str) -> Option<(u16, String)> {
+    use std::io::{Read, Write};
+    let (mut stream, mut answer) = (std::net::TcpStream::connect(address).ok()?, String::new());
+    stream.set_read_timeout(Some(PATIENCE)).ok()?;
+    stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\nAccept: {accept}\r\n\r\n").as_bytes()).ok()?;
+    stream.read_to_string(&mut answer).ok()?;
+    Some((answer.split(' ').nth(1)?.parse().ok()?, answer))
+}
+
 /// The first words of a stranger that dials shard 0 of node 1; a test changes the field that it is about.
 pub fn hello(role: Role, cluster: u128, node: u64) -> Hello {
     Hello {

@@ -16,6 +16,7 @@ use synod::{
 use synod_transport::frame::Decoder;
 
 mod datagrams;
+mod tls;
 
 pub use datagrams::Post;
 
@@ -141,6 +142,7 @@ pub struct Shards {
     /// Nodes whose timers are stopped.
     pub still: Vec<usize>,
     wires: BTreeMap<(usize, usize), (Vec<u8>, Decoder)>,
+    encryption: tls::Encryption,
     /// This many nodes take datagrams.
     lanes: usize,
     /// Datagrams on their way.
@@ -165,6 +167,7 @@ impl Shards {
             deaf: Vec::new(),
             still: Vec::new(),
             wires: BTreeMap::new(),
+            encryption: tls::Encryption::default(),
             lanes: 0,
             datagrams: Vec::new(),
             late: Vec::new(),
@@ -285,6 +288,7 @@ impl Shards {
         if !self.nodes[a].knows(b as u64 + 1) || !self.nodes[b].knows(a as u64 + 1) {
             return;
         }
+        self.encryption.connect(a, b);
         for (of, to) in [(a, b), (b, a)] {
             self.wires.insert((of, to), (Vec::new(), Decoder::new()));
             if self.deaf.contains(&of) {
@@ -445,7 +449,7 @@ impl Shards {
         let shard = self.nodes[at].shard.as_mut().expect("it runs");
         for to in 0..nodes {
             if let Some((wire, _)) = self.wires.get_mut(&(at, to)) {
-                wire.extend(shard.take_output(Self::conn(at, to), 1 << 20));
+                self.encryption.send((at, to), &shard.take_output(Self::conn(at, to), 1 << 20), wire);
             }
         }
         asked
@@ -491,6 +495,7 @@ impl Shards {
     /// Like [`Shards::deliver_one`], but the receiver has not had its turn yet.
     pub fn feed(&mut self, from: usize, to: usize) {
         let (wire, mut decoder) = self.wires.remove(&(from, to)).unwrap();
+        let Ok(wire) = self.encryption.receive((to, from), wire) else { return self.closed(from, to) };
         self.receive(to, Self::conn(from, to), &mut decoder, &wire);
         self.wires.insert((from, to), (Vec::new(), decoder));
     }

@@ -50,7 +50,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     check_group(&cluster, args.group)?;
     let waiting = Waiting::new(&cluster, Whom::Leader(args.group), "to append");
     let start = Instant::now();
-    let mut client = Client::new(cluster);
+    let mut client = cluster.client();
     let id = client
         .open_session(args.group)
         .map_err(|error| ToolError::Failed(format!("{error} (nothing was appended)")))?;

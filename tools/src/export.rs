@@ -45,6 +45,9 @@ pub(crate) struct Args {
     /// The index of the first entry to export [default: the first that is left]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
+    /// The index of the last entry to export [default: the last that is committed]
+    #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
+    to: Option<u64>,
     /// The file to write; `-` is stdout
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
@@ -61,6 +64,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let mut log = Log::open(&cluster, args.group, args.node)?;
     let last_index = log.last_index()?;
     let first_index = first_index(args, log.first_index, last_index)?;
+    if let Some(to) = args.to.filter(|to| !(first_index..=last_index).contains(to)) {
+        return Err(ToolError::Failed(format!("--to {to} is not among the indexes {first_index} to {last_index}")));
+    }
+    let last_index = args.to.unwrap_or(last_index);
     let origin = Origin { cluster: number_of(&cluster), group: args.group, first_index };
     let totals = match unfinished {
         None => copy(&mut log, origin, last_index, std::io::stdout().lock(), "cannot write to stdout")?,

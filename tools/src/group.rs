@@ -160,7 +160,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// Sets how long a group's log keeps its entries.
 fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
     let keep = keep.into();
-    let _waiting = Waiting::new(client.cluster(), Whom::Leader(group), "to note how long it keeps entries");
+    let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to note how long it keeps entries");
     client.keep_log(group, keep)?;
     say(format_args!("the log of group {group} keeps entries: {keep}\n"));
     Ok(())
@@ -168,7 +168,7 @@ fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError
 
 /// An order is carried out by the leader of the directory, which may be any node.
 fn orders(client: &Client, what: String) -> Waiting {
-    Waiting::new(client.cluster(), Whom::All, what)
+    Waiting::new(client.connector(), Whom::All, what)
 }
 
 fn show(groups: &[MadeGroupV1]) {

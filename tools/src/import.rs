@@ -12,8 +12,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use synod::client::{Appended, Appender, ClientError};
-use synod::{Cluster, Entries, GroupId, time_text};
+use synod::client::{Appended, Appender, ClientError, Connector};
+use synod::{Entries, GroupId, time_text};
 
 use crate::ahead::read_ahead;
 use crate::backup::format::{Broken, Origin, Reader, Totals, number_of};
@@ -62,7 +62,7 @@ pub(crate) struct Args {
 
 impl Args {
     /// The default name differs for each group imported into, and for each export.
-    fn note(&self, cluster: &Cluster) -> PathBuf {
+    fn note(&self, cluster: &Connector) -> PathBuf {
         self.note.clone().unwrap_or_else(|| {
             let mut name = self.export.clone().into_os_string();
             name.push(format!(".import-{}-{}", &cluster.cluster[..8], self.group));
@@ -143,7 +143,7 @@ struct Import {
 
 impl Import {
     /// Ends what an earlier import may still have in flight, and looks at what the group has.
-    fn begin(cluster: &Cluster, group: GroupId, origin: Origin, note: Note) -> Result<Self, ToolError> {
+    fn begin(cluster: &Connector, group: GroupId, origin: Origin, note: Note) -> Result<Self, ToolError> {
         let mut log = Log::open(cluster, group, None)?;
         if let Some(session) = note.session {
             // It may have expired long ago: then nothing is in flight, and this does nothing.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use synod::{Config, Node};
 
 use crate::error::ToolError;
-use crate::terminal::say;
+use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
 A node's file, node-1.toml:
@@ -31,7 +31,8 @@ Create the node's directory once, then start the node:
 `cluster`, `groups` and the members are the same on all nodes of a new cluster. Its groups begin when all nodes have \
 met once. After that, a majority is enough.
 
-Nothing is encrypted, so addresses other than loopback need `allow_plaintext = true`. A node in a container or behind \
+Addresses other than loopback need a [tls] table (see `synod help certs`), or `allow_plaintext = true` in a network \
+that you trust. A node in a container or behind \
 NAT also needs `listen`, for example `listen = \"0.0.0.0:7001\"`. Such keys come before the first `[[members]]`. \
 docs/configuration.md describes them all.
 
@@ -87,6 +88,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         "made"
     };
     say(format_args!("node {} of cluster {} is {made} in {}\n", config.node, config.cluster, config.dir.display()));
+    if config.tls.is_none() && config.allow_plaintext {
+        complain("without TLS, whoever reaches the port may read and change everything: see `synod help certs`");
+    }
     Ok(())
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use synod::client::{Client, ClientError};
-use synod::{Cluster, Introduction, Member, NodeId, hosts};
+use synod::client::{ClientError, Connector};
+use synod::{Introduction, Member, NodeId, hosts};
 
 use crate::error::ToolError;
 use crate::target::{ClusterFile, check_node};
@@ -33,7 +33,7 @@ pub(crate) struct Args {
 /// Tells every node that can be reached, to show which of them know; one would be enough.
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
-    let mut client = Client::new(cluster.clone());
+    let mut client = cluster.client();
     let member = Member { node: args.node, address: args.address };
     let _waiting = Waiting::new(&cluster, Whom::All, format!("to know node {}", args.node));
     let (mut known, mut failure) = (false, None);
@@ -67,8 +67,8 @@ fn origin(of: &Introduction) -> String {
 }
 
 /// What the nodes of a cluster know about introduced nodes, and which of them know it.
-fn introductions(cluster: &Cluster) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<NodeId>> {
-    let mut client = Client::new(cluster.clone());
+fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<NodeId>> {
+    let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which nodes were introduced");
     let mut knowing = BTreeMap::<_, Vec<NodeId>>::new();
     for member in &cluster.members {
@@ -80,7 +80,7 @@ fn introductions(cluster: &Cluster) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<N
 }
 
 /// Shows the introduced nodes, if there are any.
-pub(crate) fn show(cluster: &Cluster) {
+pub(crate) fn show(cluster: &Connector) {
     for ((node, version, address), knowing) in introductions(cluster) {
         let knowing: Vec<String> = knowing.iter().map(NodeId::to_string).collect();
         let knowing = knowing.join(", ");
@@ -89,7 +89,7 @@ pub(crate) fn show(cluster: &Cluster) {
 }
 
 /// Fails unless the cluster has the node, in its file or because it was introduced.
-pub(crate) fn check_member(cluster: &Cluster, node: NodeId) -> Result<(), ToolError> {
+pub(crate) fn check_member(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
     check_node(cluster, node).or_else(|unknown| {
         let introduced = introductions(cluster).into_keys().any(|(of, ..)| of == node);
         if introduced { Ok(()) } else { Err(unknown) }

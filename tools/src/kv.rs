@@ -125,6 +125,11 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                 let listen = *nodes.get(&config.node).ok_or_else(|| {
                     ToolError::Usage(format!("no `--client {}=ADDRESS` says where this node listens", config.node))
                 })?;
+                if config.tls.is_some() && !config.allow_plaintext && !listen.ip().is_loopback() {
+                    return Err(ToolError::Failed(format!(
+                        "[tls] does not cover the store's port: to let anybody in at {listen}, set `allow_plaintext = true`"
+                    )));
+                }
                 let settings = Settings { listen, nodes, groups: config.groups, forwards: forward, clients_max };
                 let server = Server::start(node.handle(), settings)
                     .map_err(|error| ToolError::Io { what: format!("cannot listen for clients at {listen}"), error })?;

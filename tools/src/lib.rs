@@ -8,8 +8,10 @@
 mod ahead;
 mod append;
 mod backup;
+mod certs;
 mod error;
 mod export;
+mod generate;
 mod group;
 mod import;
 mod init;
@@ -19,6 +21,7 @@ mod lines;
 mod local;
 mod lock;
 mod member;
+mod meta;
 mod read;
 mod reader;
 mod repair;
@@ -31,10 +34,11 @@ mod terminal;
 mod transfer;
 mod trim;
 mod waiting;
+mod wal;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 pub use error::ToolError;
 
@@ -48,6 +52,8 @@ A cluster on this machine (leave it running, and go on in another shell):
 A group is a replicated log. A cluster has one or more, numbered from 1.
 
 `synod help COMMAND` shows examples of a command and explains it.
+
+To measure speed, use `synod-bench`, a program of its own.
 
 If a command has to wait for more than two seconds, it says on stderr what it is waiting for. The exit status is 0 \
 for success, 1 for a failure and 2 for wrong usage.";
@@ -80,6 +86,10 @@ enum Command {
     Repair(repair::Args),
     Transfer(transfer::Args),
     Trim(trim::Args),
+    Wal(wal::Args),
+    Meta(meta::Args),
+    Certs(certs::Args),
+    Generate(generate::Args),
 }
 
 /// Runs the command that the process was given.
@@ -102,6 +112,10 @@ pub fn main() -> ExitCode {
         Command::Repair(args) => repair::run(&args),
         Command::Transfer(args) => transfer::run(&args),
         Command::Trim(args) => trim::run(&args),
+        Command::Wal(args) => wal::run(&args),
+        Command::Meta(args) => meta::run(&args),
+        Command::Certs(args) => certs::run(&args),
+        Command::Generate(args) => generate::run(&args, Cli::command()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -114,8 +128,6 @@ pub fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

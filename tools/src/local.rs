@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
-use synod::client::Client;
+use synod::client::Connector;
 use synod::{Cluster, NodeId};
 
 use crate::error::{ToolError, at};
@@ -31,6 +31,7 @@ Examples:
 
 While it runs, in another shell:
   synod status --cluster demo/cluster.toml
+  synod status --cluster demo/cluster.toml --nodes  # their status pages
   kill -9 $(cat demo/node-1.pid)           # the other nodes go on
   synod serve --config demo/node-1.toml    # node 1 comes back
 
@@ -38,6 +39,7 @@ Ctrl-C stops all nodes that this command has started. A node that ends earlier i
 
 Files in DIR:
   cluster.toml   the cluster file, for tools and clients
+  certs          with --tls: a CA, and certificates for nodes and clients
   node-N.toml    the config of node N
   node-N         its data
   node-N.log     its log messages
@@ -66,6 +68,9 @@ pub(crate) struct Args {
     /// [default: 1]
     #[arg(long)]
     shards: Option<usize>,
+    /// Make certificates and use mutual TLS, for a new cluster
+    #[arg(long)]
+    tls: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
@@ -93,7 +98,7 @@ pub(crate) fn run_with(
     command: impl Fn(&Cluster) -> Vec<String>,
     ready: impl FnOnce(&Cluster, &Path) -> String,
 ) -> Result<(), ToolError> {
-    let wanted = Wanted { nodes: args.nodes, groups: args.groups, shards: args.shards };
+    let wanted = Wanted { nodes: args.nodes, groups: args.groups, shards: args.shards, tls: args.tls };
     let layout = Layout::open(&args.dir, &wanted)?;
     // Before the first node starts, so that none can end unnoticed.
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD])
@@ -105,7 +110,7 @@ pub(crate) fn run_with(
     let made = if layout.new { "a new" } else { "the" };
     say(format_args!("{made} cluster of {} nodes starts in {}\n", nodes.running.len(), layout.dir.display()));
     let ready = ready(&layout.cluster, &layout.cluster_file());
-    announce_leaders(layout.cluster.clone(), layout.cluster_file(), ready);
+    announce_leaders(Connector::read(&layout.cluster_file())?, layout.cluster_file(), ready);
     for signal in signals.forever() {
         if signal != SIGCHLD {
             nodes.stop();
@@ -120,10 +125,10 @@ pub(crate) fn run_with(
 }
 
 /// Says this once every group has a leader. The thread ends with the process, if not earlier.
-fn announce_leaders(cluster: Cluster, file: PathBuf, ready: String) {
+fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
     const PAUSE: Duration = Duration::from_millis(100);
     std::thread::spawn(move || {
-        let mut client = Client::new(cluster.clone());
+        let mut client = cluster.client();
         let (start, mut told) = (Instant::now(), false);
         while let Some(group) = Survey::take(&mut client, &cluster).leaderless(&cluster) {
             if !told && QUIET <= start.elapsed() {

@@ -128,11 +128,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
         Action::Show(of) => {
             let mut client = of.client()?;
-            let waiting = Waiting::new(client.cluster(), Whom::Leader(of.group()), "to say who votes");
+            let waiting = Waiting::new(client.connector(), Whom::Leader(of.group()), "to say who votes");
             let membership = client.membership(of.group())?;
             drop(waiting);
             show(&membership);
-            introduce::show(client.cluster());
+            introduce::show(client.connector());
         }
         Action::Introduce(args) => introduce::run(args)?,
         Action::Add(Add { change, witness: false }) => change.carry_out(MembershipChange::Add(change.node))?,
@@ -157,7 +157,7 @@ impl Change {
 impl At {
     fn carry_out(&self, change: MembershipChange) -> Result<(), ToolError> {
         let (mut client, group) = (self.of.client()?, self.of.group());
-        let _waiting = Waiting::new(client.cluster(), Whom::Leader(group), "to change who votes");
+        let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to change who votes");
         let version = match self.version {
             Some(version) => version,
             None => client.membership(group)?.version,

@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     let mut client = args.of.client()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
-    let waiting = Waiting::new(client.cluster(), Whom::Node(args.of.node), "to have what is asked for");
+    let waiting = Waiting::new(client.connector(), Whom::Node(args.of.node), "to have what is asked for");
     let last = client.read_index(args.of.node, args.of.group, consistency, wait)?;
     drop(waiting);
     tail::copy(&mut client, args.of.node, args.of.group, args.from, last.saturating_add(1))

@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use synod::client::log_requests::{ReaderPlace, check_reader_name};
-use synod::client::{Client, ClientError};
-use synod::{Cluster, GroupId, NodeId};
+use synod::client::{Client, ClientError, Connector};
+use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::tail::Output;
@@ -95,11 +95,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
 }
 
-fn show(cluster: &Cluster, group: Option<GroupId>) -> Result<(), ToolError> {
+fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     if let Some(group) = group {
         check_group(cluster, group)?;
     }
-    let mut client = Client::new(cluster.clone());
+    let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which readers there are");
     let (mut places, mut failures) = (Vec::new(), Vec::new());
     for node in cluster.members.iter().map(|member| member.node) {
@@ -130,10 +130,10 @@ fn table(mut places: Vec<(NodeId, ReaderPlace)>) -> String {
     out
 }
 
-fn drop_everywhere(cluster: Cluster, group: GroupId, name: &str) -> Result<(), ToolError> {
+fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(), ToolError> {
     let nodes: Vec<NodeId> = cluster.members.iter().map(|member| member.node).collect();
     let _waiting = Waiting::new(&cluster, Whom::All, format!("to drop reader {name:?}"));
-    let mut client = Client::new(cluster);
+    let mut client = cluster.client();
     let (mut dropped, mut failures) = (Vec::new(), Vec::new());
     for node in nodes {
         let known = client.readers(node, Some(group), PATIENCE);
@@ -213,11 +213,11 @@ pub(crate) struct Places {
 }
 
 impl Places {
-    pub(crate) fn keep(cluster: &Cluster, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
+    pub(crate) fn keep(cluster: &Connector, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
         let start = |node| {
             let (over, ends) = mpsc::channel();
             let note = Note { node, group, name: name.to_owned(), output: Arc::clone(output) };
-            let client = Client::new(cluster.clone());
+            let client = cluster.client();
             (std::thread::spawn(move || note.keep(client, &ends)), over)
         };
         let (threads, over) = cluster.members.iter().map(|member| start(member.node)).unzip();

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
 use synod::hosts::show;
-use synod::{Config, Node, Options};
+use synod::{Config, MetricsConfig, Node, Options};
 use tracing_subscriber::EnvFilter;
 
 use crate::error::ToolError;
@@ -22,7 +22,9 @@ Examples:
   synod serve --config node-1.toml
   RUST_LOG=synod=debug synod serve --config node-1.toml
 
-A line on stdout says when the node is ready. Its log goes to stderr.
+A line on stdout says when the node is ready. Its log goes to stderr. Its status page, /metrics, /healthz and \
+/readyz are at http://127.0.0.1:9417/, or at `listen` of a [metrics] table. Changed certificates are in use within a \
+second.
 
 SIGINT and SIGTERM stop the node cleanly. SIGKILL or a power cut loses nothing that was acknowledged. In either case, \
 start the node again with the same command.
@@ -56,7 +58,15 @@ pub(crate) fn run_with<T>(
         die_with(parent)?;
     }
     log_to_stderr()?;
-    let config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
+    let mut config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
+    if config.metrics.is_none() {
+        // Nobody has asked for this port, so it is no fault if another node of this machine has it.
+        let metrics = MetricsConfig::default();
+        match std::net::TcpListener::bind(metrics.listen) {
+            Ok(_) => config.metrics = Some(metrics),
+            Err(error) => tracing::info!(address = %metrics.listen, %error, "no metrics: set `listen` in [metrics]"),
+        }
+    }
     // Before the node starts, so that a signal during recovery is not lost: it stops the node as soon as it runs.
     let mut signals = Signals::new([SIGINT, SIGTERM])
         .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;

@@ -1,7 +1,11 @@
 //! `synod status`: who leads, and how far every node has got.
 
+mod json;
+mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
+use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use synod::client::Client;
@@ -12,24 +16,29 @@ use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, complain, say};
-use crate::waiting::{QUIET, Waiting, Whom, note};
+use crate::waiting::{QUIET, note};
+use report::Report;
 
 /// How long a node that is up may take to say what it holds.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// The pause between two looks at a cluster that is not whole yet.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Empties a terminal.
+const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const EXAMPLES: &str = "\
 Examples:
   synod status --cluster demo/cluster.toml
   synod status --cluster demo/cluster.toml --wait 60   # before you stop a node
+  synod status --cluster demo/cluster.toml --nodes --watch
+  synod status --cluster demo/cluster.toml --json | jq .problems
 
   group leader node process shard applied next ... quorum log_mib first   keep
       1      2    1   40211     0      17 1001 ...    2+2 28/4096   501 window
                   2   40212     0      17 1001 ...    2+2 28/4096   501 window
                   3    down
 
-There is a line for each group and node:
+What is wrong, if anything, comes first, on stderr. Then there is a line for each group and node:
   process     the node's process id
   shard       the shard of the node that has the group
   applied     the last slot that the node has applied
@@ -61,37 +70,38 @@ pub(crate) struct Args {
     /// leader, and no node lacks entries
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
-    /// Show a line for each node instead: its release, and how it writes its log
+    /// Show a line for each node instead: its release, certificate and status page, and how it writes its log
     #[arg(long)]
     nodes: bool,
+    /// Print all of it as one line of JSON, as docs/monitoring.md describes it
+    #[arg(long, conflicts_with = "nodes")]
+    json: bool,
+    /// Show it again every so many seconds, until Ctrl-C
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", conflicts_with = "wait")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    watch: Option<u64>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
-    let mut client = Client::new(cluster.clone());
-    let waiting = Waiting::new(&cluster, Whom::All, "to say how far it is");
-    let mut survey = Survey::take(&mut client, &cluster);
-    drop(waiting);
-    let lacks = match args.wait {
-        Some(seconds) => wait(&mut client, &cluster, &mut survey, Duration::from_secs(seconds.into())),
-        None => None,
-    };
-    let logs = ask_for_logs(&mut client, &survey);
-    say(if args.nodes { nodes_table(&mut client, &survey) } else { table(&cluster, &survey, &logs) });
-    for (_, info) in &survey.nodes {
-        if let Err(error) = info {
-            complain(error);
+    let mut client = cluster.client();
+    loop {
+        let report = Report::take(&mut client, args.wait);
+        if args.watch.is_some() && !args.json && std::io::stdout().is_terminal() {
+            say(CLEAR);
         }
-    }
-    for line in lacks_room(&logs) {
-        complain(line);
-    }
-    match survey.leaderless(&cluster) {
-        None => lacks.map_or(Ok(()), |lacks| Err(ToolError::Failed(format!("no node can be stopped yet: {lacks}")))),
-        Some(group) => {
-            let why = why_leaderless(&survey, &ask_for_peers(&mut client, &survey));
-            Err(ToolError::Failed(format!("group {group} has no leader: {why}")))
-        }
+        let text = if args.json {
+            json::render(&cluster, &report)
+        } else {
+            report.problems.iter().for_each(complain);
+            if args.nodes { report.nodes_table() } else { table(&cluster, &report.survey, &report.logs) }
+        };
+        let is_read = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes()).is_ok();
+        let Some(seconds) = args.watch.filter(|_| is_read) else {
+            return report.failure.map_or(Ok(()), |why| Err(ToolError::Failed(why)));
+        };
+        report.failure.iter().for_each(complain);
+        std::thread::sleep(Duration::from_secs(seconds));
     }
 }
 
@@ -270,15 +280,6 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
         }
     }
     out
-}
-
-fn nodes_table(client: &mut Client, survey: &Survey) -> String {
-    let line = |(node, answer): &(NodeId, Result<_, _>)| match answer.as_ref().map(|_| client.health(*node, PATIENCE)) {
-        Ok(Ok(health)) => format!("{node:>5} {:>8}  {}\n", health.version, health.lone_write),
-        Ok(Err(_)) => format!("{node:>5}    older\n"),
-        Err(_) => format!("{node:>5}     down\n"),
-    };
-    format!(" node  release  lone_write\n{}", survey.nodes.iter().map(line).collect::<String>())
 }
 
 /// An index, or a dash where 0 stands for none.

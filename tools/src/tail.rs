@@ -109,7 +109,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     output.begin_at(from);
     output.end_with_signals()?;
     let output = Arc::new(output);
-    let places = Places::keep(copying.client.cluster(), group, name, &output);
+    let places = Places::keep(copying.client.connector(), group, name, &output);
     let copied = copying.copy(from, &output);
     output.drain();
     copied.and(places.finish())

@@ -4,23 +4,47 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use synod::client::protocol::MadeGroupV1;
-use synod::client::{Client, ClientError};
-use synod::{Cluster, GroupId, NodeId, directory_group};
+use synod::client::{Client, ClientError, Connector};
+use synod::{ClusterConfig, GroupId, NodeId, TlsConfig, directory_group};
 
 use crate::error::ToolError;
 use crate::waiting::{Waiting, Whom};
 
-/// The flag that all clients share.
+/// The flags that all clients share.
 #[derive(clap::Args)]
 pub(crate) struct ClusterFile {
     /// The cluster file, as `synod local` writes it
     #[arg(long, value_name = "FILE")]
     cluster: PathBuf,
+    /// The certificate to show, instead of the cluster file's
+    #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "TLS")]
+    tls_certificate: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, value_name = "FILE", requires = "tls_certificate", help_heading = "TLS")]
+    tls_key: Option<PathBuf>,
+    /// The CAs to trust
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    tls_ca: Option<PathBuf>,
 }
 
 impl ClusterFile {
-    pub(crate) fn read(&self) -> Result<Cluster, ToolError> {
-        Cluster::read(&self.cluster).map_err(|error| ToolError::in_file(&self.cluster, error))
+    pub(crate) fn read(&self) -> Result<Connector, ToolError> {
+        let in_file = |error| ToolError::in_file(&self.cluster, error);
+        let mut config = ClusterConfig::read(&self.cluster).map_err(in_file)?;
+        match (&mut config.tls, [&self.tls_certificate, &self.tls_key, &self.tls_ca]) {
+            (Some(tls), flags) => {
+                for (path, flag) in [&mut tls.certificate, &mut tls.key, &mut tls.ca].into_iter().zip(flags) {
+                    flag.iter().for_each(|flag| path.clone_from(flag));
+                }
+            }
+            (None, [Some(certificate), Some(key), Some(ca)]) => config.tls = Some(TlsConfig::new(certificate, key, ca)),
+            (None, [None, None, None]) => {}
+            (None, _) => {
+                let text = "the cluster file has no [tls]: give all of --tls-certificate, --tls-key and --tls-ca";
+                return Err(ToolError::Usage(text.into()));
+            }
+        }
+        Connector::new(config).map_err(in_file)
     }
 }
 
@@ -44,8 +68,8 @@ impl Target {
     }
 }
 
-fn client(cluster: Cluster, timeout_seconds: u32) -> Client {
-    let mut client = Client::new(cluster);
+fn client(cluster: Connector, timeout_seconds: u32) -> Client {
+    let mut client = cluster.client();
     client.set_timeout(Duration::from_secs(u64::from(timeout_seconds)));
     client
 }
@@ -74,7 +98,7 @@ struct Whose {
 }
 
 impl VotersOf {
-    pub(crate) fn cluster(&self) -> Result<Cluster, ToolError> {
+    pub(crate) fn cluster(&self) -> Result<Connector, ToolError> {
         self.cluster.read()
     }
 
@@ -113,7 +137,7 @@ impl Replica {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;
         check_node(&cluster, self.node)?;
-        Ok(Client::new(cluster))
+        Ok(cluster.client())
     }
 }
 
@@ -121,7 +145,7 @@ impl Replica {
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails unless the cluster has the group.
-pub(crate) fn check_group(cluster: &Cluster, group: GroupId) -> Result<(), ToolError> {
+pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), ToolError> {
     let is_made = || ask_all(cluster).iter().flatten().flatten().any(|made| made.group == group);
     if (1..=cluster.groups).contains(&group) || (group > cluster.groups && is_made()) {
         Ok(())
@@ -134,15 +158,15 @@ pub(crate) fn check_group(cluster: &Cluster, group: GroupId) -> Result<(), ToolE
 }
 
 /// What each node knows about the groups that were created at run time.
-fn ask_all(cluster: &Cluster) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
-    let mut client = Client::new(cluster.clone());
+fn ask_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
+    let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which groups were created at run time");
     cluster.members.iter().map(|member| client.made_groups(member.node, LIST_TIMEOUT)).collect()
 }
 
 /// The groups that were created at run time, as most nodes know them: where two disagree, one has not heard the news
 /// yet.
-pub(crate) fn made_groups(cluster: &Cluster) -> Result<Vec<MadeGroupV1>, ToolError> {
+pub(crate) fn made_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolError> {
     let mut made = Vec::new();
     let mut failure = None;
     for answer in ask_all(cluster) {
@@ -161,7 +185,7 @@ pub(crate) fn made_groups(cluster: &Cluster) -> Result<Vec<MadeGroupV1>, ToolErr
 }
 
 /// Fails unless the cluster has the node.
-pub(crate) fn check_node(cluster: &Cluster, node: NodeId) -> Result<(), ToolError> {
+pub(crate) fn check_node(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
     if cluster.members.iter().any(|member| member.node == node) {
         return Ok(());
     }

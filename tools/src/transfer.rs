@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use synod::client::Client;
 use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
@@ -43,7 +42,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     check_group(&cluster, args.group)?;
     check_node(&cluster, args.to)?;
     let _waiting = Waiting::new(&cluster, Whom::Leader(args.group), format!("to hand it over to node {}", args.to));
-    Client::new(cluster).transfer(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
+    cluster.client().transfer(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
     say(format_args!("node {} leads group {}\n", args.to, args.group));
     Ok(())
 }

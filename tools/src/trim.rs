@@ -38,7 +38,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
     let mut client = args.of.client()?;
-    let _waiting = Waiting::new(client.cluster(), Whom::Node(args.of.node), "to trim its log");
+    let _waiting = Waiting::new(client.connector(), Whom::Node(args.of.node), "to trim its log");
     let first_index = client.trim(args.of.node, args.of.group, args.before, wait)?;
     say(format_args!("the log of group {} on node {} begins at index {first_index}\n", args.of.group, args.of.node));
     Ok(())

@@ -4,9 +4,9 @@ use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
-use synod::client::Client;
+use synod::client::Connector;
 use synod::hosts::show;
-use synod::{Cluster, GroupId, Member, NodeId, directory_group};
+use synod::{GroupId, Member, NodeId, directory_group};
 
 /// Shorter waits are not reported.
 pub(crate) const QUIET: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(crate) struct Waiting {
 
 impl Waiting {
     /// Waits for somebody to do something; `what` is worded like "to trim its log".
-    pub(crate) fn new(cluster: &Cluster, whom: Whom, what: impl Into<String>) -> Self {
+    pub(crate) fn new(cluster: &Connector, whom: Whom, what: impl Into<String>) -> Self {
         let (told, tells) = channel();
         let (cluster, what) = (cluster.clone(), what.into());
         std::thread::spawn(move || watch(&cluster, whom, &what, &tells));
@@ -58,7 +58,7 @@ impl Waiting {
     }
 }
 
-fn watch(cluster: &Cluster, whom: Whom, what: &str, tells: &Receiver<bool>) {
+fn watch(cluster: &Connector, whom: Whom, what: &str, tells: &Receiver<bool>) {
     let mut waits = true;
     loop {
         let told = if waits { tells.recv_timeout(QUIET) } else { tells.recv().map_err(Into::into) };
@@ -82,14 +82,14 @@ fn watch(cluster: &Cluster, whom: Whom, what: &str, tells: &Receiver<bool>) {
 }
 
 /// What the command is waiting for, and which nodes may be the reason.
-fn describe(cluster: &Cluster, whom: Whom, what: &str) -> String {
+fn describe(cluster: &Connector, whom: Whom, what: &str) -> String {
     let group = if let Whom::Leader(group) = whom { group } else { directory_group(0) };
     let is_asked = |member: &&Member| !matches!(whom, Whom::Node(node) if node != member.node);
     let asked = || cluster.members.iter().filter(is_asked).copied();
     // All at the same time: each of them may hang.
     let probes: Vec<_> = asked()
         .map(|member| {
-            let mut client = Client::new(cluster.clone());
+            let mut client = cluster.client();
             std::thread::spawn(move || {
                 let info = client.group_info(member.node, group, PROBE).ok()?;
                 Some(info.is_some_and(|info| info.leader == member.node && info.epoch > 0))

@@ -9,6 +9,7 @@
 //! - [`outbox`]: what is sent on one connection, in two lanes and within bounds.
 //! - [`datagram`] and [`lane`]: small frames that are sent beside a connection, and which of them are let in.
 //! - [`peer`]: when to dial a peer again.
+//! - [`tls::Session`]: encrypts one connection. The rest of [`tls`] reads certificates, and says who is who.
 //!
 //! # Drivers: thin, with all the I/O
 //! - [`net::reactor`]: how a shard's thread waits; [`net::glommio`]: a connected socket that waits so; [`net::datagrams`]: one
@@ -34,7 +35,7 @@
 //! - Every queue and buffer has a bound, and every handshake a deadline.
 //! - A connection that broke the format is never read again: an error of the [`Decoder`] is permanent.
 //!
-//! Absent on purpose: encryption (a [`Transport`] may add it), compression, retransmission (TCP has it), and any
+//! Absent on purpose: compression, retransmission (TCP has it), and any
 //! knowledge of what a body means.
 //! The byte layout is in `docs/internals/wire_format.md`.
 
@@ -45,6 +46,7 @@ pub mod lane;
 pub mod net;
 pub mod outbox;
 pub mod peer;
+pub mod tls;
 
 mod bytes;
 

@@ -1,8 +1,10 @@
 //! The drivers: all sockets and threads of this crate, and all its unsafe code.
 
 pub mod datagrams;
+pub mod encrypted;
 pub mod glommio;
 pub mod listen;
+mod opening;
 mod own;
 mod polled;
 pub mod reactor;

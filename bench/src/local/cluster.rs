@@ -4,7 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use synod::{Config, DiskBackend, Member, Node, StartError, Sync};
+use synod::tls::{Access, DevAuthority, Principal};
+use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, TlsConfig};
 
 use super::process::{Process, ProcessError};
 use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
@@ -88,7 +89,12 @@ impl Cluster {
         let configs = configs(dir, conditions)?;
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join("cluster.toml");
-        write_toml(&cluster_file, &configs[0].cluster())?;
+        let client = Principal::Client(Access::Write);
+        let tls = conditions
+            .tls
+            .then(|| certify(dir, configs[0].cluster().id().expect("it was drawn"), client))
+            .transpose()?;
+        write_toml(&cluster_file, &ClusterConfig::new(configs[0].cluster(), tls))?;
         let mut cluster = Self {
             dir: dir.path().to_owned(),
             replicas: Vec::new(),
@@ -402,9 +408,18 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
         // As much as the log keeps, plus what it rolls through until the oldest segment may go: nothing is zeroed while
         // measuring.
         config.spare_segments = (conditions.retain_mib / SEGMENT_MIB + 4).min(1024) as usize;
-        config
+        config.tls = conditions.tls.then(|| certify(dir, cluster, Principal::Node(node))).transpose()?;
+        Ok(config)
     };
-    Ok(nodes.map(config).collect())
+    nodes.map(config).collect()
+}
+
+/// Makes somebody's certificate for this run.
+fn certify(dir: &RunDir, cluster: u128, principal: Principal) -> Result<TlsConfig, ClusterError> {
+    let dir = dir.path().join("certs");
+    let issued = DevAuthority::open(&dir).and_then(|ca| ca.issue(cluster, principal));
+    issued.map_err(|error| ClusterError::Write { path: error.file, source: std::io::Error::other(error.why) })?;
+    Ok(TlsConfig::dev(&dir, principal))
 }
 
 /// Ports that are free now. Parallel runs seldom collide, since each starts at a different port.

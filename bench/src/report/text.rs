@@ -64,7 +64,8 @@ fn worth(report: &Report) -> String {
     };
     let cpus = report.machine.cpus.map_or_else(|| ABSENT.to_owned(), |cpus| thousands(cpus.into()));
     let kernel = report.machine.kernel.as_deref().unwrap_or(ABSENT);
-    format!("durability: {durability}; disk {}; CPUs {cpus}, Linux {kernel}", report.conditions.disk)
+    let tls = if report.conditions.tls { "; TLS" } else { "" };
+    format!("durability: {durability}; disk {}{tls}; CPUs {cpus}, Linux {kernel}", report.conditions.disk)
 }
 
 fn conditions(report: &Report) -> String {

@@ -130,6 +130,11 @@ pub struct Replica<P> {
 pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
+    /// How many slots it knows to be chosen elsewhere, and still has to learn.
+    pub fn lag(&self) -> u64 {
+        self.learning.map_or(0, |learning| learning.target.0.saturating_sub(self.log().chosen().0))
+    }
+
     /// A replica as its durable log describes it. It votes if the configuration names it; it has no leader yet.
     ///
     /// # Panics

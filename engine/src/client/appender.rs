@@ -14,11 +14,12 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::protocol::{RejectionV1, ReplyV1, Request};
-use super::{CONNECT_TIME, Client, ClientError, NodeClient, Search, TOO_LARGE, member, not_next, refused};
+use super::{
+    CONNECT_TIME, Client, ClientError, Connector, DENIED, NodeClient, Search, TOO_LARGE, member, not_next, refused,
+};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
-use crate::config::Cluster;
 
 /// Bytes in flight, at the beginning and at most. A single batch may be larger.
 const WINDOW_BYTES: usize = 512 << 10;
@@ -59,7 +60,7 @@ pub struct Appended {
 /// Each call returns what has been found to be committed, including what an earlier call found before it failed. After an
 /// error everything unsettled is kept, and the next call tries again.
 pub struct Appender {
-    cluster: Cluster,
+    cluster: Connector,
     timeout: Duration,
     group: GroupId,
     session: u64,
@@ -384,9 +385,9 @@ impl Appender {
     fn connect(&mut self) -> Result<(), ClientError> {
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
-            let client = NodeClient::connect(&self.cluster, member(&self.cluster, node)?, self.group, CONNECT_TIME)?;
+            let client = self.cluster.connect(member(&self.cluster, node)?, self.group, CONNECT_TIME)?;
             // A node that accepts no data for this long hangs.
-            client.stream.set_write_timeout(Some(SILENCE)).map_err(|error| client.failed(error))?;
+            client.stream.socket().set_write_timeout(Some(SILENCE)).map_err(|error| client.failed(error))?;
             self.search.leader = Some(node);
             self.link = Some((node, client));
         }
@@ -498,6 +499,9 @@ impl Appender {
                     Err(error) => self.end_round(Duration::ZERO, Some(error)),
                 };
             }
+            ReplyV1::Failed { text } if text.starts_with(DENIED) => {
+                return self.end_round(Duration::ZERO, Some(ClientError::Failed(text)));
+            }
             other => {
                 batch.open |= !matches!(other, ReplyV1::Superseded);
                 self.search.last = format!("node {node} answered {other:?}");
@@ -557,9 +561,9 @@ impl Clock {
 impl NodeClient {
     /// Like [`NodeClient::receive`], but only for what has already arrived.
     fn receive_at_once(&mut self) -> Result<Option<(u64, ReplyV1)>, ClientError> {
-        self.stream.set_nonblocking(true).map_err(|error| self.failed(error))?;
+        self.stream.socket().set_nonblocking(true).map_err(|error| self.failed(error))?;
         let reply = self.receive(Duration::ZERO);
-        self.stream.set_nonblocking(false).map_err(|error| self.failed(error))?;
+        self.stream.socket().set_nonblocking(false).map_err(|error| self.failed(error))?;
         reply
     }
 }

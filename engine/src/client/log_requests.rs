@@ -229,6 +229,12 @@ pub struct NodeHealth {
     pub version: String,
     /// How it writes a page that nothing else waits beside: see [`Config::lone_write`](crate::Config::lone_write).
     pub lone_write: String,
+    /// When its certificate ends, in seconds since 1970; `None` without TLS.
+    pub certificate_not_after: Option<u64>,
+    /// Where it serves its metrics, if it does.
+    pub metrics: Option<String>,
+    /// What is wrong with its certificates and shards, and what to do.
+    pub problems: Vec<String>,
 }
 
 /// A node's answer to a [`LogRequest`].
@@ -295,8 +301,12 @@ impl LogReply {
                 }
             }
             Self::Health { health } => {
+                put_list(&mut out, &[health.certificate_not_after.unwrap_or(0)]);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
+                put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
+                put(&mut out, &[health.problems.len() as u64]);
+                health.problems.iter().for_each(|problem| put_text(&mut out, problem));
             }
             Self::Peers { peers } => {
                 put(&mut out, &[peers.len() as u64]);
@@ -325,7 +335,13 @@ impl LogReply {
                 })?,
             },
             OF_HEALTH => Self::Health {
-                health: NodeHealth { version: take_counted(&mut rest)?, lone_write: take_counted(&mut rest)? },
+                health: NodeHealth {
+                    certificate_not_after: take_list(&mut rest).map(|[seconds]| (seconds > 0).then_some(seconds))?,
+                    version: take_counted(&mut rest)?,
+                    lone_write: take_counted(&mut rest)?,
+                    metrics: Some(take_counted(&mut rest)?).filter(|address| !address.is_empty()),
+                    problems: take_all(&mut rest, take_counted)?,
+                },
             },
             OF_PEERS => Self::Peers {
                 peers: take_all(&mut rest, |rest| {
@@ -434,7 +450,15 @@ mod tests {
             LogReply::Logs { logs: vec![log(), unknown] },
             LogReply::Readers { readers },
             LogReply::Peers { peers },
-            LogReply::Health { health: NodeHealth { version: "1".into(), lone_write: "ring".into() } },
+            LogReply::Health {
+                health: NodeHealth {
+                    version: "1".into(),
+                    lone_write: "ring".into(),
+                    certificate_not_after: Some(9),
+                    metrics: None,
+                    problems: vec!["one".into()],
+                },
+            },
         ]
     }
 

@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 use crate::config::ConfigError;
 
 /// Keys whose values are text, even if they look like numbers.
-const TEXT_KEYS: [&str; 2] = ["cluster", "dir"];
+const TEXT_KEYS: [&str; 7] = ["cluster", "dir", "certificate", "key", "ca", "revoked", "names"];
 
 /// Reads a file. It understands quotes changed by an editor, numbers in quotes, and times and sizes with units. Whatever it
 /// does not understand is reported with its line and, where there is one, a remedy.
@@ -84,6 +84,7 @@ fn take_numbers(table: &DeTable, meant: &mut Meant) -> Result<(), Wrong> {
                 Ok(None) => {}
                 Err(why) => return Err((value.span(), why)),
             },
+            DeValue::Table(table) => take_numbers(table, meant)?,
             DeValue::Array(of) => {
                 of.iter().filter_map(|of| of.get_ref().as_table()).try_for_each(|table| take_numbers(table, meant))?;
             }

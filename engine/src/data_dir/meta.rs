@@ -580,6 +580,15 @@ pub(crate) fn look_into(
     Ok((meta, lock))
 }
 
+/// What a directory says about itself, and whether a node runs in it. It is neither changed nor held.
+pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DirectoryError> {
+    let meta = read_meta(path)?;
+    // A node that starts just now waits for this lock.
+    let is_held =
+        File::open(path.join(LOCK)).is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared).is_err());
+    Ok((meta, is_held))
+}
+
 /// Whether a directory is a node's.
 pub(crate) fn is_initialised(path: &Path) -> Result<bool, DirectoryError> {
     path.join(META).try_exists().map_err(io_error(path))

@@ -14,7 +14,7 @@ use std::time::Duration;
 use synod_transport::hello::{
     Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_answer,
 };
-use synod_transport::net::listen::{DialError, dial_from};
+use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::net::socket::Socket;
 use synod_transport::peer::Backoff;
 
@@ -150,10 +150,18 @@ impl Shared {
             .filter(|shard| self.directory.is_founder(*shard))
             .flat_map(|shard| self.peers.missing(shard))
             .collect();
+        self.peers_away()
+            .into_iter()
+            .map(|info| PeerInfo { waited_for: missing.contains(&info.node), ..info })
+            .collect()
+    }
+
+    /// The same without `waited_for`, for which one may have to wait for the disk.
+    pub(super) fn peers_away(&self) -> Vec<PeerInfo> {
         let away = self.away.lock().expect("no holder panics");
         let info = |Member { node, address }: Member| {
             let away = away.get(&node).map(|(since_ns, why)| ((now_ns() - since_ns) / 1_000_000_000, why.clone()));
-            PeerInfo { node, address: hosts::show(address), waited_for: missing.contains(&node), away }
+            PeerInfo { node, address: hosts::show(address), waited_for: false, away }
         };
         let mut infos: Vec<_> = self.members().into_iter().filter(|of| of.node != self.config.node).map(info).collect();
         infos.sort_unstable_by_key(|info| info.node);
@@ -236,7 +244,10 @@ impl Shared {
         timeout: Duration,
     ) -> io::Result<Result<(HelloReply, Socket), DialError>> {
         let (transport, own) = (self.transport.as_deref(), self.own_address());
-        let dial = |at, timeout| dial_from(transport, at, hello, &own, timeout);
+        let dial = |at, timeout| match &self.tls {
+            Some(tls) => dial_tls(tls, at, hello, &own, timeout),
+            None => dial_from(transport, at, hello, &own, timeout),
+        };
         hosts::dial_each(address, timeout, |at| self.config.allows(at), dial)
     }
 
@@ -337,6 +348,7 @@ impl From<DialError> for DialFailure {
     fn from(error: DialError) -> Self {
         match &error {
             DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Self::Refused(error.to_string()),
+            DialError::Handshake { source, .. } if source.is_denial() => Self::Refused(error.to_string()),
             _ => Self::NotNow(error.to_string()),
         }
     }

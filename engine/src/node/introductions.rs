@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use super::{LOOK_UP_TIMEOUT, Node, Shared, spawn};
 use crate::api::outcome::{NodeId, Overload, Rejection};
-use crate::client::log_requests::{LogReply, NodeHealth};
+use crate::client::log_requests::LogReply;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction, Introductions};
 use crate::config::{Config, Member, hosts};
 use crate::node::dialers::Dialers;
@@ -86,7 +86,12 @@ impl Node {
                         reply(shared.introduce(member, witness, &posts, &dialers));
                     }
                     Introducing::Heard(list) => shared.hear(&list, &posts, &dialers),
-                    Introducing::Question(question, reply) => reply(shared.answer_question(&question)),
+                    Introducing::Question(question, reply) => reply(match question {
+                        Question::Peers => LogReply::Peers { peers: shared.peer_infos() },
+                        Question::Health { lone_write } => {
+                            LogReply::Health { health: shared.health(&posts, lone_write) }
+                        }
+                    }),
                     Introducing::Stop => return,
                 }
             }
@@ -95,15 +100,6 @@ impl Node {
 }
 
 impl Shared {
-    fn answer_question(&self, question: &Question) -> LogReply {
-        match question {
-            Question::Peers => LogReply::Peers { peers: self.peer_infos() },
-            Question::Health { lone_write } => LogReply::Health {
-                health: NodeHealth { version: env!("CARGO_PKG_VERSION").into(), lone_write: (*lone_write).into() },
-            },
-        }
-    }
-
     /// Where a member currently listens.
     pub(super) fn address_of(&self, node: NodeId) -> SocketAddr {
         let member = self.members().into_iter().find(|member| member.node == node);

@@ -52,6 +52,8 @@ pub(crate) enum Mail {
     Genesis(usize, Genesis),
     /// Another shard of the node sends something about a group that is moving.
     Pass(Pass),
+    /// Certificates may have been revoked: their connections are to be closed.
+    Revoked,
     /// Let the producers propose.
     Wake,
     /// Refuse proposals, answer whatever is waiting, then stop.

@@ -20,6 +20,7 @@ use synod_transport::Socket;
 use synod_transport::frame::Decoder;
 use synod_transport::net::glommio::Connection;
 use synod_transport::net::reactor::{Event, Reactor};
+use synod_transport::tls::{Access, Proof, Tls};
 use synod_wal::disk::{Disk, UringDisk};
 
 use crate::api::outcome::{NodeId, Outcome};
@@ -83,6 +84,8 @@ pub(crate) struct Setup {
     pub(crate) posts: Vec<Post>,
     /// Where the node listens, if it takes datagrams there too.
     pub(crate) lane: Option<SocketAddr>,
+    /// Says which certificates are revoked.
+    pub(crate) tls: Option<Arc<Tls>>,
     /// Called for every peer that connects, and for every one whose connection breaks.
     pub(crate) peers: Box<dyn Fn(NodeId, News) + Send>,
     /// Receives all introductions of nodes.
@@ -116,7 +119,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
     };
     executor.run(async move {
         let Some(setup) = setup.take() else { return Ok(()) };
-        let Setup { build, opened, suspect, mailbox, spin, posts, lane, peers, introducer, pins, ready } = setup;
+        let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, ready } = setup;
         let (mut shard, disk, spares, store) = match build() {
             Ok(built) => built,
             Err(error) => {
@@ -160,6 +163,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
             stop_by_ns: Cell::new(0),
             posts,
             lane: RefCell::new(lane.clone()),
+            tls,
             peers,
             introducer,
             pins,
@@ -269,6 +273,8 @@ struct Link {
     connection: Rc<Connection>,
     /// The peer's node; `None`: a client.
     node: Option<u64>,
+    /// Its certificate, if there is TLS.
+    proof: Option<Proof>,
     /// The socket did not take everything, so the writer task continues.
     blocked: Cell<bool>,
     write: Signal,
@@ -297,6 +303,7 @@ struct Driver {
     /// The socket for datagrams, until the shard is closed.
     lane: RefCell<Option<Rc<LaneSocket>>>,
     peers: Box<dyn Fn(NodeId, News) + Send>,
+    tls: Option<Arc<Tls>>,
     introducer: Introducer,
     pins: Arc<Pins>,
     ready: Cell<Option<mpsc::Sender<Result<(), String>>>>,
@@ -454,8 +461,8 @@ impl Driver {
 
     fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::links::Outgoing) {
         match outbox.flush_with(|slices| link.connection.try_send(slices)) {
-            Ok(true) => {}
-            Ok(false) => {
+            Ok(true) if !link.connection.has_unsent() => {}
+            Ok(_) => {
                 link.blocked.set(true);
                 link.write.set();
             }
@@ -528,6 +535,10 @@ impl Driver {
             Mail::Ask(_, ShardRequest::Introduce { member, witness, reply }) => {
                 self.introducer.take(Introducing::Asked { member, witness, reply });
             }
+            Mail::Revoked => {
+                let links: Vec<u64> = self.links.borrow().keys().copied().collect();
+                links.into_iter().for_each(|id| self.close_if_revoked(id));
+            }
             Mail::Stop => {
                 self.stop_by_ns.set(now_ns() + STOP_NS);
                 self.event(|shard| shard.stopping = true);
@@ -555,6 +566,9 @@ impl Driver {
     // ---- connections ----
 
     fn add_link(self: &Rc<Self>, stream: Socket, peer: Option<(u64, PeerHello)>) {
+        let proof = stream.proof().cloned();
+        // Where plain text is let in, nobody can be told apart.
+        let access = proof.as_ref().map_or(Some(Access::Admin), |proof| proof.principal.access());
         let connection = match Connection::from_socket(stream) {
             Ok(connection) => connection,
             Err(error) => {
@@ -569,6 +583,7 @@ impl Driver {
         let link = Rc::new(Link {
             connection,
             node: peer.as_ref().map(|(node, _)| *node),
+            proof,
             blocked: Cell::new(false),
             write: Signal::default(),
             closed: Cell::new(false),
@@ -579,7 +594,7 @@ impl Driver {
                 old = shard.peers.iter().find(|p| p.node == node).and_then(|p| p.connection);
                 shard.peer_connected(node, id, hello);
             }
-            None => refused = !shard.clients.add(id),
+            None => refused = !shard.clients.add(id, access),
         });
         if refused {
             tracing::warn!("too many client connections: one is refused");
@@ -597,6 +612,15 @@ impl Driver {
         }
         self.spawner.spawn(Rc::clone(self).read(id, Rc::clone(&link)));
         self.spawner.spawn(Rc::clone(self).write(id, link));
+        // That may have happened since its handshake.
+        self.close_if_revoked(id);
+    }
+
+    fn close_if_revoked(&self, id: u64) {
+        let proof = self.links.borrow().get(&id).and_then(|link| link.proof.clone());
+        if self.tls.as_ref().zip(proof).is_some_and(|(tls, proof)| tls.is_revoked(&proof)) {
+            self.close_link(id, "its certificate is revoked");
+        }
     }
 
     async fn read(self: Rc<Self>, id: u64, link: Rc<Link>) {
@@ -667,6 +691,9 @@ impl Driver {
                         return;
                     }
                 }
+            }
+            if link.connection.flush().await.is_err() {
+                return link.connection.shutdown();
             }
             link.blocked.set(false);
             self.event(|shard| shard.clients.ready.push(id));

@@ -121,6 +121,7 @@ impl Shard {
                 completions.truncate(64);
             }
             for (run, at, outcome) in completions {
+                self.measures.count(run.count, outcome.err());
                 if outcome.is_ok() {
                     self.proposals.completed += u64::from(run.count);
                     let total = self.now_ns.saturating_sub(run.submitted_ns);

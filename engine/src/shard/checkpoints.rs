@@ -133,6 +133,11 @@ impl std::fmt::Debug for GroupCheckpoints {
 }
 
 impl GroupCheckpoints {
+    /// When the last checkpoint was taken, or 0 if not since the start; `None` if nothing was applied since.
+    pub(super) fn outdated_since_ns(&self) -> Option<u64> {
+        (self.taken && self.entries > 0).then_some(self.taken_ns)
+    }
+
     /// The checkpoints of the group with this uid.
     pub(crate) fn new(uid: u128, taken: bool, newest: Option<Kept>) -> Self {
         // Any even spread will do.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use synod_transport::frame::{FRAME_BODY_BYTES_MAX, encode_frame};
+use synod_transport::tls::Access;
 
 use super::group::Reply;
 use super::links::Outgoing;
@@ -21,6 +22,7 @@ use crate::api::reads::{ReadError, ReadPoint};
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{LogRequest, MALFORMED};
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
+use crate::client::roles::denial;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::shard::request::{Callback, ReplyTo, ShardRequest};
 use crate::state::large::LargePermit;
@@ -34,8 +36,8 @@ const UPLOAD_NS: u64 = 10_000_000_000;
 /// The outboxes of all client connections.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Each with a token that lives as long as the connection: see [`Asker`].
-    connections: HashMap<u64, (Outgoing, Arc<()>)>,
+    /// Each with a token that lives as long as the connection: see [`Asker`]. And with what it may do.
+    connections: HashMap<u64, (Outgoing, Arc<()>, Option<Access>)>,
     /// Connections with something new to send.
     pub(crate) ready: Vec<u64>,
     /// Requests about logs, for the driver to pass on: connection, request id, request.
@@ -58,11 +60,11 @@ struct Upload {
 
 impl Clients {
     /// Accepts a new connection. Returns false if there are too many.
-    pub(crate) fn add(&mut self, connection: u64) -> bool {
+    pub(crate) fn add(&mut self, connection: u64, access: Option<Access>) -> bool {
         if self.connections.len() >= CLIENTS_MAX {
             return false;
         }
-        self.connections.insert(connection, (Outgoing::new(CLIENT_OUTBOX_BYTES_MAX), Arc::default()));
+        self.connections.insert(connection, (Outgoing::new(CLIENT_OUTBOX_BYTES_MAX), Arc::default(), access));
         true
     }
 
@@ -72,12 +74,12 @@ impl Clients {
     }
 
     pub(crate) fn outbox(&mut self, connection: u64) -> Option<&mut Outgoing> {
-        self.connections.get_mut(&connection).map(|(outbox, _)| outbox)
+        self.connections.get_mut(&connection).map(|(outbox, ..)| outbox)
     }
 
     /// The [`Asker`] for requests over a connection.
     pub(crate) fn asker(&self, connection: u64) -> Asker {
-        Asker(Some(self.connections.get(&connection).map_or_else(Weak::new, |(_, open)| Arc::downgrade(open))))
+        Asker(Some(self.connections.get(&connection).map_or_else(Weak::new, |(_, open, _)| Arc::downgrade(open))))
     }
 }
 
@@ -127,6 +129,7 @@ impl Shard {
     pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
         let body = if kind == CLIENT_REQUEST { body } else { &[] };
         match Request::decode(body).ok() {
+            Some(asked) if self.denies(connection, request, asked.needs()) => {}
             Some(Request::AppendPart { group, session, total, offset, bytes }) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
@@ -142,6 +145,7 @@ impl Shard {
                 }
             }
             None => match LogRequest::decode(body) {
+                Some(asked) if self.denies(connection, request, asked.needs()) => {}
                 Some(asked) => self.clients.asked.push((connection, request, asked)),
                 None => {
                     self.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() });
@@ -149,6 +153,14 @@ impl Shard {
                 }
             },
         }
+    }
+
+    /// Whether a client lacks a role. If so, it is told.
+    fn denies(&mut self, connection: u64, request: u64, needs: Access) -> bool {
+        let has = self.clients.connections.get(&connection).and_then(|(.., access)| *access);
+        let Some(text) = denial(has, needs) else { return false };
+        self.reply(connection, request, &ReplyV1::Failed { text });
+        true
     }
 
     /// A part of a large entry has arrived. If it is refused, the client is told at once; nothing is proposed before the entry

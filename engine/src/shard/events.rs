@@ -146,6 +146,7 @@ impl Shard {
         let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member)?.node));
         listener(&Event::LeaderChanged { group: group.names.id, leader, epoch: epoch.map(Epoch) });
         self.groups[at as usize].told_leader = epoch;
+        self.measures.leader_changes += u64::from(leader.is_some());
     }
 
     /// The ballot of the group's leader. This node counts as leader only if it takes proposals.

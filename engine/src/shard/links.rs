@@ -74,6 +74,8 @@ pub(crate) struct Peer {
     pub(crate) heartbeat_due_ns: u64,
     /// When the peer last answered a heartbeat.
     pub(crate) answered_ns: u64,
+    /// How long that answer took.
+    pub(crate) round_trip_ns: Option<u64>,
     /// Whether its silence has been noticed.
     pub(crate) lost: bool,
     /// A frame did not fit into the outbox: the groups' cursors wait until there is room.
@@ -128,6 +130,7 @@ impl Peer {
             beat_sent_ns: 0,
             heartbeat_due_ns: 0,
             answered_ns: 0,
+            round_trip_ns: None,
             lost: true,
             full: false,
             stuck: false,

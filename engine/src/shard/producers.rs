@@ -53,8 +53,9 @@ impl LocalShard<'_> {
     /// If this is not a producer's own shard.
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
         let producer = self.producer.expect("only a producer proposes through its shard");
-        let at = self.shard.group_at(group).ok_or_else(|| self.shard.not_here(group))?;
-        self.shard.propose_one(at, entry, producer, tag)
+        let at = self.shard.group_at(group).ok_or_else(|| self.shard.not_here(group));
+        let proposed = at.and_then(|at| self.shard.propose_one(at, entry, producer, tag));
+        proposed.inspect_err(|rejection| self.shard.measures.count(1, Some((*rejection).into())))
     }
 
     /// Lets a producer run on this shard from now on.

@@ -14,6 +14,7 @@ use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::protocol::ReplyV1;
 use crate::config::Member;
 use crate::config::introductions::{IntroduceOutcome, Introduction};
+use crate::monitoring::ShardMetrics;
 use crate::shard::checkpoints::CheckpointReply;
 use crate::shard::group::Reply;
 use crate::shard::pins::PlaceStep;
@@ -89,6 +90,8 @@ pub(crate) enum ShardRequest {
     /// The shard's groups that were made at run time: all, or those with numbers above `after`, as many as fit into one reply
     /// to a client.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<MadeGroup>> },
+    /// The shard's numbers, with or without those of each group.
+    Metrics { each_group: bool, reply: Callback<ShardMetrics> },
     /// Take a checkpoint.
     Checkpoint { reply: CheckpointReply },
     /// Keep the log from an index on for a reader, for this many nanoseconds; `None` ends that.

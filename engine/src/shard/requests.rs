@@ -75,6 +75,7 @@ impl Shard {
                 let made = self.made_groups();
                 self.answer(reply, if let Some(after) = after { told_at_once(made, after) } else { made });
             }
+            ShardRequest::Metrics { each_group, reply } => reply(self.metrics(each_group)),
             ShardRequest::Checkpoint { reply } => self.request_checkpoint(group, reply),
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),
             ShardRequest::PlaceReader { name, step, reply } => reply(self.place_reader(group, name, step)),
@@ -97,6 +98,9 @@ impl Shard {
 
     /// If a proposal was refused, tells its proposer.
     fn refuse(&mut self, proposed: Result<(), (Run, Rejection)>) {
+        if let Err((run, rejection)) = &proposed {
+            self.measures.count(run.count, Some((*rejection).into()));
+        }
         match proposed {
             Ok(()) => {}
             Err((Run { reply: Reply::Client(connection, request), .. }, rejection)) => {

@@ -240,6 +240,7 @@ impl Shard {
     pub(super) fn note_support(&mut self, peer: usize, epoch: u64, sent_ns: u64) {
         let now_ns = self.now_ns;
         self.peers[peer].answered_ns = now_ns;
+        self.peers[peer].round_trip_ns = now_ns.checked_sub(sent_ns);
         self.peers[peer].support.answered(epoch, sent_ns, now_ns);
     }
 

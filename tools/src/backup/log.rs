@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use synod::client::{Client, ClientError};
-use synod::{Cluster, CommittedEntries, Consistency, GroupId, NodeId};
+use synod::client::{Client, ClientError, Connector};
+use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::survey::Survey;
@@ -30,8 +30,8 @@ pub(crate) struct Log {
 
 impl Log {
     /// Finds out which nodes have the entries of a group; with `only`, just that node is asked for them.
-    pub(crate) fn open(cluster: &Cluster, group: GroupId, only: Option<NodeId>) -> Result<Self, ToolError> {
-        let mut client = Client::new(cluster.clone());
+    pub(crate) fn open(cluster: &Connector, group: GroupId, only: Option<NodeId>) -> Result<Self, ToolError> {
+        let mut client = cluster.client();
         let waiting = Waiting::new(cluster, Whom::Leader(group), "to answer");
         // A group that was just created takes a moment.
         let (leader, _) = client.leader(group)?;

@@ -8,11 +8,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
-use synod::{Cluster, Config, Keep, Member, Node, NodeId, new_cluster_id};
+use synod::tls::{Access, Principal};
+use synod::{Cluster, ClusterConfig, Config, Keep, Member, MetricsConfig, Node, NodeId, TlsConfig, new_cluster_id};
 
 use crate::error::{ToolError, at};
 
 const LOCK: &str = "lock";
+const CERTS: &str = "certs";
 const CLUSTER: &str = "cluster.toml";
 
 /// What the flags ask for; `None` means what exists already, or the default.
@@ -20,6 +22,7 @@ pub(super) struct Wanted {
     pub(super) nodes: Option<u64>,
     pub(super) groups: Option<u64>,
     pub(super) shards: Option<usize>,
+    pub(super) tls: bool,
 }
 
 /// A cluster's directory, held until this is dropped.
@@ -91,19 +94,26 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
         }
     }
     let (nodes, groups) = (wanted.nodes.unwrap_or(super::NODES), wanted.groups.unwrap_or(super::GROUPS));
-    let (id, members) = (new_cluster_id(), draw_members(nodes)?);
+    let (id, mut members) = (new_cluster_id(), draw_members(2 * nodes)?);
+    let for_metrics = members.split_off(nodes as usize);
+    let tls = |principal| wanted.tls.then(|| TlsConfig::dev(CERTS.as_ref(), principal));
     let config = |node: NodeId| {
         // Relative to the file, so that the whole directory can be moved.
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
         // Nobody who is just trying it out should lose what they have appended.
         config.keep = Keep::UntilTrimmed;
+        config.tls = tls(Principal::Node(node));
+        config.metrics = Some(MetricsConfig::new(for_metrics[node as usize - 1].address));
         config
     };
     let cluster = config(members[0].node).cluster();
     // Validate all of them before anything is written.
     for member in &members {
         config(member.node).validate().map_err(|error| ToolError::Usage(error.to_string()))?;
+    }
+    if wanted.tls {
+        crate::certs::issue(&dir.join(CERTS), &cluster, false)?;
     }
     for Member { node, .. } in &members {
         let path = config_file(dir, *node);
@@ -112,7 +122,8 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
         Node::init(&Config::read(&path)?)?;
     }
     let (file, temporary) = (dir.join(CLUSTER), dir.join("cluster.new"));
-    let text = toml::to_string(&cluster).expect("a cluster is always TOML");
+    let text = toml::to_string(&ClusterConfig::new(cluster.clone(), tls(Principal::Client(Access::Admin))))
+        .expect("a cluster is always TOML");
     fs::write(&temporary, format!("# What clients must know: `synod status --cluster` this file.\n{text}"))
         .and_then(|()| fs::rename(&temporary, &file))
         .map_err(at(&file))?;
@@ -127,6 +138,10 @@ fn check_wanted(file: &Path, cluster: &Cluster, wanted: &Wanted) -> Result<(), T
         ))),
         _ => Ok(()),
     };
+    if wanted.tls && ClusterConfig::read(file)?.tls.is_none() {
+        let text = "has no [tls]: leave out --tls, or name another directory for a new cluster";
+        return Err(ToolError::Failed(format!("{} {text}", file.display())));
+    }
     check("nodes", wanted.nodes, cluster.members.len() as u64)?;
     check("groups", wanted.groups, cluster.groups)?;
     check("shards", wanted.shards.map(|shards| shards as u64), cluster.shards as u64)
@@ -161,13 +176,13 @@ fn draw_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
 mod tests {
     use super::*;
 
-    const ANY: Wanted = Wanted { nodes: None, groups: None, shards: None };
+    const ANY: Wanted = Wanted { nodes: None, groups: None, shards: None, tls: false };
 
     #[test]
     fn a_cluster_is_made_once_and_found_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("demo");
-        let wanted = Wanted { nodes: Some(5), groups: Some(4), shards: Some(2) };
+        let wanted = Wanted { nodes: Some(5), groups: Some(4), shards: Some(2), tls: true };
         let first = Layout::open(&path, &wanted).unwrap();
         assert!(first.new);
         assert_eq!((first.cluster.members.len(), first.cluster.groups, first.cluster.shards), (5, 4, 2));
@@ -198,7 +213,7 @@ mod tests {
     #[test]
     fn contradicting_flags_make_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let wanted = Wanted { nodes: None, groups: Some(1), shards: Some(2) };
+        let wanted = Wanted { nodes: None, groups: Some(1), shards: Some(2), tls: false };
         let error = Layout::open(dir.path(), &wanted).map(|_| ()).unwrap_err();
         assert_eq!(error.exit_status(), 2, "{error}");
         assert!(!dir.path().join("node-1.toml").exists());

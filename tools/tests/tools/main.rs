@@ -3,9 +3,12 @@
 mod absent;
 mod backup;
 mod bad_input;
+mod browser;
+mod certs;
 mod cluster;
 mod damage;
 mod denied;
+mod deploy;
 mod everyday;
 mod far;
 mod group;
@@ -26,4 +29,5 @@ mod released;
 mod repair;
 mod shards;
 mod status;
+mod wal;
 mod witness;

@@ -69,7 +69,7 @@ fn the_page_for_operators_does_what_it_says() {
     let keep = "keep = \"until_trimmed\"\n";
     let mut page =
         std::fs::read_to_string(path).unwrap().replace(keep, &format!("{keep}segment_mib = {SEGMENT_MIB}\n"));
-    for shown in (7000..7100).map(|port| format!("127.0.0.1:{port}")) {
+    for shown in (7000..7100).chain(9417..9430).map(|port| format!("127.0.0.1:{port}")) {
         if page.contains(&shown) {
             page = page.replace(&shown, &free_addresses(1)[0].to_string());
         }

@@ -20,6 +20,7 @@ use std::rc::Rc;
 use futures_io::{AsyncRead, AsyncWrite};
 use rustix::net::Shutdown;
 
+use super::encrypted::PolledTls;
 use super::own::OwnStream;
 use super::polled::{PolledStream, send};
 use super::reactor::Reactor;
@@ -35,6 +36,7 @@ pub struct Connection {
 enum Stream {
     Polled(PolledStream),
     Tcp(RefCell<::glommio::net::TcpStream>),
+    Tls(Box<PolledTls>),
     Own(OwnStream),
 }
 
@@ -45,7 +47,7 @@ impl Connection {
     /// When the socket is already broken.
     ///
     /// # Panics
-    /// On a thread that has neither a [`Reactor`] nor a glommio executor.
+    /// On a thread that has neither a [`Reactor`] nor a glommio executor; with TLS, on one without a [`Reactor`].
     pub fn from_socket(socket: impl Into<Socket>) -> io::Result<Rc<Self>> {
         let stream = match socket.into() {
             Socket::Tcp(socket) => {
@@ -57,6 +59,9 @@ impl Connection {
                 // SAFETY: into_raw_fd gives up the ownership of an open stream socket, and the glommio stream takes it.
                 let stream = unsafe { ::glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
                 Stream::Tcp(RefCell::new(stream))
+            }
+            Socket::Tls(stream) => {
+                Stream::Tls(Box::new(PolledTls::new(&Reactor::current().expect("TLS needs a reactor"), *stream)))
             }
             Socket::Own(stream) => Stream::Own(OwnStream::new(stream)),
         };
@@ -78,6 +83,7 @@ impl Connection {
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_read(cx, buf),
             Stream::Tcp(stream) => Pin::new(&mut *stream.borrow_mut()).poll_read(cx, buf),
+            Stream::Tls(stream) => stream.poll_read(cx, buf),
             Stream::Own(stream) => stream.poll_read(cx, buf),
         })
         .await
@@ -91,6 +97,7 @@ impl Connection {
         match &self.stream {
             Stream::Polled(stream) => stream.try_send(slices),
             Stream::Tcp(stream) => with_fd(stream, |fd| send(fd, slices)),
+            Stream::Tls(stream) => stream.try_send(slices),
             Stream::Own(stream) => stream.try_send(slices),
         }
     }
@@ -109,9 +116,28 @@ impl Connection {
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_write(cx, buf),
             Stream::Tcp(stream) => Pin::new(&mut *stream.borrow_mut()).poll_write(cx, buf),
+            Stream::Tls(stream) => stream.poll_write(cx, buf),
             Stream::Own(stream) => stream.poll_write(cx, buf),
         })
         .await
+    }
+
+    /// Whether bytes that count as sent still wait here, encrypted: then [`flush`](Self::flush) must follow.
+    pub fn has_unsent(&self) -> bool {
+        matches!(&self.stream, Stream::Tls(stream) if stream.has_unsent())
+    }
+
+    /// Waits until the socket has taken all that counts as sent.
+    ///
+    /// # Errors
+    /// Those of the socket: the connection is over.
+    ///
+    /// # Panics
+    /// When another write is in progress.
+    pub async fn flush(&self) -> io::Result<()> {
+        let Stream::Tls(stream) = &self.stream else { return Ok(()) };
+        let _only = Only::begin(&self.writes, "writer");
+        poll_fn(|cx| stream.poll_flush(cx)).await
     }
 
     /// Ends the connection in both directions: the other end is notified, and reads and writes that wait here return.
@@ -121,6 +147,7 @@ impl Connection {
             // It can only fail because there is no connection any more, which is the goal.
             Stream::Polled(stream) => stream.shutdown(),
             Stream::Tcp(stream) => drop(with_fd(stream, |fd| rustix::net::shutdown(fd, Shutdown::Both))),
+            Stream::Tls(stream) => stream.socket.shutdown(),
             Stream::Own(stream) => stream.shutdown(),
         }
     }

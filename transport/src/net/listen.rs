@@ -5,7 +5,7 @@
 //! - One program per port: `SO_REUSEPORT` is never set, so a second one fails instead of taking half of the connections.
 //! - A handshake has one deadline for all of it, not one for each read, and only a limited number run at once.
 //! - Not one byte after the hello, or after its reply, is read here: it belongs to whoever gets the socket.
-//! - Until its hello has been read, a stranger costs a thread and at most 4 KiB.
+//! - Until its hello has been read, a stranger costs a thread, and may send 4 KiB; before that, 32 KiB for TLS.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,12 +17,14 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, Protocol, SockRef, Type};
 
-use super::socket::Socket;
+use super::opening;
+use super::socket::{Socket, time_left};
 use super::transport::{Acceptor, Transport};
 use crate::frame::{
     FRAME_HEADER_BYTES, FrameError, FrameHeader, KIND_HELLO, KIND_HELLO_REPLY, encode_frame, padded_len,
 };
 use crate::hello::{HELLO_BYTES_MAX, Hello, HelloError, HelloReply, HelloStatus};
+use crate::tls::Tls;
 
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: i32 = 1024;
@@ -54,6 +56,28 @@ impl Default for HandshakeLimits {
 pub struct Listener {
     door: Door,
     addr: SocketAddr,
+    guard: Guard,
+}
+
+/// Gets where a stranger came from, and why it was refused.
+type OnRefusal = dyn Fn(&str, &str) + Send + Sync;
+
+/// What a dialer must prove, and who hears of those that do not.
+struct Guard {
+    tls: Option<Arc<Tls>>,
+    on_refusal: Box<OnRefusal>,
+}
+
+impl Default for Guard {
+    fn default() -> Self {
+        Self { tls: None, on_refusal: Box::new(|from, why| tracing::debug!(from, why, "a connection is refused")) }
+    }
+}
+
+impl fmt::Debug for Guard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.tls.fmt(f)
+    }
 }
 
 /// Where connections arrive.
@@ -103,7 +127,7 @@ impl Listener {
         socket.listen(BACKLOG).map_err(explain)?;
         let socket = TcpListener::from(socket);
         let addr = socket.local_addr()?;
-        Ok(Self { door: Door::Tcp(socket), addr })
+        Ok(Self { door: Door::Tcp(socket), addr, guard: Guard::default() })
     }
 
     /// Binds an address of another transport.
@@ -111,7 +135,14 @@ impl Listener {
     /// # Errors
     /// Those of the transport.
     pub fn over(transport: &dyn Transport, addr: SocketAddr) -> io::Result<Self> {
-        Ok(Self { door: Door::Own(transport.listen(addr)?), addr })
+        Ok(Self { door: Door::Own(transport.listen(addr)?), addr, guard: Guard::default() })
+    }
+
+    /// With `tls`, passes on only the hellos of those who prove who they are. `on_refusal` gets the address of each that
+    /// is refused or speaks another protocol, and why.
+    #[must_use]
+    pub fn guarded(self, tls: Option<Arc<Tls>>, on_refusal: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
+        Self { guard: Guard { tls, on_refusal: Box::new(on_refusal) }, ..self }
     }
 
     /// The address that others dial.
@@ -156,6 +187,7 @@ impl Listener {
     ) -> io::Result<ServingListener> {
         let handshakes = Arc::new(Handshakes {
             limits,
+            guard: self.guard,
             on_hello: Box::new(on_hello),
             running: Mutex::new(Running::default()),
             ended: Condvar::new(),
@@ -252,6 +284,7 @@ type OnHello = dyn Fn(Hello, &str, Socket) + Send + Sync;
 /// What the accepting thread and the handshake threads share.
 struct Handshakes {
     limits: HandshakeLimits,
+    guard: Guard,
     on_hello: Box<OnHello>,
     running: Mutex<Running>,
     /// Notified when a handshake ends.
@@ -281,7 +314,8 @@ impl Handshakes {
         }
         if self.limits.at_once_max <= running.sockets.len() {
             drop(running);
-            refuse_busy(&stream, &from);
+            tracing::debug!(%from, "connection closed: too many handshakes at once");
+            refuse(&stream, 0, HelloStatus::Busy, "too many handshakes at once: dial again in a moment");
             return;
         }
         let id = running.next_id;
@@ -319,14 +353,31 @@ struct Slot {
 
 impl Slot {
     fn run(self, stream: Arc<Socket>, from: &str) {
-        match read_hello(&stream, self.handshakes.limits.timeout) {
-            Ok((hello, body)) => {
+        match self.read_hello(&stream) {
+            Ok((hello, body, encrypted)) => {
                 if let Some(stream) = self.take_socket(stream) {
-                    (self.handshakes.on_hello)(hello, Hello::address_in(&body), stream);
+                    (self.handshakes.on_hello)(hello, Hello::address_in(&body), encrypted.unwrap_or(stream));
                 }
             }
+            Err(error) if error.is_denial() => (self.handshakes.guard.on_refusal)(from, &error.to_string()),
             Err(error) => tracing::debug!(%error, %from, "connection closed before its hello"),
         }
+    }
+
+    /// The hello, its bytes, and the stream to go on with if that is an encrypted one.
+    fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
+        let (deadline, tls) = (Instant::now() + self.handshakes.limits.timeout, self.handshakes.guard.tls.as_deref());
+        plain.set_nodelay()?;
+        let mut encrypted = opening::accept(plain, tls, deadline)?;
+        let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
+        let hello = Hello::decode(&body)?;
+        if let Some(Err(why)) = tls.map(|tls| opening::admit(encrypted.as_mut(), tls, &hello)) {
+            // A status that all releases know.
+            refuse(encrypted.as_ref().unwrap_or(plain), hello.target_node, HelloStatus::UnknownNode, &why);
+            return Err(opening::denied(why).into());
+        }
+        plain.clear_timeouts()?;
+        Ok((hello, body, encrypted))
     }
 
     /// Takes sole ownership of the socket, unless a stop has begun: a later stop no longer touches it.
@@ -347,12 +398,11 @@ impl Drop for Slot {
     }
 }
 
-/// Tells a stranger to try again later, if that is possible without waiting.
-fn refuse_busy(stream: &Socket, from: &str) {
-    tracing::debug!(%from, "connection closed: too many handshakes at once");
+/// Tells a stranger why it is refused and nothing else, if that is possible without waiting.
+fn refuse(stream: &Socket, node: u64, status: HelloStatus, text: &str) {
     let reply = HelloReply {
-        status: HelloStatus::Busy,
-        node: 0,
+        status,
+        node,
         incarnation: 0,
         boot: 0,
         shard_count: 0,
@@ -365,19 +415,9 @@ fn refuse_busy(stream: &Socket, from: &str) {
         target_replica: 0,
         seen_replica: 0,
         wal_sequence_seen: 0,
-        text: "too many handshakes at once: dial again in a moment".into(),
+        text: text.into(),
     };
     stream.write_now(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()));
-}
-
-/// The hello, and its bytes.
-fn read_hello(stream: &Socket, timeout: Duration) -> Result<(Hello, Vec<u8>), HandshakeError> {
-    let deadline = Instant::now() + timeout;
-    stream.set_nodelay()?;
-    let body = read_frame(stream, KIND_HELLO, deadline)?;
-    let hello = Hello::decode(&body)?;
-    stream.clear_timeouts()?;
-    Ok((hello, body))
 }
 
 /// Answers a hello. If the status is not [`HelloStatus::Ok`], drop the socket afterwards.
@@ -443,6 +483,13 @@ pub enum HandshakeError {
     },
 }
 
+impl HandshakeError {
+    /// Whether one end does not accept what the other one is: waiting does not help.
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::PermissionDenied)
+    }
+}
+
 /// Connects, says hello and waits for the reply, all within `timeout`. The returned socket is blocking and without
 /// timeouts; the status of the returned reply is [`HelloStatus::Ok`]. This blocks: never call it on a shard's thread.
 ///
@@ -483,7 +530,39 @@ pub fn dial_from(
         Some(transport) => transport.dial(hello.target_node, addr, timeout).map(Socket::Own),
         None => TcpStream::connect_timeout(&addr, timeout).map(Socket::Tcp),
     };
-    let socket = dialled.map_err(|source| DialError::Connect { addr, source })?;
+    greet(dialled.map_err(|source| DialError::Connect { addr, source })?, addr, hello, own, deadline)
+}
+
+/// Like [`dial_from`], with TLS. The hello leaves only when the other end has proved to be the node that it is for.
+///
+/// # Errors
+/// When nobody answers in time, or one end refuses the other.
+pub fn dial_tls(
+    tls: &Tls,
+    addr: SocketAddr,
+    hello: &Hello,
+    own: &str,
+    timeout: Duration,
+) -> Result<(HelloReply, Socket), DialError> {
+    let deadline = after(timeout);
+    let failed = |error: io::Error| DialError::Handshake { addr, source: error.into() };
+    let socket = TcpStream::connect_timeout(&addr, timeout).map_err(|source| DialError::Connect { addr, source })?;
+    match opening::dial(socket, tls, hello.target_node, deadline).map_err(failed)? {
+        Some(socket) => greet(socket, addr, hello, own, deadline),
+        None if tls.settings().accept_plaintext => {
+            dial_from(None, addr, hello, own, time_left(deadline).map_err(failed)?)
+        }
+        None => Err(failed(io::Error::other("it hangs up on TLS: it has no [tls] in its config, or it is stopping"))),
+    }
+}
+
+fn greet(
+    socket: Socket,
+    addr: SocketAddr,
+    hello: &Hello,
+    own: &str,
+    deadline: Instant,
+) -> Result<(HelloReply, Socket), DialError> {
     let reply = say_hello(&socket, &hello.encode_from(own), deadline)
         .map_err(|source| DialError::Handshake { addr, source })?;
     if reply.status == HelloStatus::Ok {

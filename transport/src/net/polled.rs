@@ -49,6 +49,15 @@ impl PolledStream {
         }
     }
 
+    /// The next read asks the reactor first.
+    pub(super) fn wait_before_reading(&self) {
+        self.is_empty.set(true);
+    }
+
+    pub(super) fn poll_writable(&self, context: &Context<'_>) -> Poll<()> {
+        self.writable.poll(context)
+    }
+
     pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         send(&self.socket, slices)
     }
@@ -65,6 +74,21 @@ impl PolledStream {
     pub(super) fn shutdown(&self) {
         // It can only fail because there is no connection any more, which is the goal.
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Both);
+    }
+}
+
+/// A full socket takes 0 bytes.
+impl io::Write for &PolledStream {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.try_send(&[IoSlice::new(buf)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.try_send(slices)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

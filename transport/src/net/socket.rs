@@ -8,12 +8,16 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use super::encrypted::TlsStream;
 use super::transport::ByteStream;
+use crate::tls::Proof;
 
 /// A connection.
 pub enum Socket {
     /// A system socket.
     Tcp(TcpStream),
+    /// A system socket with TLS.
+    Tls(Box<TlsStream>),
     /// A stream of another transport.
     Own(Box<dyn ByteStream>),
 }
@@ -22,6 +26,7 @@ impl fmt::Debug for Socket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Tcp(stream) => stream.fmt(f),
+            Self::Tls(_) => f.write_str("Tls"),
             Self::Own(_) => f.write_str("Own"),
         }
     }
@@ -38,25 +43,34 @@ impl Socket {
     pub fn into_tcp(self) -> Option<TcpStream> {
         match self {
             Self::Tcp(stream) => Some(stream),
+            Self::Tls(_) | Self::Own(_) => None,
+        }
+    }
+
+    /// Who the other end has proved to be, if there is TLS.
+    pub fn proof(&self) -> Option<&Proof> {
+        if let Self::Tls(stream) = self { stream.proof() } else { None }
+    }
+
+    fn tcp(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Tcp(stream) => Some(stream),
+            Self::Tls(stream) => Some(stream.socket()),
             Self::Own(_) => None,
         }
     }
 
     /// From now on, small messages are sent at once.
     pub(super) fn set_nodelay(&self) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => stream.set_nodelay(true),
-            Self::Own(_) => Ok(()),
-        }
+        self.tcp().map_or(Ok(()), |stream| stream.set_nodelay(true))
     }
 
-    /// Reads some bytes before the deadline, which is `left` away; 0 at the end.
-    fn read_by(&self, buf: &mut [u8], deadline: Instant, left: Duration) -> io::Result<usize> {
+    /// Reads some bytes before the deadline; 0 at the end.
+    fn read_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
         match self {
-            Self::Tcp(stream) => {
-                let mut socket = stream;
-                stream.set_read_timeout(Some(left))?;
-                socket.read(buf)
+            Self::Tcp(stream) => read_tcp_by(stream, deadline, |mut socket| socket.read(buf)),
+            Self::Tls(stream) => {
+                stream.read_with(buf, |space| read_tcp_by(stream.socket(), deadline, |mut socket| socket.read(space)))
             }
             Self::Own(stream) => {
                 let read = wait_for(deadline, |context| stream.poll_read(context, buf))?;
@@ -69,17 +83,11 @@ impl Socket {
     /// hold the place for ever.
     pub(super) fn read_exact_by(&self, mut buf: &mut [u8], deadline: Instant) -> io::Result<()> {
         while !buf.is_empty() {
-            let left = time_left(deadline)?;
-            match self.read_by(buf, deadline, left) {
-                Ok(0) => {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the other end closed the connection"));
-                }
+            time_left(deadline)?;
+            match self.read_by(buf, deadline) {
+                Ok(0) => return Err(ended()),
                 Ok(n) => buf = &mut buf[n..],
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Platforms report a timeout differently; the next round notices that the deadline has passed.
-                Err(error)
-                    if matches!(self, Self::Tcp(_))
-                        && matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -93,6 +101,10 @@ impl Socket {
                 let mut socket = stream;
                 stream.set_write_timeout(Some(time_left(deadline)?))?;
                 socket.write_all(bytes)
+            }
+            Self::Tls(stream) => {
+                stream.socket().set_write_timeout(Some(time_left(deadline)?))?;
+                stream.write_all(bytes)
             }
             Self::Own(stream) => {
                 while !bytes.is_empty() {
@@ -113,6 +125,7 @@ impl Socket {
                 let _ = stream.set_nonblocking(true);
                 let _ = socket.write(bytes);
             }
+            Self::Tls(stream) => drop(stream.socket().set_nonblocking(true).and_then(|()| stream.write_all(bytes))),
             Self::Own(stream) => {
                 let _ = stream.poll_write(&mut Context::from_waker(Waker::noop()), &[IoSlice::new(bytes)]);
             }
@@ -121,20 +134,38 @@ impl Socket {
 
     /// The handshake is over: the connection's next owner waits as long as it likes.
     pub(super) fn clear_timeouts(&self) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => {
-                stream.set_write_timeout(None)?;
-                stream.set_read_timeout(None)
-            }
-            Self::Own(_) => Ok(()),
-        }
+        let Some(stream) = self.tcp() else { return Ok(()) };
+        stream.set_write_timeout(None)?;
+        stream.set_read_timeout(None)
     }
 
     /// Ends the connection; it fails only when the connection is over already.
     pub(super) fn shutdown(&self) {
         match self {
             Self::Tcp(stream) => drop(stream.shutdown(Shutdown::Both)),
+            Self::Tls(stream) => drop(stream.socket().shutdown(Shutdown::Both)),
             Self::Own(stream) => stream.shutdown(),
+        }
+    }
+}
+
+pub(super) fn ended() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "the other end closed the connection")
+}
+
+/// Reads or peeks before the deadline.
+pub(super) fn read_tcp_by(
+    stream: &TcpStream,
+    deadline: Instant,
+    mut read: impl FnMut(&TcpStream) -> io::Result<usize>,
+) -> io::Result<usize> {
+    use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
+    loop {
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
+        match read(stream) {
+            // Platforms report a timeout differently; the next round notices that the deadline has passed.
+            Err(error) if matches!(error.kind(), Interrupted | TimedOut | WouldBlock) => {}
+            read => return read,
         }
     }
 }
@@ -179,7 +210,7 @@ fn wait_for<T>(deadline: Instant, mut poll: impl FnMut(&mut Context<'_>) -> Poll
     }
 }
 
-fn time_left(deadline: Instant) -> io::Result<Duration> {
+pub(super) fn time_left(deadline: Instant) -> io::Result<Duration> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() {
         Err(io::Error::new(io::ErrorKind::TimedOut, "the other end did not finish the handshake in time"))

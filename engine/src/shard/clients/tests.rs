@@ -14,7 +14,7 @@ const CLIENT: u64 = 100;
 /// A shard with this many groups, and a client.
 fn with_client(groups: u64) -> Shard {
     let mut shard = started_with(groups);
-    assert!(shard.clients.add(CLIENT));
+    assert!(shard.clients.add(CLIENT, Some(synod_transport::tls::Access::Admin)));
     shard
 }
 

@@ -1,0 +1,140 @@
+//! How a client reaches the nodes: with TLS or without.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use synod_transport::Socket;
+use synod_transport::frame::Decoder;
+use synod_transport::net::encrypted::TlsStream;
+use synod_transport::net::listen::{DialError, dial_from, dial_tls};
+use synod_transport::tls::Tls;
+
+use super::{Client, ClientError, NodeClient, client_hello, lost};
+use crate::api::outcome::GroupId;
+use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
+
+/// A [`Cluster`] with the certificate to show to its nodes, if they want one.
+///
+/// ```no_run
+/// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let mut client = synod::client::Connector::read("cluster.toml".as_ref())?.client();
+/// let session = client.open_session(1)?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Connector {
+    cluster: Cluster,
+    tls: Option<Arc<Tls>>,
+}
+
+impl From<Cluster> for Connector {
+    /// Without TLS.
+    fn from(cluster: Cluster) -> Self {
+        Self { cluster, tls: None }
+    }
+}
+
+impl Deref for Connector {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
+}
+
+impl Connector {
+    /// Reads the certificates, if there are any. Each new connection uses them as they are by then.
+    ///
+    /// # Errors
+    /// When one of their files cannot be used.
+    pub fn new(ClusterConfig { cluster, tls }: ClusterConfig) -> Result<Self, ConfigError> {
+        let tls = tls.map(|tls| tls.load(cluster.id().unwrap_or(0), None)).transpose()?;
+        Ok(Self { cluster, tls: tls.map(Arc::new) })
+    }
+
+    /// Reads a cluster file, and the certificates that it names.
+    ///
+    /// # Errors
+    /// When one of the files cannot be used.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        Self::new(ClusterConfig::read(path)?)
+    }
+
+    /// A client of the cluster. It connects when it needs to.
+    pub fn client(&self) -> Client {
+        Client::of(self.clone())
+    }
+
+    /// What to tell a person if the client's own certificate ends soon.
+    pub fn warning(&self) -> Option<String> {
+        self.tls.as_ref()?.warning()
+    }
+
+    /// Connects to the shard of `group` on a node.
+    ///
+    /// # Errors
+    /// When the node does not answer or refuses.
+    pub fn connect(&self, member: Member, group: GroupId, timeout: Duration) -> Result<NodeClient, ClientError> {
+        let stream = match self.knock(member, group, timeout)?.map_err(|error| lost(member, error))? {
+            Socket::Tcp(stream) => Stream::Plain(stream.into()),
+            Socket::Tls(stream) => Stream::Tls(stream.into()),
+            Socket::Own(_) => unreachable!("clients have no other transport"),
+        };
+        Ok(NodeClient { member, stream, decoder: Decoder::new(), next_request: 1 })
+    }
+
+    /// Dials the shard of `group` on a node.
+    pub(super) fn knock(
+        &self,
+        member: Member,
+        group: GroupId,
+        timeout: Duration,
+    ) -> Result<Result<Socket, DialError>, ClientError> {
+        let id = self.id().ok_or_else(|| ClientError::Unknown("valid id".into()))?;
+        let hello = client_hello(id, member.node, group, self.shards);
+        let dial = |at, timeout| match &self.tls {
+            Some(tls) => {
+                tls.reload();
+                dial_tls(tls, at, &hello, "", timeout)
+            }
+            None => dial_from(None, at, &hello, "", timeout),
+        };
+        let dialled = hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))?;
+        Ok(dialled.map(|(_, socket)| socket))
+    }
+}
+
+/// A client's connection. A clone is the same connection.
+#[derive(Clone)]
+pub(super) enum Stream {
+    Plain(Arc<TcpStream>),
+    Tls(Arc<TlsStream>),
+}
+
+impl Stream {
+    pub(super) fn socket(&self) -> &TcpStream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => stream.socket(),
+        }
+    }
+
+    pub(super) fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(stream) => (&**stream).read(buf),
+            Self::Tls(stream) => stream.read(buf),
+        }
+    }
+
+    pub(super) fn write_all(&self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Plain(stream) => (&**stream).write_all(bytes),
+            Self::Tls(stream) => stream.write_all(bytes),
+        }
+    }
+}

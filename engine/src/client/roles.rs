@@ -1,0 +1,53 @@
+//! Which role each request needs. No arm is a wildcard: a new request does not compile until it has a role.
+
+use synod_transport::tls::Access;
+
+use super::log_requests::LogRequest;
+use super::protocol::Request;
+
+/// How the answer begins if a client lacks the role. Nothing was done then.
+pub(crate) const DENIED: &str = "permission denied";
+
+impl Request {
+    pub(crate) fn needs(&self) -> Access {
+        match self {
+            Self::Read { .. }
+            | Self::ReadPart { .. }
+            | Self::ReadPoint { .. }
+            | Self::Info { .. }
+            | Self::Membership { .. }
+            | Self::Groups { .. }
+            | Self::Introductions { .. } => Access::Read,
+            Self::Append { .. } | Self::AppendPart { .. } | Self::OpenSession { .. } | Self::CloseSession { .. } => {
+                Access::Write
+            }
+            Self::ChangeMembership { .. }
+            | Self::Introduce { .. }
+            | Self::Transfer { .. }
+            | Self::Trim { .. }
+            | Self::CreateGroup { .. }
+            | Self::DropGroup { .. }
+            | Self::PlaceGroup { .. } => Access::Admin,
+        }
+    }
+}
+
+impl LogRequest {
+    pub(crate) fn needs(&self) -> Access {
+        match self {
+            Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health => Access::Read,
+            // A place holds the log, and can fill the disk.
+            Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
+            Self::Keep { .. } => Access::Admin,
+        }
+    }
+}
+
+/// Why a client may not do something, if so.
+pub(crate) fn denial(has: Option<Access>, needs: Access) -> Option<String> {
+    match has {
+        Some(has) if has >= needs => None,
+        Some(has) => Some(format!("{DENIED}: this needs the role `{needs}`, and the certificate has `{has}`")),
+        None => Some(format!("{DENIED}: a node's certificate has no role")),
+    }
+}

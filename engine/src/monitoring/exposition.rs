@@ -1,0 +1,61 @@
+//! Families as text, in Prometheus's format or as OpenMetrics.
+
+use std::fmt;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text, text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
+
+use super::{Family, Value};
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+/// The content type and the text, for a client with this `Accept` header.
+pub(super) fn encode(families: Vec<Family>, accept: &str) -> (&'static str, String) {
+    let (mut registry, mut out) = (Registry::default(), String::new());
+    registry.register_collector(Box::new(Families(families)));
+    let kind = if accept.contains("application/openmetrics-text") {
+        text::encode(&mut out, &registry).map(|()| OPEN_METRICS)
+    } else {
+        prometheus_text::encode(&mut out, &registry).map(|()| prometheus_text::CONTENT_TYPE)
+    };
+    (kind.expect("a string takes all"), out)
+}
+
+#[derive(Debug)]
+struct Families(Vec<Family>);
+
+impl Collector for Families {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        for Family { name, help, samples } in &self.0 {
+            let kind = match samples.first() {
+                None => continue,
+                Some((_, Value::Counter(_))) => MetricType::Counter,
+                Some((_, Value::Gauge(_))) => MetricType::Gauge,
+                Some((_, Value::Histogram(_))) => MetricType::Histogram,
+            };
+            let mut family = encoder.encode_descriptor(name.trim_end_matches("_total"), help, None, kind)?;
+            for (labels, value) in samples {
+                if labels.is_empty() {
+                    encode_value(&mut family, value)?;
+                } else {
+                    encode_value(&mut family.encode_family(labels)?, value)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn encode_value(encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
+    match value {
+        Value::Counter(value) => encoder.encode_counter::<NoLabelSet, _, f64>(value, None),
+        Value::Gauge(value) => encoder.encode_gauge(value),
+        Value::Histogram(times) => {
+            // The library's sign for no upper end.
+            let buckets: Vec<_> = times.iter().map(|(end, count)| (end.min(f64::MAX), count)).collect();
+            encoder.encode_histogram::<NoLabelSet>(times.sum(), times.count(), &buckets, None)
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! The numbers by the names that Prometheus knows them by.
+
+use hdrhistogram::Histogram;
+
+use super::{GroupMetrics, GroupState, Metrics, ShardMetrics};
+
+/// The upper end of the first bucket, in nanoseconds. Each next one is twice as high, up to 10 s.
+const FIRST_NS: u64 = 10_000;
+const BUCKETS: usize = 21;
+/// The phases that are shown.
+pub(super) const PHASES: [&str; 8] = ["queue", "batch", "wal", "remote", "network", "quorum", "apply", "total"];
+
+/// All series of one name.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Family {
+    /// The name; that of a counter ends with `_total`.
+    pub name: &'static str,
+    /// What it means.
+    pub help: &'static str,
+    /// All have values of the same kind.
+    pub samples: Vec<Sample>,
+}
+
+/// One series: its labels, and its value.
+pub type Sample = (Vec<(&'static str, String)>, Value);
+
+/// The value of a series.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Value {
+    /// It only grows, until the next start.
+    Counter(f64),
+    /// It goes up and down.
+    Gauge(f64),
+    /// Times.
+    Histogram(Buckets),
+}
+
+/// Times by their length.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct Buckets {
+    /// The last one has no upper end.
+    counts: [u64; BUCKETS + 1],
+    sum: f64,
+}
+
+impl Buckets {
+    pub(super) fn of<'a>(histograms: impl IntoIterator<Item = &'a Histogram<u64>>) -> Self {
+        let mut buckets = Self::default();
+        for recorded in histograms.into_iter().flat_map(Histogram::iter_recorded) {
+            let (ns, count) = (recorded.value_iterated_to(), recorded.count_at_value());
+            buckets.counts[(0..BUCKETS).find(|at| ns <= FIRST_NS << at).unwrap_or(BUCKETS)] += count;
+            buckets.sum += ns as f64 / 1e9 * count as f64;
+        }
+        buckets
+    }
+
+    /// Each bucket's upper end in seconds, and how many times are in it and in no earlier one. The last end is infinite.
+    pub fn iter(&self) -> impl Iterator<Item = (f64, u64)> {
+        (0..BUCKETS).map(|at| (FIRST_NS << at) as f64 / 1e9).chain([f64::INFINITY]).zip(self.counts)
+    }
+
+    /// How many times there are.
+    pub fn count(&self) -> u64 {
+        self.counts.iter().sum()
+    }
+
+    /// Their sum in seconds, to within 1 %.
+    pub fn sum(&self) -> f64 {
+        self.sum
+    }
+
+    /// What was added after `earlier`.
+    pub(super) fn since(&self, earlier: &Self) -> Self {
+        let counts = std::array::from_fn(|at| self.counts[at].saturating_sub(earlier.counts[at]));
+        Self { counts, sum: (self.sum - earlier.sum).max(0.0) }
+    }
+
+    pub(super) fn mean(&self) -> Option<f64> {
+        (self.count() > 0).then(|| self.sum / self.count() as f64)
+    }
+
+    /// The upper end of the bucket that a quantile is in.
+    pub(super) fn bound(&self, quantile: f64) -> Option<f64> {
+        let (wanted, mut seen) = ((quantile * self.count() as f64).max(1.0), 0);
+        self.iter().find_map(|(end, count)| {
+            seen += count;
+            (seen as f64 >= wanted).then_some(end)
+        })
+    }
+}
+
+pub(super) fn family(name: &'static str, help: &'static str, samples: impl IntoIterator<Item = Sample>) -> Family {
+    Family { name, help, samples: samples.into_iter().collect() }
+}
+
+pub(super) fn gauge(value: impl Into<u64>) -> Value {
+    Value::Gauge(value.into() as f64)
+}
+
+fn counter(value: u64) -> Value {
+    Value::Counter(value as f64)
+}
+
+pub(super) fn plain(value: Value) -> Sample {
+    (Vec::new(), value)
+}
+
+fn by(label: &'static str, text: impl ToString, value: Value) -> Sample {
+    (vec![(label, text.to_string())], value)
+}
+
+impl ShardMetrics {
+    pub(super) fn phase(&self, name: &str) -> Option<&Histogram<u64>> {
+        self.phases.named().into_iter().find(|(of, _)| *of == name).map(|(_, histogram)| histogram)
+    }
+}
+
+impl Metrics {
+    /// What `/metrics` serves, but for the process's own numbers: for an embedder's registry.
+    pub fn families(&self) -> Vec<Family> {
+        let info = vec![
+            ("version", env!("CARGO_PKG_VERSION").into()),
+            ("cluster", self.cluster.clone()),
+            ("node", self.node.to_string()),
+        ];
+        let stuck = self
+            .shards
+            .iter()
+            .map(|of| (of.shard, of.log_stuck))
+            .chain(self.stuck_shards.iter().map(|shard| (*shard, true)));
+        let (peers, certificate) = (|| self.peers.iter(), self.certificate.as_ref());
+        let mut all = vec![
+            family("synod_build_info", "Which release and node this is.", [(info, gauge(true))]),
+            family("synod_ready", "Whether the node may take traffic.", [plain(gauge(self.unready().is_empty()))]),
+            family(
+                "synod_shard_stuck",
+                "Whether a shard's thread or log stands still.",
+                stuck.map(|(shard, is)| by("shard", shard, gauge(is))),
+            ),
+            family(
+                "synod_groups_without_leader",
+                "Groups of which this node knows no leader.",
+                [plain(gauge(self.groups_in(GroupState::NoLeader)))],
+            ),
+            family(
+                "synod_peer_connected",
+                "Whether all shards hear from a peer.",
+                peers().map(|of| by("peer", of.node, gauge(of.round_trip.is_ok()))),
+            ),
+            family(
+                "synod_peer_round_trip_seconds",
+                "The last heartbeat of the slowest shard.",
+                peers().filter_map(|of| {
+                    Some(by("peer", of.node, Value::Gauge(of.round_trip.as_ref().ok()?.as_secs_f64())))
+                }),
+            ),
+            family(
+                "synod_disk_free_bytes",
+                "Free room where the node's directory is.",
+                self.disk.map(|(free, _)| plain(gauge(free))),
+            ),
+            family(
+                "synod_disk_size_bytes",
+                "The size of the file system there.",
+                self.disk.map(|(_, size)| plain(gauge(size))),
+            ),
+            family(
+                "synod_connections_refused_total",
+                "Connections refused for who or what they are.",
+                [plain(counter(self.refused_connections))],
+            ),
+            family(
+                "synod_certificate_expiry_seconds",
+                "Time until the certificate in use ends.",
+                certificate.map(|of| by("file", &of.file, Value::Gauge(of.seconds_left as f64))),
+            ),
+            family(
+                "synod_tls_file_error",
+                "Whether a file of [tls] cannot be used as it is now.",
+                certificate.into_iter().flat_map(|of| &of.files).map(|(file, is)| by("file", file, gauge(*is))),
+            ),
+        ];
+        all.extend(self.shard_families());
+        all
+    }
+
+    /// By shard, so that no counter falls while one shard does not answer.
+    fn shard_families(&self) -> [Family; 9] {
+        let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
+            let samples = self.shards.iter().flat_map(|of| {
+                samples(of)
+                    .into_iter()
+                    .map(|(labels, value)| ([vec![("shard", of.shard.to_string())], labels].concat(), value))
+            });
+            family(name, help, samples)
+        };
+        let one = |name, help, value: fn(&ShardMetrics) -> Value| {
+            family(name, help, self.shards.iter().map(|of| by("shard", of.shard, value(of))))
+        };
+        [
+            several("synod_commit_phase_seconds", "Where entries spend their time at the leader.", |of| {
+                PHASES.map(|phase| by("phase", phase, Value::Histogram(Buckets::of(of.phase(phase))))).into()
+            }),
+            several("synod_proposals_failed_total", "Proposed entries that were not acknowledged.", |of| {
+                of.failed.iter().map(|(reason, count)| by("reason", reason, counter(*count))).collect()
+            }),
+            several("synod_groups", "Groups by what this node is to them.", |of| {
+                of.states.iter().map(|(state, count)| by("state", state.name(), gauge(*count))).collect()
+            }),
+            one("synod_log_sync_seconds", "Time until a frame of the log is durable.", |of| {
+                Value::Histogram(Buckets::of([&of.log_sync]))
+            }),
+            one("synod_proposals_total", "Proposed entries that have their outcome.", |of| counter(of.proposals)),
+            one("synod_leader_changes_total", "How often a group got a leader.", |of| counter(of.leader_changes)),
+            one("synod_log_bytes", "The size of the log.", |of| gauge(of.log_bytes)),
+            one("synod_log_limit_bytes", "The size at which proposals are refused.", |of| gauge(of.log_bytes_max)),
+            one("synod_checkpoint_age_seconds", "The age of the oldest outdated checkpoint.", |of| {
+                Value::Gauge(of.checkpoint_age.as_secs_f64())
+            }),
+        ]
+    }
+
+    /// What `/metrics/groups` serves: see [`Node::group_metrics`](crate::Node::group_metrics).
+    pub fn group_families(&self) -> Vec<Family> {
+        let each = |name, help, value: fn(&GroupMetrics) -> u64| {
+            let groups = self.shards.iter().flat_map(|shard| &shard.groups);
+            family(name, help, groups.map(|of| by("group", of.group, gauge(value(of)))))
+        };
+        vec![
+            each("synod_group_leader", "The node that leads, or 0.", |of| of.leader.unwrap_or(0)),
+            each("synod_group_first_index", "The first index in the log.", |of| of.first_index),
+            each("synod_group_next_index", "The index that the next entry gets.", |of| of.next_index),
+            each("synod_group_lag_slots", "Slots that this node knows it lacks.", |of| of.lag),
+            each("synod_group_log_bytes", "The group's share of the log.", |of| of.log_bytes),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_fall_into_their_buckets() {
+        let mut times = crate::metrics::histogram();
+        times.record_n(9_000, 98).unwrap();
+        let before = Buckets::of([&times]);
+        [30_000, 60_000_000_000].into_iter().for_each(|ns| times.record(ns).unwrap());
+        let all = Buckets::of([&times]);
+        assert_eq!([0.5, 0.99, 1.0].map(|quantile| all.bound(quantile).unwrap()), [1e-5, 4e-5, f64::INFINITY]);
+        assert!((30.0..30.3).contains(&all.since(&before).mean().unwrap()));
+        assert_eq!((before.since(&all).mean(), before.since(&all).bound(0.5)), (None, None));
+    }
+}

@@ -1,0 +1,173 @@
+//! The HTTP server, on a thread of its own. It only reads, and answers one request per connection.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use hyper::header::{ACCEPT, ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use super::history::{History, STEP};
+use super::{Metrics, exposition, page, process};
+use crate::config::hosts;
+
+/// With more connections the oldest is closed: idle ones cannot keep a health check out.
+const CONNECTIONS_MAX: usize = 64;
+const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
+const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// Threads that ask the shards and make the answers.
+const THREADS_MAX: usize = 4;
+const RETRY: Duration = Duration::from_secs(1);
+const TEXT: &str = "text/plain; charset=utf-8";
+
+/// Serves until it is dropped.
+pub(crate) struct Server(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+struct Site {
+    /// With true: for each group too.
+    measure: Box<dyn Fn(bool) -> Metrics + Send + Sync>,
+    history: Mutex<History>,
+}
+
+impl Server {
+    /// `bound` gets the address once the port is ours.
+    pub(crate) fn start(
+        address: SocketAddr,
+        bound: Arc<OnceLock<SocketAddr>>,
+        measure: impl Fn(bool) -> Metrics + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.max_blocking_threads(THREADS_MAX).thread_name("synod-metrics").enable_all().build()?;
+        let site = Arc::new(Site { measure: Box::new(measure), history: Mutex::default() });
+        runtime.spawn(async move {
+            let listener = bind(address).await;
+            let address = bound.get_or_init(|| listener.local_addr().unwrap_or(address));
+            tracing::info!("metrics and the status page are at http://{address}/");
+            tokio::spawn(Arc::clone(&site).keep_history());
+            site.accept(listener).await;
+        });
+        let (stop, stopped) = oneshot::channel();
+        let thread =
+            std::thread::Builder::new().name("synod-metrics".into()).spawn(move || drop(runtime.block_on(stopped)))?;
+        Ok(Self(Some((stop, thread))))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            let _ = thread.join();
+        }
+    }
+}
+
+async fn bind(address: SocketAddr) -> TcpListener {
+    let (address, mut is_told) = (hosts::show(address), false);
+    loop {
+        match TcpListener::bind(&address).await {
+            Ok(listener) => return listener,
+            Err(error) if !std::mem::replace(&mut is_told, true) => {
+                tracing::warn!(address, %error, "no metrics for now: free the port, or set another `listen` in [metrics]");
+            }
+            Err(_) => {}
+        }
+        sleep(RETRY).await;
+    }
+}
+
+impl Site {
+    fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn keep_history(self: Arc<Self>) {
+        loop {
+            let site = Arc::clone(&self);
+            if let Ok(metrics) = spawn_blocking(move || (site.measure)(false)).await {
+                self.history().note(Instant::now(), &metrics);
+            }
+            sleep(STEP).await;
+        }
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        let mut open: Vec<AbortHandle> = Vec::new();
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                // Most likely too many files are open.
+                sleep(RETRY).await;
+                continue;
+            };
+            open.retain(|task| !task.is_finished());
+            if open.len() == CONNECTIONS_MAX {
+                open.remove(0).abort();
+            }
+            let site = Arc::clone(&self);
+            let service = service_fn(move |request| Arc::clone(&site).answer(request.map(drop)));
+            let mut http = http1::Builder::new();
+            let served = http
+                .keep_alive(false)
+                .half_close(true)
+                .max_buf_size(REQUEST_BYTES_MAX)
+                .serve_connection(TokioIo::new(stream), service);
+            open.push(tokio::spawn(timeout(CONNECTION_TIME_MAX, served)).abort_handle());
+        }
+    }
+
+    fn answer(self: Arc<Self>, request: Request<()>) -> oneshot::Receiver<Response<String>> {
+        let (tell, told) = oneshot::channel();
+        spawn_blocking(move || {
+            // No work for a connection that was closed while it waited.
+            if tell.is_closed() {
+                return;
+            }
+            let (status, (kind, body)) = self.route(&request);
+            let response = Response::builder()
+                .status(status)
+                .header(CONTENT_TYPE, kind)
+                .header(ALLOW, "GET, HEAD")
+                .header(CACHE_CONTROL, "no-store")
+                .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
+                .header(CONTENT_SECURITY_POLICY, "default-src 'none'; style-src 'unsafe-inline'");
+            let _ = tell.send(response.body(body).expect("the headers are constant"));
+        });
+        told
+    }
+
+    fn route(&self, request: &Request<()>) -> (StatusCode, (&'static str, String)) {
+        let text = |status, text: &str| (status, (TEXT, format!("{text}\n")));
+        let check = |wrong: Vec<String>| {
+            if wrong.is_empty() {
+                text(StatusCode::OK, "ok")
+            } else {
+                text(StatusCode::SERVICE_UNAVAILABLE, &wrong.join("\n"))
+            }
+        };
+        let accept = request.headers().get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+        let expose = |families| (StatusCode::OK, exposition::encode(families, accept));
+        match request.uri().path() {
+            _ if !matches!(*request.method(), Method::GET | Method::HEAD) => {
+                text(StatusCode::METHOD_NOT_ALLOWED, "use GET")
+            }
+            "/healthz" => check((self.measure)(false).unhealthy()),
+            "/readyz" => check((self.measure)(false).unready()),
+            "/metrics" => expose((self.measure)(false).families().into_iter().chain(process::families()).collect()),
+            "/metrics/groups" => expose((self.measure)(true).group_families()),
+            "/" => {
+                let metrics = (self.measure)(false);
+                (StatusCode::OK, ("text/html; charset=utf-8", page::render(&metrics, &self.history())))
+            }
+            _ => text(StatusCode::NOT_FOUND, "there are /, /metrics, /metrics/groups, /healthz and /readyz"),
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! Follows the files of `[tls]` while the node runs, and says what is wrong with them.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use synod_transport::tls::Tls;
+
+use super::telling::Refusals;
+use super::{Node, spawn};
+use crate::clock::now_ns;
+use crate::monitoring::CertificateMetrics;
+use crate::node::mailbox::Mail;
+
+const LOOK: Duration = Duration::from_secs(1);
+
+impl Node {
+    pub(super) fn watch_certificates(&mut self) {
+        let Some(tls) = self.shared.tls.clone() else { return };
+        if tls.settings().accept_plaintext {
+            tracing::warn!("`accept_plaintext` lets anybody in: take it out once all nodes and clients have TLS");
+        }
+        let (shared, posts, told) = (Arc::clone(&self.shared), self.posts.clone(), Refusals::default());
+        self.threads.push(spawn("synod-certs", move || {
+            while !shared.ended.load(Ordering::Relaxed) {
+                if tls.reload() {
+                    tracing::info!("the files of [tls] have changed and are in use: the certificate {}", tls.expiry());
+                    posts.iter().for_each(|post| post.send_wait(Mail::Revoked));
+                }
+                for problem in problems(&tls).iter().filter(|problem| told.is_news(problem, now_ns())) {
+                    tracing::warn!("{problem}");
+                }
+                std::thread::park_timeout(LOOK);
+            }
+        }));
+    }
+}
+
+fn problems(tls: &Tls) -> Vec<String> {
+    let told =
+        |error| format!("{error}. The node goes on with what it read before, and would not start again: mend the file");
+    tls.errors().into_iter().map(told).chain(tls.warning()).collect()
+}
+
+pub(super) fn metrics(tls: &Tls) -> CertificateMetrics {
+    let (settings, errors) = (tls.settings(), tls.errors());
+    let files = [&settings.certificate, &settings.key, &settings.ca].into_iter().chain(&settings.revoked);
+    CertificateMetrics {
+        file: settings.certificate.display().to_string(),
+        seconds_left: tls.expiry().seconds_left(),
+        files: files.map(|file| (file.display().to_string(), errors.iter().any(|error| error.file == *file))).collect(),
+        problems: problems(tls),
+    }
+}

@@ -1,0 +1,131 @@
+//! Gathers a node's [`Metrics`] from its shards, in time even if one of them is stuck.
+
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::{Node, Shared, certificates};
+use crate::api::shard_map::Target;
+use crate::client::log_requests::{NodeHealth, PeerInfo};
+use crate::monitoring::server::Server;
+use crate::monitoring::{Metrics, PeerMetrics, ShardMetrics, Stage};
+use crate::node::mailbox::{Mail, Post};
+use crate::shard::request::ShardRequest;
+
+/// Less than the second that Kubernetes gives a probe by default.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// The shards that owe an answer. They are not asked again until it has come, or their mailboxes would fill.
+pub(super) type Overdue = Vec<(usize, Receiver<ShardMetrics>)>;
+
+impl Node {
+    /// The node's numbers now. This waits for the shards, for at most half a second: never call it on one of them.
+    pub fn metrics(&self) -> Metrics {
+        self.shared.metrics(&self.posts, false)
+    }
+
+    /// Like [`Node::metrics`], with the numbers of each group.
+    pub fn group_metrics(&self) -> Metrics {
+        self.shared.metrics(&self.posts, true)
+    }
+
+    /// A node that cannot be watched still runs.
+    pub(super) fn serve_metrics(&mut self) {
+        let Some(config) = self.shared.config.metrics.as_ref().filter(|config| config.enabled) else { return };
+        let (shared, posts, bound) =
+            (Arc::clone(&self.shared), self.posts.clone(), Arc::clone(&self.shared.metrics_address));
+        let server = Server::start(config.listen, bound, move |each_group| shared.metrics(&posts, each_group));
+        self.server = server.inspect_err(|error| tracing::warn!(%error, "the server of metrics cannot start")).ok();
+    }
+}
+
+impl Shared {
+    fn stage(&self) -> Stage {
+        match [&self.stopping, &self.started].map(|flag| flag.load(Ordering::Relaxed)) {
+            [true, _] => Stage::Stopping,
+            [_, true] => Stage::Running,
+            _ => Stage::Starting,
+        }
+    }
+
+    fn metrics(&self, posts: &[Post], each_group: bool) -> Metrics {
+        let asked = if self.stage() == Stage::Running { posts } else { &[] };
+        let (shards, mut stuck_shards) = self.ask_shards(asked, each_group);
+        let stage = self.stage();
+        if stage == Stage::Stopping {
+            // Its shards have ended in the meantime.
+            stuck_shards.clear();
+        }
+        let peer = |PeerInfo { node, address, away, .. }| {
+            let times: Option<Vec<Duration>> =
+                shards.iter().map(|shard| shard.round_trips.get(&node).copied()).collect();
+            let why = away.map_or("no heartbeat is answered".into(), |(_, why)| why);
+            PeerMetrics { node, address, round_trip: times.and_then(|times| times.into_iter().max()).ok_or(why) }
+        };
+        let disk = rustix::fs::statvfs(&self.config.dir).ok();
+        Metrics {
+            cluster: self.config.cluster.clone(),
+            node: self.config.node,
+            dir: self.config.dir.clone(),
+            stage: if asked.is_empty() && stage == Stage::Running { Stage::Starting } else { stage },
+            peers: self.peers_away().into_iter().map(peer).collect(),
+            shards,
+            stuck_shards,
+            disk: disk
+                .map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)).into()),
+            certificate: self.tls.as_deref().map(certificates::metrics),
+            refused_connections: self.refused.load(Ordering::Relaxed),
+        }
+    }
+
+    /// The answers, and the shards that gave none.
+    fn ask_shards(&self, posts: &[Post], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
+        let (deadline, overdue) =
+            (Instant::now() + PATIENCE, || self.overdue.lock().unwrap_or_else(PoisonError::into_inner));
+        overdue().retain(|(_, told)| matches!(told.try_recv(), Err(TryRecvError::Empty)));
+        let (mut asked, mut unsent) = (Overdue::new(), Vec::new());
+        for (shard, post) in posts.iter().enumerate() {
+            let (tell, told) = mpsc::channel();
+            asked.push((shard, told));
+            if overdue().iter().all(|(of, _)| *of != shard) {
+                let reply = Box::new(move |metrics| drop(tell.send(metrics)));
+                unsent.push((post, Mail::Ask(Target::Shard(shard), ShardRequest::Metrics { each_group, reply })));
+            }
+        }
+        // A shard with a full mailbox may just be busy.
+        loop {
+            unsent = unsent.into_iter().filter_map(|(post, mail)| Some((post, *post.send(mail).err()?))).collect();
+            if unsent.iter().all(|(post, _)| post.is_closed()) || deadline <= Instant::now() {
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        drop(unsent);
+        let (mut answers, mut stuck) = (Vec::new(), Vec::new());
+        for (shard, told) in asked {
+            if let Ok(answer) = told.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                answers.push(answer);
+            } else {
+                stuck.push(shard);
+                overdue().push((shard, told));
+            }
+        }
+        (answers, stuck)
+    }
+
+    pub(super) fn health(&self, posts: &[Post], lone_write: &str) -> NodeHealth {
+        let metrics = self.metrics(posts, false);
+        NodeHealth {
+            version: env!("CARGO_PKG_VERSION").into(),
+            lone_write: lone_write.into(),
+            certificate_not_after: self.tls.as_ref().map(|tls| tls.expiry().not_after()),
+            metrics: self.metrics_address.get().map(ToString::to_string),
+            problems: metrics
+                .stuck()
+                .into_iter()
+                .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
+                .collect(),
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! What a shard counts, and what it shows to [`monitoring`](crate::monitoring).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hdrhistogram::Histogram;
+
+use super::Shard;
+use crate::api::outcome::{ProposeError, Rejection};
+use crate::metrics::histogram;
+use crate::monitoring::{GroupMetrics, GroupState, ShardMetrics};
+
+/// A replica that lacks no more slots than this has caught up: under load it always lacks a few.
+const LAG_MAX: u64 = 64;
+/// The same for entries that a state machine still has to get from the log.
+const REPLAY_MAX: u64 = 1024;
+/// How many groups in trouble a shard names.
+const TROUBLED_MAX: usize = 20;
+/// Why proposals fail. All are shown from the start: a rate needs the 0 before the first.
+const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "superseded", "unknown"];
+
+/// Counts since the start.
+pub(super) struct Measures {
+    pub(super) started_ns: u64,
+    pub(super) log_sync: Histogram<u64>,
+    pub(super) leader_changes: u64,
+    proposals: u64,
+    failed: BTreeMap<&'static str, u64>,
+}
+
+impl Default for Measures {
+    fn default() -> Self {
+        let failed = REASONS.map(|reason| (reason, 0)).into();
+        Self { started_ns: 0, log_sync: histogram(), leader_changes: 0, proposals: 0, failed }
+    }
+}
+
+impl Measures {
+    /// So many entries have their outcome.
+    pub(super) fn count(&mut self, entries: u32, error: Option<ProposeError>) {
+        self.proposals += u64::from(entries);
+        let reason = match error {
+            None | Some(ProposeError::Duplicate) => return,
+            Some(ProposeError::Rejected(Rejection::NotLeader { .. })) => "not_leader",
+            Some(ProposeError::Rejected(Rejection::Overloaded { .. })) => "overloaded",
+            Some(ProposeError::Rejected(_)) => "refused",
+            Some(ProposeError::OutOfSession | ProposeError::SessionExpired) => "session",
+            Some(ProposeError::Superseded) => "superseded",
+            Some(ProposeError::Unknown) => "unknown",
+        };
+        *self.failed.entry(reason).or_default() += u64::from(entries);
+    }
+}
+
+impl Shard {
+    /// Only copies: buckets and text are made on the caller's thread.
+    pub(super) fn metrics(&self, each_group: bool) -> ShardMetrics {
+        let connected = self.peers.iter().filter(|peer| peer.connection.is_some() && !peer.lost);
+        let mut metrics = ShardMetrics {
+            shard: self.shard.0,
+            phases: self.phases.clone(),
+            log_sync: self.measures.log_sync.clone(),
+            proposals: self.measures.proposals,
+            failed: self.measures.failed.clone(),
+            leader_changes: self.measures.leader_changes,
+            states: GroupState::ALL.iter().map(|state| (*state, 0)).collect(),
+            leaders: BTreeMap::new(),
+            groups: Vec::new(),
+            log_bytes: self.writer.bytes_live(),
+            log_bytes_max: self.writer.bytes_max(),
+            log_stuck: self.wal_stuck(),
+            lacks_room: None,
+            checkpoint_age: Duration::ZERO,
+            round_trips: connected
+                .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
+                .collect(),
+        };
+        for (at, group) in (0..).zip(&self.groups).filter(|(_, group)| group.kind.is_visible() && !group.ending) {
+            let (leader, lag, checkpoints) = (self.leader_of(at), group.replica.lag(), &group.checkpoints);
+            let replays = group.feeding && group.apply.next_index.saturating_sub(group.machine_next) > REPLAY_MAX;
+            let state = match leader {
+                None => GroupState::NoLeader,
+                _ if lag > LAG_MAX
+                    || replays
+                    || checkpoints.away
+                    || checkpoints.lacks
+                    || checkpoints.fetch.is_some() =>
+                {
+                    GroupState::CatchingUp
+                }
+                Some(leader) if leader == self.node => GroupState::Leader,
+                _ if group.replica.votes() => GroupState::Follower,
+                _ => GroupState::Learner,
+            };
+            *metrics.states.entry(state).or_default() += 1;
+            if let Some(leader) = leader {
+                *metrics.leaders.entry(leader).or_default() += 1;
+            }
+            metrics.lacks_room = metrics.lacks_room.or_else(|| self.lack_of_room(at));
+            if let Some(since_ns) = checkpoints.outdated_since_ns() {
+                let age_ns = self.now_ns.saturating_sub(since_ns.max(self.measures.started_ns));
+                metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));
+            }
+            if each_group || state.is_trouble() && metrics.groups.len() < TROUBLED_MAX {
+                metrics.groups.push(GroupMetrics {
+                    group: group.names.id,
+                    state,
+                    leader,
+                    lag,
+                    first_index: group.first_index(),
+                    next_index: group.apply.next_index,
+                    log_bytes: group.kept_bytes(),
+                });
+            }
+        }
+        metrics
+    }
+}

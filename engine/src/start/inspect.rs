@@ -1,0 +1,244 @@
+//! Looks into a node's directory, whether the node runs or not. Nothing is changed, and no lock is kept.
+//!
+//! Logs are read by the code of recovery, so the verdict here is the one that a start would come to.
+
+mod record;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+
+use synod_wal::disk::FileSource;
+use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, Visit, recover};
+
+pub use record::Record;
+
+use crate::api::groups::{directory_group, name_of};
+use crate::api::outcome::GroupId;
+use crate::config::Config;
+use crate::data_dir::error::DirectoryError;
+use crate::data_dir::meta::{self, MetaV8};
+use crate::shard::recovery::Recoverer;
+
+/// How often a log is read at most, while its node writes.
+const TRIES: usize = 3;
+
+/// A node's directory.
+pub struct Inspector {
+    path: PathBuf,
+    meta: MetaV8,
+    is_running: bool,
+}
+
+/// What is in a shard's log.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct LogSurvey {
+    /// The shard.
+    pub shard: usize,
+    /// The sequence of the last frame with records that was read.
+    pub last_frame: u64,
+    /// Records and their bytes, by kind.
+    pub kinds: BTreeMap<&'static str, Usage>,
+    /// The same by the uid of their group.
+    pub groups: BTreeMap<u128, Usage>,
+    /// How far each segment is filled, in bytes, by generation.
+    pub segments: BTreeMap<u64, u64>,
+    /// Why it must not be voted with, or cannot be read.
+    pub damage: Option<String>,
+    /// What is to be said about its end, though it is no damage.
+    pub note: Option<String>,
+    numbers: HashMap<u128, GroupId>,
+}
+
+/// Some records.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct Usage {
+    /// How many.
+    pub records: u64,
+    /// Their bytes, with headers.
+    pub bytes: u64,
+}
+
+impl LogSurvey {
+    /// The group or directory with this uid; `None` if it was dropped.
+    pub fn group(&self, uid: u128) -> Option<GroupId> {
+        self.numbers.get(&uid).copied()
+    }
+
+    /// The same in words.
+    pub fn name(&self, uid: u128) -> String {
+        self.group(uid).map_or_else(|| format!("dropped {uid:032x}"), name_of)
+    }
+}
+
+impl Inspector {
+    /// Reads what the directory says about itself.
+    ///
+    /// # Errors
+    /// If it is not a node's, or that file is damaged.
+    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+        meta::peek(path).map(|(meta, is_running)| Self { path: path.to_owned(), meta, is_running })
+    }
+
+    /// How many shards it has.
+    pub fn shards(&self) -> usize {
+        self.meta.logs.len()
+    }
+
+    /// Whose it is: names and values, for people.
+    pub fn facts(&self) -> Vec<(&'static str, String)> {
+        let meta = &self.meta;
+        let mut facts = vec![
+            ("cluster", format!("{:032x}", meta.cluster)),
+            ("node", meta.node.to_string()),
+            ("running", self.is_running.to_string()),
+            ("format", meta::FORMAT.to_string()),
+            ("incarnation", format!("{:032x}", meta.incarnation)),
+            ("starts", meta.boot.to_string()),
+            ("groups", meta.groups.to_string()),
+            ("phase_2", meta.phase_2.to_string()),
+            ("witness", meta.witness.to_string()),
+            ("replacement", meta.replacement.to_string()),
+            ("shards", self.shards().to_string()),
+            ("first_shards", meta.first.len().to_string()),
+            ("era", meta.era.to_string()),
+        ];
+        for (shard, ids) in meta.logs.iter().enumerate() {
+            facts.push(("log", format!("{:032x} in {}", ids.log, meta::log_dir(&self.logs(), shard).display())));
+        }
+        facts.extend(
+            meta.moved.iter().map(|moved| ("moved", format!("group {} to shard {}", moved.group, moved.shard))),
+        );
+        facts
+    }
+
+    fn logs(&self) -> PathBuf {
+        meta::era_dir(&self.path, self.meta.era)
+    }
+
+    fn scan(&self, shard: usize, visit: &mut Visit<'_>) -> Result<Recovery, RecoverError> {
+        let dir = meta::log_dir(&self.logs(), shard);
+        if dir.try_exists().is_ok_and(|is_there| !is_there) {
+            return Ok(Recovery::empty());
+        }
+        // The size only says which unused files could serve again.
+        let expect = Expect { shard: shard as u32, incarnation: self.meta.logs[shard].log, segment_bytes: 0 };
+        recover(&mut FileSource::new(dir), expect, visit)
+    }
+
+    /// Reads and checks a shard's whole log. `progress` hears how many bytes of records were read.
+    ///
+    /// # Panics
+    /// If there is no such shard.
+    pub fn survey(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> LogSurvey {
+        let mut tries: Vec<(LogSurvey, String)> = Vec::new();
+        for _ in 0..TRIES {
+            // What is written or freed while it is read looks like damage too, but never twice at one place.
+            match self.survey_once(shard, progress) {
+                (survey, Some(place)) if self.is_running && tries.iter().all(|(_, before)| *before != place) => {
+                    tries.push((survey, place))
+                }
+                (survey, _) => return survey,
+            }
+        }
+        let (furthest, _) = tries.into_iter().max_by_key(|(survey, _)| survey.last_frame).expect("there were tries");
+        let note = "the node is writing, so what comes after that frame is not checked: stop it to check all";
+        LogSurvey { damage: None, note: Some(note.into()), ..furthest }
+    }
+
+    /// Also returns where the reading failed, if it did.
+    fn survey_once(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> (LogSurvey, Option<String>) {
+        let (mut survey, mut recoverer, mut bytes) =
+            (LogSurvey { shard, ..LogSurvey::default() }, Recoverer::default(), 0);
+        let scanned = self.scan(shard, &mut |place, frame, header, body| {
+            recoverer.note(place, header, body);
+            for usage in [
+                survey.kinds.entry(record::kind_name(header)).or_default(),
+                survey.groups.entry(header.uid).or_default(),
+            ] {
+                usage.records += 1;
+                usage.bytes += u64::from(place.bytes);
+            }
+            survey.segments.insert(place.generation, place.offset + u64::from(place.bytes));
+            bytes += u64::from(place.bytes);
+            if std::mem::replace(&mut survey.last_frame, frame) != frame {
+                progress(bytes);
+            }
+        });
+        let hole = self.name_groups(&mut survey, &mut recoverer);
+        let recovery = match scanned {
+            Ok(recovery) => recovery,
+            Err(error) => {
+                let place = if let RecoverError::Damaged { file, offset, .. } = &error {
+                    format!("{file} {offset}")
+                } else {
+                    error.to_string()
+                };
+                return (LogSurvey { damage: Some(error.to_string()), ..survey }, Some(place));
+            }
+        };
+        if let (Verdict::TornTail { file, offset }, false) = (&recovery.verdict, self.is_running) {
+            survey.note =
+                Some(format!("{file} has a torn tail at byte {offset}, as after a crash: a start cuts it off"));
+        }
+        let is_lost = recovery.segments.is_empty() && meta::was_opened(&self.logs(), shard).unwrap_or(true);
+        survey.damage = meta::suspect_reason(&self.logs(), shard)
+            .unwrap_or_else(|error| Some(error.to_string()))
+            .or(is_lost.then(|| "its log is lost: it was opened once, and has no segments now".into()))
+            .or(recoverer.malformed.map(|(at, _)| {
+                format!("this release cannot read the record at byte {} of segment {}", at.offset, at.generation)
+            }))
+            .or(hole);
+        (survey, None)
+    }
+
+    /// Finds the numbers of the groups. Returns which slot is missing, if one of them lacks any.
+    fn name_groups(&self, survey: &mut LogSurvey, recoverer: &mut Recoverer) -> Option<String> {
+        let meta = &self.meta;
+        let config = Config {
+            groups: meta.groups,
+            shards: self.shards(),
+            first_shards: Some(meta.first.len()),
+            ..Config::new(meta.cluster, meta.node, "", Vec::new())
+        };
+        let directories =
+            (0..meta.first.len() as u64).map(|number| (config.directory_uid(number), directory_group(number)));
+        let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
+        let mut left: Vec<_> =
+            (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();
+        let mut missing = None;
+        while let Some((uid, group)) = left.pop() {
+            if survey.groups.contains_key(&uid) && survey.numbers.insert(uid, group).is_none() {
+                let (_, found, hole) = recoverer.finish_up_to_hole(uid);
+                left.extend(
+                    found.apply.directory.iter().map(|(slot, made)| (config.uid_of_group(made.id, slot), made.id)),
+                );
+                // What is left of a group that is on another shard counts for nothing.
+                let moved = meta.moved.iter().find(|moved| moved.group == group);
+                if moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize) == survey.shard {
+                    missing = missing.or(hole.map(|slot| format!("slot {slot} of {} is missing", name_of(group))));
+                }
+            }
+        }
+        missing
+    }
+
+    /// Shows `visit` the records of a log in their order, as far as they were surveyed.
+    ///
+    /// # Errors
+    /// If they can no longer be read that far.
+    pub fn records(&self, survey: &LogSurvey, visit: &mut dyn FnMut(&Record<'_>)) -> Result<(), String> {
+        let mut reached = 0;
+        let scanned = self.scan(survey.shard, &mut |place, frame, header, body| {
+            reached = frame;
+            if frame <= survey.last_frame {
+                visit(&Record { place, frame, header, body });
+            }
+        });
+        match scanned {
+            Err(_) if reached < survey.last_frame => Err("the log has changed while it was read: try again".into()),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! A record of the log, in words.
+
+use std::fmt;
+
+use synod_core::Ballot;
+use synod_wal::ops::RecordPlace;
+use synod_wal::record::RecordHeader;
+
+use crate::api::batch::Batch;
+use crate::codec::wire::kind;
+use crate::state::configuration;
+use crate::state::payload::{BATCH, BATCH_STUB, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB};
+use crate::state::sessions::command::is_of_users;
+
+/// An intact record. It is displayed as its kind, then `name=value` pairs.
+pub struct Record<'a> {
+    pub(super) place: RecordPlace,
+    pub(super) frame: u64,
+    pub(super) header: &'a RecordHeader,
+    pub(super) body: &'a [u8],
+}
+
+pub(super) fn kind_name(header: &RecordHeader) -> &'static str {
+    match header.kind {
+        kind::ACCEPT => "accept",
+        kind::PROMISE => "promise",
+        kind::LEARNED => "learned",
+        kind::CHOSEN => "chosen",
+        kind::SUMMARY => "summary",
+        kind::ARRIVAL => "arrival",
+        kind::READABLE => "readable",
+        kind::BASE => "base",
+        kind::KEPT => "kept",
+        _ => "unknown",
+    }
+}
+
+impl Record<'_> {
+    /// The uid of its group.
+    pub fn uid(&self) -> u128 {
+        self.header.uid
+    }
+
+    /// The slot, if it holds a value.
+    pub fn slot(&self) -> Option<u64> {
+        matches!(self.header.kind, kind::ACCEPT | kind::LEARNED | kind::KEPT).then_some(self.header.numbers[0])
+    }
+
+    /// The entries, if its value is a batch of them.
+    pub fn entries(&self) -> Option<Batch<'_>> {
+        self.slot().filter(|_| self.header.flags == BATCH && is_of_users(BATCH, self.header.numbers[5]))?;
+        Batch::decode(self.body).ok()
+    }
+
+    fn value(&self) -> String {
+        let [.., session, sequence] = self.header.numbers;
+        let entries = self.header.entries;
+        match self.header.flags {
+            NOOP => "no-op".into(),
+            EPOCH_START => "epoch-start".into(),
+            BATCH if !is_of_users(BATCH, session) => "command".into(),
+            BATCH if session > 0 => format!("batch entries={entries} session={session} sequence={sequence}"),
+            BATCH => format!("batch entries={entries}"),
+            CONFIGURATION => {
+                let voters = configuration::decode(self.body)
+                    .map(|of| of.voters.iter().map(|voter| voter.node.to_string()).collect::<Vec<_>>());
+                format!("configuration voters={}", voters.unwrap_or_default().join(","))
+            }
+            PART => "part".into(),
+            BATCH_STUB | PART_STUB => "stub".into(),
+            _ => "unknown".into(),
+        }
+    }
+}
+
+impl fmt::Display for Record<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [slot, ballot, _, _, chosen, ..] = self.header.numbers;
+        let ballot = Ballot::unpack(ballot);
+        f.write_str(kind_name(self.header))?;
+        match self.header.kind {
+            kind::ACCEPT => write!(f, " slot={slot} ballot={ballot} chosen={chosen} value={}", self.value())?,
+            kind::LEARNED | kind::KEPT => write!(f, " slot={slot} value={}", self.value())?,
+            kind::PROMISE => write!(f, " ballot={ballot} chosen={chosen}")?,
+            kind::CHOSEN => write!(f, " chosen={chosen}")?,
+            kind::SUMMARY => write!(f, " applied={slot} promised={ballot} chosen={chosen}")?,
+            _ => {}
+        }
+        let RecordPlace { generation, offset, bytes } = self.place;
+        write!(f, " frame={} segment={generation} offset={offset} bytes={bytes}", self.frame)
+    }
+}

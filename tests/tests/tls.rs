@@ -1,0 +1,213 @@
+//! Real nodes with TLS: who gets in, what each may do, and certificates that change.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, SystemTime};
+
+use synod::client::protocol::{ReplyV1, Request};
+use synod::client::{Client, Connector};
+use synod::tls::{Access, DevAuthority, Principal};
+use synod::{ClusterConfig, Config, Entries, Keep, MembershipChange, TlsConfig};
+use synod_sim::{Cluster, PATIENCE, hello, http_get, wait_until};
+use synod_transport::net::listen::dial_tls;
+use synod_transport::tls::{Settings, Tls};
+use synod_transport::{Decoder, Role, Socket, encode_frame};
+
+/// The kind of a request's frame.
+const CLIENT_REQUEST: u8 = 7;
+
+/// Makes a certificate in the cluster's directory.
+fn certify(config: &Config, principal: Principal) -> TlsConfig {
+    let dir = config.dir.with_file_name("certs");
+    DevAuthority::open(&dir).unwrap().issue(config.cluster().id().unwrap(), principal).unwrap();
+    TlsConfig::dev(&dir, principal)
+}
+
+fn start(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(nodes, |config| {
+        let mut tls = certify(config, Principal::Node(config.node));
+        std::fs::write(tls.revoked.insert(config.dir.with_file_name("revoked")), "").unwrap();
+        config.tls = Some(tls);
+    });
+    commit(&cluster, 1);
+    cluster
+}
+
+fn commit(cluster: &Cluster, sequence: u64) {
+    cluster.commit(1, 1, sequence, &Entries::one(b"entry").unwrap());
+}
+
+fn connector(cluster: &Cluster, access: Access) -> Connector {
+    let config = &cluster.configs[0];
+    Connector::new(ClusterConfig::new(config.cluster(), Some(certify(config, Principal::Client(access))))).unwrap()
+}
+
+fn says<T>(result: Result<T, impl ToString>, words: &str) {
+    let text = result.err().unwrap_or_else(|| panic!("it should fail with {words}")).to_string();
+    assert!(text.contains(words), "{text} should say {words}");
+}
+
+fn wait_problem(cluster: &Cluster, words: &str) {
+    wait_until(words, || cluster.nodes[0].as_ref().unwrap().metrics().problems().concat().contains(words));
+}
+
+#[test]
+fn each_role_may_do_its_part_and_no_more() {
+    let cluster = start(1);
+    let [mut reader, mut writer, mut admin] =
+        [Access::Read, Access::Write, Access::Admin].map(|role| connector(&cluster, role).client());
+    let (session, entries) = (writer.open_session(1).unwrap(), Entries::one(b"mine").unwrap());
+    says(reader.open_session(1), "needs the role `write`, and the certificate has `read`");
+    says(reader.append(1, session, 1, &entries), "`write`");
+    says(reader.append(1, session, 1, &Entries::one(&vec![0; 2 << 20]).unwrap()), "`write`");
+    let mut appender = reader.appender(1, session, 1);
+    says(appender.append(&entries).and_then(|_| appender.flush()), "`write`");
+    says(reader.place_reader(1, 1, "me", 1, PATIENCE), "`write`");
+    writer.append(1, session, 1, &entries).unwrap();
+    assert_eq!(reader.read(1, 1, 1, PATIENCE).unwrap().next_index, 3);
+    says(writer.trim(1, 1, 2, PATIENCE), "`admin`");
+    says(writer.transfer(1, 1, PATIENCE), "`admin`");
+    says(writer.change_membership(1, 0, MembershipChange::Remove(1)), "`admin`");
+    says(writer.introduce(1, cluster.configs[0].members[0], false, PATIENCE), "`admin`");
+    says(writer.keep_log(1, Keep::Window), "`admin`");
+    says(writer.create_group(9, 0), "`admin`");
+    admin.create_group(9, 0).unwrap();
+    says(writer.drop_group(9), "`admin`");
+}
+
+#[test]
+fn nobody_passes_for_another() {
+    let cluster = start(3);
+    let config = &cluster.configs[0];
+    let (id, address) = (config.cluster().id().unwrap(), config.members[0].address);
+    let as_who = |principal, node| {
+        let TlsConfig { certificate, key, ca, revoked, accept_plaintext, .. } = certify(config, principal);
+        Tls::load(Settings { cluster: id, node, certificate, key, ca, revoked, names: [].into(), accept_plaintext })
+            .unwrap()
+    };
+    let (two, admin) = (as_who(Principal::Node(2), Some(2)), as_who(Principal::Client(Access::Admin), None));
+    let dial = |tls, role, node| dial_tls(tls, address, &hello(role, id, node), "", PATIENCE);
+    says(dial(&two, Role::Peer, 3), "node 3 shows the certificate of node/2");
+    says(dial(&admin, Role::Peer, 3), "node 3 shows the certificate of client/admin");
+    says(
+        dial_tls(&admin, config.members[1].address, &hello(Role::Client, id, 0), "", PATIENCE),
+        "of node/2, not of node/1",
+    );
+    says(Client::new(config.cluster()).info(1, PATIENCE), "takes only TLS");
+    assert!(
+        http_get(address, "/metrics", "*/*").is_some_and(|(status, text)| status == 400 && text.contains("[metrics]"))
+    );
+
+    // A node may knock as a client, to see who is there, but ask nothing.
+    let (_, Socket::Tls(stream)) = dial(&two, Role::Client, 0).unwrap() else { panic!("it is encrypted") };
+    stream.write_all(&encode_frame(CLIENT_REQUEST, 1, &Request::Info { group: 1, behind: 0 }.encode())).unwrap();
+    let mut decoder = Decoder::new();
+    let read = stream.read(decoder.space()).unwrap();
+    decoder.filled(read);
+    let reply = ReplyV1::decode(decoder.next().unwrap().unwrap().body).unwrap();
+    assert!(matches!(&reply, ReplyV1::Failed { text } if text.contains("has no role")), "{reply:?}");
+    commit(&cluster, 2);
+}
+
+#[test]
+fn much_goes_through_also_when_sockets_are_full() {
+    let cluster = start(3);
+    let connector = connector(&cluster, Access::Write);
+    let (mut client, large): (_, Vec<u8>) = (connector.client(), (0..6 << 20).map(|at| (at % 251) as u8).collect());
+    let session = client.open_session(1).unwrap();
+    client.append(1, session, 1, &Entries::one(&large).unwrap()).unwrap();
+    for node in 1..=3 {
+        assert!(client.read(node, 1, 2, PATIENCE).unwrap().entries.iter().next() == Some(&large[..]));
+    }
+    // More than the kernel holds for a client that does not read yet.
+    let mut slow = connector.connect(cluster.configs[0].members[0], 1, PATIENCE).unwrap();
+    slow.send(&vec![Request::ReadPart { group: 1, index: 2, part: 0 }; 30]).unwrap();
+    std::thread::sleep(Duration::from_millis(200));
+    for _ in 0..30 {
+        assert!(
+            matches!(slow.receive(PATIENCE).unwrap(), Some((_, ReplyV1::Part { bytes, .. })) if large.starts_with(&bytes))
+        );
+    }
+}
+
+#[test]
+fn a_revoked_certificate_loses_its_connections_and_gets_no_more() {
+    let cluster = start(3);
+    let mut client = connector(&cluster, Access::Read).client();
+    client.info(1, PATIENCE).unwrap();
+    std::fs::write(cluster.dir().join("revoked"), "node/3\nclient/read\n").unwrap();
+    wait_until("the open connection ends", || client.info(1, PATIENCE).is_err());
+    says(client.info(1, PATIENCE), "client/read is revoked");
+    wait_problem(&cluster, "is revoked");
+    wait_until("node 3 is cut off", || {
+        cluster.nodes[2].as_ref().unwrap().metrics().peers.iter().all(|peer| peer.round_trip.is_err())
+    });
+    commit(&cluster, 2);
+    assert!(cluster.node(3).info(1).unwrap().next_index <= 2);
+}
+
+#[test]
+fn certificates_and_their_ca_change_while_the_node_runs() {
+    let cluster = start(1);
+    let (config, dir) = (&cluster.configs[0], cluster.dir().join("certs"));
+    let (id, now, day) = (config.cluster().id().unwrap(), SystemTime::now(), Duration::from_secs(86_400));
+    DevAuthority::open(&dir).unwrap().issue_for(id, Principal::Node(1), now - 90 * day..now + day).unwrap();
+    wait_problem(&cluster, "node-1.pem expires on");
+
+    let (next, reader) = (cluster.dir().join("next"), Principal::Client(Access::Read));
+    [Principal::Node(1), reader].into_iter().for_each(|who| DevAuthority::open(&next).unwrap().issue(id, who).unwrap());
+    let cas = [&dir, &next].map(|dir| std::fs::read(dir.join("ca.pem")).unwrap());
+    let new = Connector::new(ClusterConfig::new(config.cluster(), Some(TlsConfig::dev(&next, reader)))).unwrap();
+    let ask = || new.client().info(1, PATIENCE);
+    says(ask(), "its certificate is not signed by a CA");
+    std::fs::write(next.join("ca.pem"), cas.concat()).unwrap();
+    says(ask(), "it does not trust the CA of our certificate");
+    std::fs::write(dir.join("ca.pem"), cas.concat()).unwrap();
+    wait_until("both CAs are trusted", || ask().is_ok());
+    std::fs::copy(next.join("node-1.key"), dir.join("node-1.key")).unwrap();
+    wait_problem(&cluster, "this key does not fit");
+    ask().unwrap();
+    std::fs::copy(next.join("node-1.pem"), dir.join("node-1.pem")).unwrap();
+    std::fs::write(next.join("ca.pem"), &cas[1]).unwrap();
+    wait_until("the new certificate is shown", || ask().is_ok());
+}
+
+#[test]
+fn a_running_cluster_moves_to_tls_node_by_node() {
+    let mut cluster = Cluster::start(3, |_| ());
+    commit(&cluster, 1);
+    says(connector(&cluster, Access::Read).client().info(1, PATIENCE), "it has no [tls]");
+    let steps = [true, false].into_iter().flat_map(|accepts| [3, 1, 2].map(|node| (accepts, node)));
+    for ((accepts, node), sequence) in steps.zip(2..) {
+        cluster.stop_node(node);
+        // Only the two others can have chosen this.
+        commit(&cluster, sequence);
+        let config = &mut cluster.configs[node as usize - 1];
+        let tls = certify(config, Principal::Node(node));
+        config.tls.insert(tls).accept_plaintext = accepts;
+        cluster.start_node(node);
+        assert_eq!(cluster.log(node, 1, sequence).len() as u64, sequence);
+        assert_eq!(Client::new(cluster.configs[0].cluster()).info(node, PATIENCE).is_ok(), accepts);
+    }
+}
+
+#[test]
+fn a_flood_of_half_open_connections_stops_no_commit() {
+    let cluster = start(2);
+    let mut flood = Vec::new();
+    for sequence in 2..12 {
+        for bytes in [&[][..], &[22, 3, 1], &[22, 3, 1, 63, 0, 1]].repeat(7) {
+            let mut stream = TcpStream::connect(cluster.configs[0].members[0].address).unwrap();
+            let _ = stream.write_all(bytes);
+            flood.push(stream);
+        }
+        commit(&cluster, sequence);
+    }
+    for mut stream in flood {
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let end = stream.read_to_end(&mut Vec::new());
+        assert!(!end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the node closes each");
+    }
+    let mut client = connector(&cluster, Access::Read).client();
+    wait_until("a client gets in", || client.info(1, PATIENCE).is_ok());
+}

@@ -1,0 +1,72 @@
+//! `synod certs`: certificates for a trial.
+
+use std::path::{Path, PathBuf};
+
+use synod::Cluster;
+use synod::tls::{Access, DevAuthority, Principal, TlsError};
+
+use crate::error::ToolError;
+use crate::terminal::say;
+
+const EXAMPLES: &str = "\
+Examples:
+  synod certs dev --cluster cluster.toml --dir certs          # what is missing
+  synod certs dev --cluster cluster.toml --dir certs --renew  # all anew
+
+This makes a CA, and a certificate and key for each node and each role of clients: read, write and admin. They last a \
+year. Whoever has ca.key can make more, so keep it off the nodes.
+
+Add to the end of node-1.toml:
+  [tls]
+  certificate = \"certs/node-1.pem\"
+  key = \"certs/node-1.key\"
+  ca = \"certs/ca.pem\"
+
+Add the same to cluster.toml, with client-admin.pem and client-admin.key. Running nodes use changed files within a \
+second. docs/security.md tells how to use a CA of your own, and how to move a running cluster to TLS.";
+
+/// Make certificates for TLS
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(clap::Subcommand)]
+enum What {
+    /// Make a CA and certificates for a trial
+    #[command(after_help = EXAMPLES)]
+    Dev {
+        /// The cluster file, which says what nodes there are
+        #[arg(long, value_name = "FILE")]
+        cluster: PathBuf,
+        /// Where to put them; a CA that was made there before is used again
+        #[arg(long)]
+        dir: PathBuf,
+        /// Replace the certificates and keys that are there, but not the CA
+        #[arg(long)]
+        renew: bool,
+    },
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    let What::Dev { cluster: file, dir, renew } = &args.what;
+    let cluster = Cluster::read(file).map_err(|error| ToolError::in_file(file, error))?;
+    let made = issue(dir, &cluster, *renew)?;
+    made.iter().for_each(|made| say(format_args!("{} is for {made}\n", DevAuthority::file(dir, *made).display())));
+    if made.is_empty() {
+        say(format_args!("{} has all certificates; --renew replaces them\n", dir.display()));
+    }
+    Ok(())
+}
+
+/// Returns who has got a certificate.
+pub(crate) fn issue(dir: &Path, cluster: &Cluster, renew: bool) -> Result<Vec<Principal>, ToolError> {
+    let failed = |error: TlsError| ToolError::Failed(error.to_string());
+    let (ca, id) = (DevAuthority::open(dir).map_err(failed)?, cluster.id().expect("it was checked"));
+    let nodes = cluster.members.iter().map(|member| Principal::Node(member.node));
+    let all = nodes.chain(Access::ALL.iter().copied().map(Principal::Client));
+    let is_there = |who| ["pem", "key"].iter().all(|end| DevAuthority::file(dir, who).with_extension(end).exists());
+    all.filter(|who| renew || !is_there(*who)).map(|who| ca.issue(id, who).map(|()| who).map_err(failed)).collect()
+}

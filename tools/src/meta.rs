@@ -1,0 +1,54 @@
+//! `synod meta`: whose a directory is.
+
+use std::path::{Path, PathBuf};
+
+use synod::inspect::Inspector;
+
+use crate::error::ToolError;
+use crate::terminal::say;
+
+const EXAMPLES: &str = "\
+Example:
+  synod meta show demo/node-1
+
+Nothing is changed, and the node may be running. Besides what the node's file says too, there are:
+  incarnation  the directory's own id, drawn by `synod init`
+  starts       how often a node was started in it
+  replacement  whether it was made with `synod init --replace`
+  era          how often the number of shards was changed
+  log          each shard's log: its id and its place
+  moved        groups that were moved between shards";
+
+/// Show which node a directory belongs to
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    what: What,
+}
+
+#[derive(clap::Subcommand)]
+enum What {
+    /// Show what a node's directory says about itself
+    #[command(after_help = EXAMPLES)]
+    Show {
+        /// The node's directory
+        dir: PathBuf,
+    },
+}
+
+pub(crate) fn open(dir: &Path) -> Result<Inspector, ToolError> {
+    if dir.is_file() || dir.join("meta").try_exists().is_ok_and(|is_there| !is_there) {
+        return Err(ToolError::Failed(format!(
+            "{} is no node's directory: name the `dir` of a node's file",
+            dir.display()
+        )));
+    }
+    Inspector::open(dir).map_err(|error| ToolError::Failed(error.to_string()))
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    let What::Show { dir } = &args.what;
+    open(dir)?.facts().iter().for_each(|(name, value)| say(format_args!("{name:<13} {value}\n")));
+    Ok(())
+}

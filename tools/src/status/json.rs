@@ -1,0 +1,60 @@
+//! `synod status --json`. Later releases may add keys, but change and remove none.
+
+use serde_json::{Value, json};
+use synod::{Cluster, GroupId, NodeId, hosts};
+
+use super::report::Report;
+
+pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
+    let Report { survey, health, problems, failure, .. } = report;
+    let nodes = cluster.members.iter().zip(&survey.nodes).map(|(member, (node, answer))| {
+        let health = health.get(node);
+        json!({
+            "node": node,
+            "address": hosts::show(member.address),
+            "up": answer.is_ok(),
+            "error": answer.as_ref().err().map(ToString::to_string),
+            "process": answer.as_ref().ok().map(|up| up.process),
+            "release": health.map(|of| &of.version),
+            "lone_write": health.map(|of| &of.lone_write),
+            "metrics": health.map(|of| &of.metrics),
+            "certificate_not_after": health.map(|of| of.certificate_not_after),
+        })
+    });
+    let groups = survey.groups(cluster).into_iter().map(|group| {
+        let replicas: Value = survey.answers().filter_map(|up| replica(report, up.node, group)).collect();
+        json!({ "group": group, "leader": survey.leader(group), "replicas": replicas })
+    });
+    let all = json!({
+        "cluster": cluster.cluster,
+        "ok": failure.is_none() && problems.is_empty(),
+        "problems": failure.iter().chain(problems).collect::<Vec<_>>(),
+        "nodes": nodes.collect::<Value>(),
+        "groups": groups.collect::<Value>(),
+    });
+    format!("{all}\n")
+}
+
+fn replica(report: &Report, node: NodeId, group: GroupId) -> Option<Value> {
+    let (info, log) = (report.survey.group(node, group)?, report.logs.get(&(node, group)));
+    let index = |index: u64| (index > 0).then_some(index);
+    Some(json!({
+        "node": node,
+        "shard": info.shard,
+        "applied_slot": info.applied_slot,
+        "first_index": info.first_index,
+        "next_index": info.next_index,
+        "chain": format!("{:08x}", info.chain),
+        "votes": info.votes,
+        "witness": info.witness,
+        "lease": info.lease,
+        "checkpoint_index": index(info.checkpoint_index),
+        "pins": info.pins,
+        "pinned_index": index(info.pinned_index),
+        "phase_1": info.phase_1,
+        "phase_2": info.phase_2,
+        "shard_log_bytes": info.log_bytes,
+        "shard_log_limit_bytes": info.log_bytes_max,
+        "keep": log.and_then(|log| log.keep).map(|keep| keep.to_string()),
+    }))
+}

@@ -1,0 +1,70 @@
+//! The tools with TLS, and certificates that OpenSSL has made.
+
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use synod::{Cluster, TlsConfig};
+
+use crate::cluster::TestCluster;
+use crate::process::{Running, arg, check, check_refused, is_installed, output, run, temporary, wait_for};
+
+#[test]
+fn a_trial_has_private_keys_and_keeps_what_is_there() {
+    let (cluster, dir) = (TestCluster::prepare(2, 1, 1, |_| ()), temporary());
+    let make = |more: &[&str]| {
+        output(&[&["certs", "dev", "--cluster", arg(&cluster.cluster_file()), "--dir", arg(dir.path())], more].concat())
+    };
+    let read = || ["ca.pem", "node-2.key"].map(|name| std::fs::read(dir.path().join(name)).unwrap());
+    assert_eq!(make(&[]).lines().count(), 5);
+    let first = read();
+    assert!(make(&[]).contains("--renew") && read() == first);
+    make(&["--renew"]);
+    assert!(read()[0] == first[0] && read()[1] != first[1]);
+    for key in ["ca.key", "client-admin.key"] {
+        assert_eq!(dir.path().join(key).metadata().unwrap().permissions().mode() & 0o077, 0);
+    }
+}
+
+#[test]
+fn the_certificates_of_the_page_work_and_weak_or_revoked_ones_do_not() {
+    if !is_installed("openssl") {
+        return;
+    }
+    let mut cluster = TestCluster::prepare(1, 1, 1, |config| {
+        config.tls.insert(TlsConfig::new("node-1.pem", "node-1.key", "ca.pem")).revoked = Some("revoked".into());
+    });
+    let file = cluster.cluster_file();
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-ec", script])
+            .current_dir(file.parent().unwrap())
+            .env("cluster", Cluster::read(&file).unwrap().cluster);
+        Running::spawn(shell, |_| ()).finish().success();
+    };
+    let page = include_str!("../../../docs/security.md").split("```").filter_map(|block| block.strip_prefix("sh"));
+    let recipe = page.into_iter().find(|block| block.contains("openssl req")).unwrap();
+    check_refused(&cluster.config_file(1), &["node-1.pem", "cannot be read"]);
+    shell("touch revoked; openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=ca -keyout ca.key -out ca.pem");
+    for (good, bad, words) in
+        [("rsa:2048", "rsa:1024", "node-1.key: this key is weak"), ("serverAuth,", "", "serverAuth")]
+    {
+        shell(&recipe.replace(good, bad));
+        check_refused(&cluster.config_file(1), &[words]);
+    }
+    shell(recipe);
+    shell(&recipe.replace("node-1", "me").replace("node/1", "client/read").replace("rsa:2048", "ed25519"));
+    cluster.serve(1);
+
+    let [pem, key, ca] = ["me.pem", "me.key", "ca.pem"].map(|name| file.with_file_name(name));
+    let flags = ["--cluster", arg(&file), "--tls-certificate", arg(&pem), "--tls-key", arg(&key), "--tls-ca", arg(&ca)];
+    output(&[&["status", "--wait", "50"], &flags[..]].concat());
+    check(
+        &[&["trim", "--node", "1", "--group", "1", "--before", "1"], &flags[..]].concat(),
+        &["needs the role `admin`"],
+    );
+    assert!(cluster.status().stderr.contains("takes only TLS"));
+    cluster.wait_log(1, "takes only TLS");
+    shell("openssl x509 -in me.pem -noout -serial >> revoked");
+    wait_for("the revocation", || run(&[&["status"], &flags[..]].concat()).stderr.contains("is revoked").then_some(()));
+}

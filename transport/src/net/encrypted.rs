@@ -1,0 +1,176 @@
+//! A TCP socket with a TLS [`Session`]: first on a thread that blocks, then on a shard.
+
+use std::cell::RefCell;
+use std::io::{self, IoSlice, Read, Write};
+use std::net::TcpStream;
+use std::rc::Rc;
+use std::sync::{Mutex, MutexGuard};
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use super::polled::PolledStream;
+use super::reactor::Reactor;
+use super::socket::{ended, read_tcp_by, time_left};
+use crate::tls::{Inbox, Proof, Session, Tls};
+
+/// The most that the other end may send before it has proved who it is.
+const HANDSHAKE_BYTES_MAX: usize = 32 << 10;
+
+/// A blocking stream. One thread may read while another one writes.
+pub struct TlsStream {
+    socket: TcpStream,
+    /// Never held while the socket blocks.
+    session: Mutex<Session>,
+    inbox: Mutex<Inbox>,
+    proof: Option<Proof>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
+}
+
+impl TlsStream {
+    pub(super) fn new(socket: TcpStream, session: Session) -> Self {
+        Self { socket, session: session.into(), inbox: Mutex::default(), proof: None }
+    }
+
+    /// The socket below, for its options.
+    pub fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+
+    /// Who the other end is.
+    pub fn proof(&self) -> Option<&Proof> {
+        self.proof.as_ref()
+    }
+
+    pub(super) fn prove(&mut self, tls: &Tls) -> Result<&Proof, String> {
+        Ok(self.proof.insert(tls.prove(&lock(&self.session))?))
+    }
+
+    pub(super) fn shake_hands(&self, deadline: Instant) -> io::Result<()> {
+        let (mut inbox, mut total) = (lock(&self.inbox), 0);
+        while lock(&self.session).is_handshaking() {
+            if total > HANDSHAKE_BYTES_MAX {
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, "its TLS handshake is longer than 32 KiB"));
+            }
+            let read = read_tcp_by(&self.socket, deadline, |mut socket| socket.read(inbox.space()))?;
+            if read == 0 {
+                return Err(ended());
+            }
+            total += read;
+            inbox.filled(read);
+            let taken = lock(&self.session).shake_hands(&mut inbox);
+            self.socket.set_write_timeout(Some(time_left(deadline)?))?;
+            // After a failure too: the alert says why.
+            taken.and(self.send())?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn send(&self) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        lock(&self.session).send(&mut bytes)?;
+        (&self.socket).write_all(&bytes)
+    }
+
+    /// Reads some bytes, with what `receive` takes from the socket.
+    pub(super) fn read_with(
+        &self,
+        buf: &mut [u8],
+        receive: impl Fn(&mut [u8]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let mut inbox = lock(&self.inbox);
+        loop {
+            if let Some(bytes) = lock(&self.session).decrypt(&mut inbox, buf)? {
+                return Ok(bytes);
+            }
+            match receive(inbox.space())? {
+                // Frames have lengths, so an end without TLS's farewell cuts nothing short unnoticed.
+                0 => return Ok(0),
+                bytes => inbox.filled(bytes),
+            }
+        }
+    }
+
+    /// Reads some bytes; 0 at the end.
+    ///
+    /// # Errors
+    /// Those of the socket, and of bytes that were changed on their way. After a timeout the stream is still good.
+    pub fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
+        self.read_with(buf, |space| (&self.socket).read(space))
+    }
+
+    /// Sends all bytes.
+    ///
+    /// # Errors
+    /// The connection is over.
+    pub fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            bytes = &bytes[lock(&self.session).encrypt(&[IoSlice::new(bytes)])?..];
+            self.send()?;
+        }
+        Ok(())
+    }
+}
+
+/// The stream on a thread with a [`Reactor`].
+pub(super) struct PolledTls {
+    pub(super) socket: PolledStream,
+    session: RefCell<Session>,
+    inbox: RefCell<Inbox>,
+}
+
+impl PolledTls {
+    pub(super) fn new(reactor: &Rc<Reactor>, stream: TlsStream) -> Self {
+        Self {
+            socket: PolledStream::new(reactor, stream.socket),
+            session: stream.session.into_inner().expect("no holder panics").into(),
+            inbox: stream.inbox.into_inner().expect("no holder panics").into(),
+        }
+    }
+
+    pub(super) fn poll_read(&self, context: &Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+        let (mut session, mut inbox) = (self.session.borrow_mut(), self.inbox.borrow_mut());
+        loop {
+            if let Some(bytes) = session.decrypt(&mut inbox, buf)? {
+                return Poll::Ready(Ok(bytes));
+            }
+            let bytes = ready!(self.socket.poll_read(context, inbox.space()))?;
+            if bytes == 0 {
+                return Poll::Ready(Ok(0));
+            }
+            inbox.filled(bytes);
+            // The reader cannot tell from what it gets that there is more, and would never let others have a turn.
+            self.socket.wait_before_reading();
+        }
+    }
+
+    /// Takes bytes for as long as the socket takes what was encrypted before.
+    pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let (mut session, mut slices, mut taken) = (self.session.borrow_mut(), slices.to_vec(), 0);
+        let mut left = &mut slices[..];
+        while session.send(&mut &self.socket)? && !left.is_empty() {
+            let bytes = session.encrypt(left)?;
+            IoSlice::advance_slices(&mut left, bytes);
+            taken += bytes;
+        }
+        Ok(taken)
+    }
+
+    pub(super) fn has_unsent(&self) -> bool {
+        self.session.borrow().has_unsent()
+    }
+
+    pub(super) fn poll_flush(&self, context: &Context<'_>) -> Poll<io::Result<()>> {
+        while !self.session.borrow_mut().send(&mut &self.socket)? {
+            ready!(self.socket.poll_writable(context));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    pub(super) fn poll_write(&self, context: &Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.poll_flush(context))?;
+        Poll::Ready(self.try_send(&[IoSlice::new(buf)]))
+    }
+}

@@ -1,0 +1,148 @@
+//! What a certificate says: whose it is, and for how long.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::{Principal, Settings};
+
+const DAY: u64 = 86_400;
+/// How long before its end a certificate should have been renewed.
+const RENEW_SECONDS: u64 = 14 * DAY;
+
+/// When a certificate is valid, in seconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Expiry {
+    not_before: u64,
+    not_after: u64,
+}
+
+impl Expiry {
+    /// webpki shows the dates only in its errors, so it is asked about the first and the last of all times.
+    fn of(certificate: &EndEntityCert<'_>) -> Option<Self> {
+        let at = |seconds| {
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
+            certificate.verify_for_usage(&[], &[], &[], time, KeyUsage::client_auth(), None, None).err()
+        };
+        let Some(webpki::Error::CertExpired { not_after, .. }) = at(u64::MAX) else { return None };
+        let not_before = match at(0) {
+            Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
+            _ => 0,
+        };
+        Some(Self { not_before, not_after: not_after.as_secs() })
+    }
+
+    /// The last second of it.
+    pub fn not_after(self) -> u64 {
+        self.not_after
+    }
+
+    /// How long it has left; negative once it has expired.
+    pub fn seconds_left(self) -> i64 {
+        self.not_after as i64 - UnixTime::now().as_secs() as i64
+    }
+
+    /// Whether it ends within 14 days, and within a quarter of its life: short-lived ones are not always due.
+    pub fn is_near(self) -> bool {
+        self.seconds_left() < RENEW_SECONDS.min((self.not_after - self.not_before) / 4) as i64
+    }
+}
+
+impl fmt::Display for Expiry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = if self.seconds_left() < 0 { "expired" } else { "expires" };
+        write!(f, "{verb} on {}", date(self.not_after))
+    }
+}
+
+pub(super) fn date(seconds: u64) -> String {
+    // No certificate can state a later one than the end of 9999.
+    let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds.min(253_402_300_799));
+    format!("{} at {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
+}
+
+/// Who has shown a certificate.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Proof {
+    /// Whom it names.
+    pub principal: Principal,
+    pub(super) expiry: Expiry,
+    serial: String,
+}
+
+impl Proof {
+    /// Reads a chain, without a look at its signatures. An error goes on from "the certificate".
+    pub(super) fn of(chain: &[CertificateDer<'_>], settings: &Settings) -> Result<Self, String> {
+        let chain: Result<Vec<_>, _> = chain.iter().map(EndEntityCert::try_from).collect();
+        let chain = chain.map_err(|error| format!("is no X.509 certificate of version 3 ({error})"))?;
+        let certificate = chain.first().ok_or("is missing")?;
+        let principal = principal(certificate, settings)?;
+        let expiry = chain.iter().filter_map(Expiry::of).min_by_key(|of| of.not_after).ok_or("has no valid dates")?;
+        if expiry.seconds_left() < 0 {
+            if Expiry::of(certificate) != Some(expiry) {
+                return Err(format!(
+                    "of {principal} comes with that of a CA, which {expiry}: replace that, or take it out"
+                ));
+            }
+            return Err(format!("of {principal} {expiry}: renew it"));
+        }
+        let serial: String = certificate.serial().iter().map(|byte| format!("{byte:02x}")).collect();
+        Ok(Self { principal, expiry, serial: serial.trim_start_matches('0').into() })
+    }
+}
+
+fn principal(certificate: &EndEntityCert<'_>, settings: &Settings) -> Result<Principal, String> {
+    let cluster = format!("{:032x}", settings.cluster);
+    let uris = certificate.valid_uri_names().filter_map(|uri| uri.strip_prefix("synod://")?.split_once('/'));
+    let (ours, foreign): (Vec<_>, Vec<_>) = uris.partition(|(of, _)| of.eq_ignore_ascii_case(&cluster));
+    let named: Result<Vec<Principal>, _> = ours.iter().map(|(_, name)| name.parse()).collect();
+    let mut named = named.map_err(|why| format!("has a wrong name: {why}"))?;
+    if named.is_empty() {
+        if let Some((other, _)) = foreign.first() {
+            return Err(format!("is for cluster {:.40}, not {cluster}", other.escape_default().to_string()));
+        }
+        let listed = |dns: &str| settings.names.iter().find(|(name, _)| name.eq_ignore_ascii_case(dns)).map(|of| *of.1);
+        named.extend(certificate.valid_dns_names().filter_map(listed));
+    }
+    named.dedup();
+    match named[..] {
+        [one] => Ok(one),
+        [one, other, ..] => Err(format!("names both {one} and {other}: it must name one")),
+        [] => Err(format!(
+            "names nobody: it needs the URI synod://{cluster}/node/NUMBER or synod://{cluster}/client/ROLE, or a DNS name \
+             that is among the `names` of [tls]"
+        )),
+    }
+}
+
+/// A line of the list of revoked certificates.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) enum Revoked {
+    Principal(Principal),
+    Serial(String),
+}
+
+impl Revoked {
+    pub(super) fn covers(&self, proof: &Proof) -> bool {
+        match self {
+            Self::Principal(principal) => *principal == proof.principal,
+            Self::Serial(serial) => *serial == proof.serial,
+        }
+    }
+}
+
+impl FromStr for Revoked {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.to_ascii_lowercase().strip_prefix("serial=").map(|digits| digits.replace(':', "")) {
+            Some(digits) if !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) => {
+                Ok(Self::Serial(digits.trim_start_matches('0').into()))
+            }
+            _ => text.parse().map(Self::Principal).map_err(|why| format!("{why}, nor serial=HEX")),
+        }
+    }
+}

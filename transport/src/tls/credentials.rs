@@ -1,0 +1,195 @@
+//! From PEM files to what rustls needs. What others would refuse is refused here, where it can be mended.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CipherSuite, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme};
+
+use super::certificate::{Expiry, Proof, Revoked};
+use super::session::explain;
+use super::{Principal, Settings, TlsError};
+
+/// Room for a system's whole bundle of CAs.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+pub(super) fn wrong(file: &Path, why: impl ToString) -> TlsError {
+    TlsError { file: file.to_owned(), why: why.to_string() }
+}
+
+/// A file's lines, without what editors add around them.
+fn read(file: &Path) -> Result<String, TlsError> {
+    let unread = |error| wrong(file, format!("cannot be read: {error}"));
+    let found = file.metadata().map_err(unread)?;
+    if !found.is_file() {
+        return Err(wrong(
+            file,
+            if found.is_dir() { "this is a directory: name a file" } else { "this is no regular file" },
+        ));
+    }
+    if found.len() > FILE_BYTES_MAX {
+        return Err(wrong(file, "this is larger than 1 MiB: is it the right file?"));
+    }
+    let bytes = std::fs::read(file).map_err(unread)?;
+    if bytes.contains(&0) {
+        return Err(wrong(file, "this is binary or UTF-16: save it as UTF-8 text, certificates and keys as PEM"));
+    }
+    Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
+pub(super) fn read_revoked(settings: &Settings) -> Result<Vec<Revoked>, TlsError> {
+    let Some(file) = &settings.revoked else { return Ok(Vec::new()) };
+    let text = read(file)?.replace('\r', "\n");
+    let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
+    let parse = |(line, number): (&str, u32)| line.parse().map_err(|why| wrong(file, format!("line {number}: {why}")));
+    lines.filter(|(line, _)| !line.is_empty()).map(parse).collect()
+}
+
+/// What the files hold.
+#[derive(PartialEq, Eq)]
+pub(super) struct Contents {
+    certificate: String,
+    key: String,
+    ca: String,
+}
+
+impl Contents {
+    pub(super) fn read(settings: &Settings) -> Result<Self, TlsError> {
+        Ok(Self { certificate: read(&settings.certificate)?, key: read(&settings.key)?, ca: read(&settings.ca)? })
+    }
+}
+
+/// What new connections are made with. The tickets for resumption live and die with it.
+pub(super) struct Credentials {
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+    pub(super) expiry: Expiry,
+}
+
+impl Credentials {
+    pub(super) fn new(settings: &Settings, contents: &Contents) -> Result<Self, TlsError> {
+        #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
+        let mut provider = ring::default_provider();
+        // The fastest where the processor has AES.
+        provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let provider = Arc::new(provider);
+        let mut roots = RootCertStore::empty();
+        for ca in certificates(&settings.ca, &contents.ca)? {
+            roots.add(ca).map_err(|error| wrong(&settings.ca, error))?;
+        }
+        let nodes = NodeVerifier { roots: Arc::new(roots), algorithms: provider.signature_verification_algorithms };
+        let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&nodes.roots), Arc::clone(&provider));
+        let dialers = dialers.clear_root_hint_subjects().build().map_err(|error| wrong(&settings.ca, error))?;
+
+        let chain = certificates(&settings.certificate, &contents.certificate)?;
+        let unfit = |why| wrong(&settings.certificate, format!("this certificate {why}"));
+        let Proof { principal, expiry, .. } = Proof::of(&chain, settings).map_err(unfit)?;
+        match (settings.node, principal) {
+            (Some(node), named) if named != Principal::Node(node) => {
+                return Err(unfit(format!("is for {named}, and this is node {node}")));
+            }
+            (None, Principal::Node(_)) => {
+                return Err(unfit(format!("is for {principal}: a client needs one with a role")));
+            }
+            _ => {}
+        }
+        let (own, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
+        let signed = dialers.verify_client_cert(own, intermediates, now);
+        let signed = signed.and_then(|_| settings.node.map_or(Ok(()), |_| nodes.verify(own, intermediates, now)));
+        signed.map_err(|error| wrong(&settings.certificate, explain("this", &error)))?;
+
+        let key = PrivateKeyDer::from_pem_slice(contents.key.as_bytes());
+        let key =
+            key.map_err(|_| wrong(&settings.key, "there is no private key in it: it must be PEM, without a password"))?;
+        let own = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
+            Error::InconsistentKeys(_) => {
+                wrong(&settings.key, format!("this key does not fit {}", settings.certificate.display()))
+            }
+            _ => wrong(
+                &settings.key,
+                "this key is weak or of an unknown kind: use P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits",
+            ),
+        })?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+
+        let versions = &[&rustls::version::TLS13];
+        let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
+        let server =
+            server.expect("ring has TLS 1.3").with_client_cert_verifier(dialers).with_cert_resolver(own.clone());
+        let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
+        let client = client.expect("ring has TLS 1.3").dangerous().with_custom_certificate_verifier(Arc::new(nodes));
+        let mut client = client.with_client_cert_resolver(own);
+        client.enable_sni = false;
+        Ok(Self { client: Arc::new(client), server: Arc::new(server), expiry })
+    }
+}
+
+/// At least one.
+fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => {
+            Err(wrong(file, "there is no certificate in it: no line says BEGIN CERTIFICATE"))
+        }
+        found => found.map_err(|_| wrong(file, "a certificate in it is cut short or damaged")),
+    }
+}
+
+/// Checks a listener's certificate like any server's, but for the host name: [`Proof`] says which node it is.
+#[derive(Debug)]
+struct NodeVerifier {
+    roots: Arc<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl NodeVerifier {
+    fn verify(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let own = ParsedCertificate::try_from(own)?;
+        verify_server_cert_signed_by_trust_anchor(&own, &self.roots, intermediates, now, self.algorithms.all)
+    }
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify(own, intermediates, now).map(|()| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(rustls::PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, own, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,119 @@
+//! A certificate authority for trials and tests.
+
+use std::fs::{self, OpenOptions};
+use std::io::Write;
+use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    SanType,
+};
+
+use super::credentials::wrong;
+use super::{Principal, TlsError};
+
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+/// By how much a clock may lag and still take a new certificate.
+const LEEWAY: Duration = Duration::from_secs(3600);
+
+/// A CA whose key lies unprotected in a directory, beside the certificates that it has signed.
+pub struct DevAuthority {
+    dir: PathBuf,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+impl DevAuthority {
+    /// The CA of `ca.pem` and `ca.key` in this directory. They are created if there is no `ca.pem`.
+    ///
+    /// # Errors
+    /// If they cannot be read or written, or are another CA's.
+    pub fn open(dir: &Path) -> Result<Self, TlsError> {
+        let (file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
+        fs::create_dir_all(dir).map_err(|error| wrong(dir, error))?;
+        if !file.exists() && !key_file.exists() {
+            let key = KeyPair::generate().map_err(|error| wrong(&key_file, error))?;
+            write(&key_file, &format!("{MARK}{}", key.serialize_pem()), 0o600)?;
+        }
+        let text = fs::read_to_string(&key_file).map_err(|error| wrong(&key_file, error))?;
+        let key = text.strip_prefix(MARK).and_then(|pem| KeyPair::from_pem(pem).ok());
+        let key = key.ok_or_else(|| wrong(&key_file, "this is not the key of a trial's CA: name another directory"))?;
+        // Two CAs in one bundle need different names.
+        let name = format!("Synod trial CA {:08x}", crc32c::crc32c(key.public_key_raw()));
+        let mut params = params(&name, from_now(10 * YEAR));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        if !file.exists() {
+            write(&file, &params.self_signed(&key).map_err(|error| wrong(&file, error))?.pem(), 0o644)?;
+        }
+        Ok(Self { dir: dir.to_owned(), issuer: Issuer::new(params, key) })
+    }
+
+    /// Where somebody's certificate is in such a directory: `node-3.pem`, `client-admin.pem`. Its key ends with `.key`.
+    pub fn file(dir: &Path, principal: Principal) -> PathBuf {
+        dir.join(format!("{principal}.pem").replace('/', "-"))
+    }
+
+    /// Writes a new key and a certificate for a year, in the place of earlier ones.
+    ///
+    /// # Errors
+    /// If they cannot be written.
+    pub fn issue(&self, cluster: u128, principal: Principal) -> Result<(), TlsError> {
+        self.issue_for(cluster, principal, from_now(YEAR))
+    }
+
+    /// Like [`DevAuthority::issue`], for another time.
+    ///
+    /// # Errors
+    /// If the files cannot be written.
+    pub fn issue_for(&self, cluster: u128, principal: Principal, valid: Range<SystemTime>) -> Result<(), TlsError> {
+        let name = SanType::URI(principal.uri(cluster).try_into().expect("it is ASCII"));
+        self.issue_as(principal, vec![name], valid)
+    }
+
+    pub(super) fn issue_as(
+        &self,
+        principal: Principal,
+        names: Vec<SanType>,
+        valid: Range<SystemTime>,
+    ) -> Result<(), TlsError> {
+        let file = Self::file(&self.dir, principal);
+        let mut params = params(&principal.to_string(), valid);
+        params.subject_alt_names = names;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        params.extended_key_usages.extend(principal.access().is_none().then_some(ExtendedKeyUsagePurpose::ServerAuth));
+        let key = KeyPair::generate().map_err(|error| wrong(&file, error))?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| wrong(&file, error))?;
+        write(&file.with_extension("key"), &key.serialize_pem(), 0o600)?;
+        write(&file, &certificate.pem(), 0o644)
+    }
+}
+
+/// The first line of the CA's key.
+const MARK: &str = "# The key of a Synod trial CA. Whoever has it can make certificates.\n";
+
+pub(super) fn from_now(life: Duration) -> Range<SystemTime> {
+    SystemTime::now() - LEEWAY..SystemTime::now() + life
+}
+
+fn params(name: &str, valid: Range<SystemTime>) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let time = |time: SystemTime| {
+        rcgen::date_time_ymd(1970, 1, 1) + time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+    };
+    (params.not_before, params.not_after) = (time(valid.start), time(valid.end));
+    params
+}
+
+/// Replaces a file in one step: a node may be reading it.
+fn write(file: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
+    let new = file.with_extension("new");
+    // One that was left over may be readable by others.
+    let _ = fs::remove_file(&new);
+    let out = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new);
+    let written = out.and_then(|mut out| out.write_all(text.as_bytes()).and_then(|()| out.sync_all()));
+    written.and_then(|()| fs::rename(&new, file)).map_err(|error| wrong(file, error))
+}
