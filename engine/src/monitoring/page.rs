@@ -91,7 +91,14 @@ fn commits(history: &History) -> String {
     let phases = || PHASES.into_iter().enumerate();
     let table = table("Latency by phase", ["Phase", "Mean", "p50 within", "p99 within"], phases().map(row));
     let charts: String = phases()
-        .map(|(at, name)| chart(&format!("{name}, mean"), history.steps(at), |step| step.times.mean(), seconds))
+        .map(|(at, name)| {
+            chart(
+                &format!("{name}, mean"),
+                history.steps(at),
+                |step| step.times.mean().filter(|mean| *mean >= 1e-6),
+                seconds,
+            )
+        })
         .collect();
     format!(r#"{head}{table}<div class="charts">{charts}</div>"#)
 }

@@ -22,6 +22,7 @@ use synod_transport::net::glommio::Connection;
 use synod_transport::net::reactor::{Event, Reactor};
 use synod_transport::tls::{Access, Proof, Tls};
 use synod_wal::disk::{Disk, UringDisk};
+use synod_wal::ops::DiskOp;
 
 use crate::api::outcome::{NodeId, Outcome};
 use crate::api::reads::ReadError;
@@ -239,6 +240,11 @@ fn check_system() -> Result<(), String> {
     }
 }
 
+/// Whether it writes a frame that takes longer to encrypt for the peers than to hand to the disk.
+fn is_long_write(op: &DiskOp) -> bool {
+    matches!(op, DiskOp::Write { data, .. } if data.bytes().len() >= 64 << 10)
+}
+
 /// Wakes one task of this thread.
 #[derive(Default)]
 struct Signal {
@@ -375,8 +381,6 @@ impl Driver {
                 return Err(reason);
             }
             shard.flush(now_ns());
-            // What goes to peers has further to go, so it leaves first.
-            self.send_all(&mut shard);
             if shard.started
                 && let Some(opened) = self.opened.take()
             {
@@ -385,9 +389,12 @@ impl Driver {
                     let _ = ready.send(Ok(()));
                 }
             }
-            for op in shard.disk_ops.drain(..) {
-                disk.submit(op);
+            // What goes to peers has further to go, so it leaves first: unless the disk can work while it is encrypted.
+            if self.tls.is_some() && shard.disk_ops.iter().any(is_long_write) {
+                shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
             }
+            self.send_all(&mut shard);
+            shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
             disk.poll(&mut done);
             if done.is_empty() {
                 break;
