@@ -128,8 +128,7 @@ impl Shard {
         }
         let plan: VecDeque<Copying> =
             stay.iter().filter_map(|at| self.plan_copy(*at, oldest.generation, window)).collect();
-        let bytes = plan.iter().map(|of| of.bytes).sum();
-        if plan.len() == stay.len() && self.is_worth_copying(oldest, bytes, stay) {
+        if plan.len() == stay.len() && self.is_worth_copying(oldest, &plan) {
             mark(Mark::SegmentCleaned);
             (self.cleaning.generation, self.cleaning.queue) = (oldest.generation, plan);
         }
@@ -157,11 +156,12 @@ impl Shard {
         Some(Copying { at, uid, base, next, to, begun: false, bytes })
     }
 
-    /// Whether freeing the oldest segment is worth copying this many bytes.
-    fn is_worth_copying(&self, oldest: SegmentInfo, bytes: u64, stay: &[u32]) -> bool {
+    /// Whether freeing the oldest segment is worth these copies.
+    fn is_worth_copying(&self, oldest: SegmentInfo, plan: &VecDeque<Copying>) -> bool {
+        let bytes: u64 = plan.iter().map(|of| of.bytes).sum();
         let total = self.writer.bytes_live();
         // All of this is copied once in the time that it takes to replace the whole log.
-        let stays: u64 = stay.iter().map(|at| self.groups[*at as usize].kept_bytes()).sum();
+        let stays: u64 = plan.iter().map(|of| self.groups[of.at as usize].kept_bytes()).sum();
         let is_replaced = 4 * stays <= total && 0 <= self.cleaning.credit;
         let is_full = total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some();
         // What copying the whole log would free. The ends of segments do not count: there are as many afterwards.
@@ -171,7 +171,10 @@ impl Shard {
         let room = self.writer.segments().last().map_or(0, |open| open.segment_bytes - open.bytes_used);
         let fits = self.writer.starved().is_none() || 2 * bytes <= room;
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
-        fits && (is_little || frees && (is_full || self.trim_is_ordered(oldest.generation)))
+        // An order waits for a copy that lets its group's log begin later, however little that frees.
+        let is_awaited =
+            plan.iter().any(|of| of.base.0 > self.groups[of.at as usize].gone && self.has_trim_order(of.at));
+        fits && (is_little || is_awaited || frees && (is_full || self.trim_is_ordered(oldest.generation)))
     }
 
     /// Continues copying. Called on ticks.

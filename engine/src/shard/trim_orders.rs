@@ -79,6 +79,10 @@ impl Shard {
         self.trim_orders.iter().any(|order| self.is_ordered_by(order, generation))
     }
 
+    pub(super) fn has_trim_order(&self, at: u32) -> bool {
+        self.trim_orders.iter().any(|order| order.at == at)
+    }
+
     fn is_ordered_by(&self, order: &TrimOrder, generation: u64) -> bool {
         let group = &self.groups[order.at as usize];
         let last = self.last_in(group, generation);

@@ -286,3 +286,22 @@ fn new_machines_take_all_that_the_others_keep() {
         assert!(tail == lines[(before as usize - 1) * 1000..], "node {node} has other lines");
     }
 }
+
+/// Each order frees little of a long log. Most need a copy of what stays in the oldest segment.
+#[test]
+fn a_log_is_trimmed_in_small_steps() {
+    let cluster = TestCluster::start_with(3, 1, 1, |config| {
+        (config.keep, config.retain_mib) = (Keep::UntilTrimmed, config.segment_mib);
+        config.wal_mib_max = 64 * config.segment_mib;
+    });
+    let (file, lines) = (cluster.cluster_file(), numbered(1..=70_000));
+    cluster.append_all(1, &lines).success();
+    cluster.wait_whole();
+    for before in (1..=20_001).step_by(2000).map(|index| index.to_string()) {
+        for node in ["1", "2", "3"] {
+            run(&["trim", "--cluster", arg(&file), "--node", node, "--group", "1", "--before", &before]).success();
+        }
+    }
+    assert!(first_index(&cluster, 1, 1) > 1);
+    assert!(cluster.tail(1, 1, &["--from", "20001"]) == lines[20_000 * 1000..]);
+}
