@@ -60,6 +60,7 @@ pub struct Cli {
 
 /// The subcommands; users see `local` only.
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "there is one in a process")]
 pub enum Command {
     /// Run replicas on this machine under load, verify their logs, and report.
     #[command(after_long_help = EXAMPLES, after_help = "`--help` shows examples and explains the numbers.")]
@@ -82,9 +83,13 @@ pub struct ChildArgs {
 /// The flags of `synod-bench local`, as given; [`LocalArgs::plan`] judges them.
 #[derive(Debug, Clone, Args)]
 pub struct LocalArgs {
-    /// Number of replica processes, each a voter in every group (1 to 9)
-    #[arg(long, value_name = "N", default_value_t = 3, allow_negative_numbers = true)]
+    /// Number of replica processes, each a voter in every group unless --copies says otherwise (1 to 9)
+    #[arg(long, visible_alias = "nodes", value_name = "N", default_value_t = 3, allow_negative_numbers = true)]
     pub replicas: i64,
+
+    /// Place each group on so many of them (1 to --replicas)
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    pub copies: Option<i64>,
     /// Number of groups, each a replicated log (1 to 65536)
     #[arg(long, value_name = "N", default_value_t = 8, allow_negative_numbers = true)]
     pub groups: i64,
@@ -191,6 +196,7 @@ impl LocalArgs {
         let seconds = in_range("seconds", self.seconds, 0.1, RUN_SECONDS_MAX)?;
         let conditions = Conditions {
             replicas: in_range("replicas", self.replicas, 1, 9)?,
+            copies: self.copies.map(|copies| in_range("copies", copies, 1, self.replicas)).transpose()?,
             groups: in_range("groups", self.groups, 1, 65_536)?,
             shards: in_range("shards", self.shards, 1, 64)?,
             payload: self.payload()?,

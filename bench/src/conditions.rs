@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 pub struct Conditions {
     /// Replica processes; each is a voter of every group.
     pub replicas: u16,
+    /// On how many of them each group is placed; `None`: it is on all.
+    #[serde(default)]
+    pub copies: Option<u16>,
     /// Replicated logs.
     pub groups: u32,
     /// Shards (cores) of each replica.
@@ -219,6 +222,7 @@ pub(crate) fn sample() -> Conditions {
         disk: Disk::Uring,
         retain_mib: 256,
         spin_us: 0,
+        copies: None,
         tls: false,
     }
 }

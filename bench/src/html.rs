@@ -148,7 +148,10 @@ fn conditions(report: &Report) -> String {
     let rows = [
         ("command", report.command.clone()),
         ("version", report.version.clone()),
-        ("replicas", run.replicas.to_string()),
+        (
+            "replicas",
+            run.copies.map_or_else(|| run.replicas.to_string(), |copies| format!("{copies} on {} nodes", run.replicas)),
+        ),
         ("groups", count(u64::from(run.groups))),
         ("shards per replica", run.shards.to_string()),
         ("payload", format!("{} B", count(u64::from(run.payload)))),

@@ -51,6 +51,9 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
 
     run.idle(Stage::Start, Duration::ZERO);
     let mut cluster = Cluster::start(&dir, conditions)?;
+    if let Some(copies) = conditions.copies {
+        cluster.place(conditions.groups, copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
+    }
     cluster.settle(conditions.groups, |elapsed| run.idle(Stage::Start, elapsed))?;
     cluster.load(conditions)?;
     run.warm_up(&mut cluster)?;
@@ -124,6 +127,7 @@ impl Run<'_> {
         let start = Instant::now();
         let end = start + self.plan.conditions.measured();
         let cpu_before = cluster.cpu_seconds();
+        let written_before = cluster.written_bytes().filter(|_| self.plan.conditions.kill_leader_after.is_none());
         let lookout = Lookout::start();
         let mut cpu_of_the_dead = 0.0;
         let mut kill = self.plan.conditions.kill_leader_after().map_or(Kill::None, |after| Kill::At(start + after));
@@ -178,6 +182,7 @@ impl Run<'_> {
         self.report.refused = Some(refused);
         self.report.cpu_seconds =
             cluster.cpu_seconds().zip(cpu_before).map(|(after, before)| after + cpu_of_the_dead - before);
+        self.report.written_bytes = cluster.written_bytes().zip(written_before).map(|(after, before)| after - before);
         self.report.memory = cluster
             .memory()
             .map(|(node, rss_bytes, rss_peak_bytes)| ReplicaMemory { node, rss_bytes, rss_peak_bytes })
@@ -247,7 +252,7 @@ impl Run<'_> {
             }
         }
         let groups: Vec<GroupEvidence<'_>> = groups.into_values().collect();
-        Ok(verdict(&groups, usize::from(self.plan.conditions.replicas)))
+        Ok(verdict(&groups, self.plan.conditions.copies.unwrap_or(self.plan.conditions.replicas).into()))
     }
 }
 

@@ -50,6 +50,9 @@ pub struct Report {
     pub elections: Option<u64>,
     /// CPU time of all replica processes in the measured time.
     pub cpu_seconds: Option<f64>,
+    /// Bytes that all replica processes wrote to disk in the measured time; `None` if one was killed.
+    #[serde(default)]
+    pub written_bytes: Option<u64>,
     /// How often the machine stalled in the measured time.
     pub stalls: Option<Stalls>,
     /// Memory of each replica process.
@@ -80,6 +83,7 @@ impl Report {
             verification: Verification::default(),
             elections: None,
             cpu_seconds: None,
+            written_bytes: None,
             stalls: None,
             memory: Vec::new(),
             timeline: Vec::new(),

@@ -8,6 +8,7 @@ pub mod limits;
 pub(crate) mod machine;
 pub(crate) mod membership;
 pub(crate) mod outcome;
+pub mod placement;
 pub(crate) mod reads;
 pub(crate) mod router;
 pub(crate) mod shard_map;

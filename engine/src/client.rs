@@ -6,6 +6,7 @@
 mod appender;
 mod connector;
 pub mod log_requests;
+pub(crate) mod placement;
 pub mod protocol;
 pub(crate) mod roles;
 
@@ -372,6 +373,8 @@ pub struct Client {
     timeout: Duration,
     connections: HashMap<(NodeId, u64), NodeClient>,
     leaders: HashMap<GroupId, NodeId>,
+    /// The node that last took an order or said where a group is.
+    informant: Option<NodeId>,
 }
 
 impl Client {
@@ -381,7 +384,13 @@ impl Client {
     }
 
     fn of(cluster: Connector) -> Self {
-        Self { cluster, timeout: Duration::from_secs(30), connections: HashMap::new(), leaders: HashMap::new() }
+        Self {
+            cluster,
+            timeout: Duration::from_secs(30),
+            connections: HashMap::new(),
+            leaders: HashMap::new(),
+            informant: None,
+        }
     }
 
     /// How long a call may keep trying; 30 s by default.
@@ -415,7 +424,7 @@ impl Client {
         timeout: Duration,
         ask: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
-        let member = member(&self.cluster, node)?;
+        let member = self.cluster.find(node)?;
         let shard = group % self.cluster.shards.max(1) as u64;
         let key = (node, shard);
         if !self.connections.contains_key(&key) {
@@ -631,7 +640,7 @@ impl Client {
         self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })
     }
 
-    /// Drops a group that was created at run time, and everything in it.
+    /// Drops a group that was created at run time or placed, and everything in it.
     ///
     /// # Errors
     /// When no leader answers in time, or it is not dropped yet: the text says why.
@@ -644,7 +653,14 @@ impl Client {
     /// # Errors
     /// When no leader answers in time, or the move is not ordered: the text says why.
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms })
+        self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
+            match self.locate(group) {
+                Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
+                    "group {group} is placed on nodes, so it stays on the shard of its directory"
+                )),
+                _ => error,
+            }
+        })
     }
 
     /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
@@ -663,7 +679,8 @@ impl Client {
                         )));
                     }
                     Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
-                    Ok(ReplyV1::Rejected { .. }) => {}
+                    Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
+                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
                     Ok(reply) => return Err(ClientError::Failed(format!("node {} answered {reply:?}", member.node))),
                     Err(error) => (lost, last) = (true, error.to_string()),
                 }
@@ -1002,19 +1019,25 @@ impl Client {
         let mut last = String::from("no node leads");
         let mut missed = 0;
         while start.elapsed() < self.timeout {
-            for member in self.cluster.members.clone() {
-                match self.group_info(member.node, group, Duration::from_secs(2)) {
-                    Ok(found) => {
-                        let Some(found) = found else {
-                            // It may just be moving from one shard to another.
-                            missed += 1;
-                            if missed > self.cluster.members.len() {
-                                return Err(ClientError::Unknown(name_of(group)));
+            let mut nodes: VecDeque<NodeId> = self.cluster.members.iter().map(|member| member.node).collect();
+            let mut asked = BTreeSet::new();
+            while let Some(node) = nodes.pop_front() {
+                if !asked.insert(node) {
+                    continue;
+                }
+                match self.group_info(node, group, Duration::from_secs(2)) {
+                    Ok(Some(found)) if found.leader == node && found.epoch > 0 => return Ok((node, found)),
+                    // The cluster file may lack the leader.
+                    Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
+                    Ok(None) => {
+                        self.informant = Some(node);
+                        match self.locate(group) {
+                            Ok(Some(of)) if of.policy.is_some() && !of.is_dropped() => {
+                                nodes = [of.nodes, of.leaving].concat().into_iter().chain(nodes).collect()
                             }
-                            continue;
-                        };
-                        if found.leader == member.node && found.epoch > 0 {
-                            return Ok((member.node, found));
+                            // It may just be moving from one shard to another.
+                            _ if missed < self.cluster.members.len() => missed += 1,
+                            _ => return Err(ClientError::Unknown(name_of(group))),
                         }
                     }
                     Err(error) => last = error.to_string(),

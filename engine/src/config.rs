@@ -12,6 +12,7 @@ use crate::api::groups::directory_number;
 use crate::api::keep::Keep;
 use crate::api::limits::{BATCH_ENTRIES_MAX, SESSIONS_MAX};
 use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::choice::check_zone;
 use crate::api::shard_map::ShardMap;
 
 mod cluster_file;
@@ -271,6 +272,20 @@ pub struct Config {
     /// the rate at which they commit: otherwise a node would never catch up.
     #[serde(default = "defaults::learn_mib_per_second")]
     pub learn_mib_per_second: u64,
+    /// What this node may fail together with, such as a rack. The copies of a [placed](crate::placement) group go to different
+    /// zones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// The size of this machine, compared with the others: nodes get placed groups in proportion to it. 100 by default.
+    #[serde(default = "defaults::capacity")]
+    pub capacity: u16,
+    /// How often to look for moves that balance the placed groups, in seconds; 0 means never. It counts on the node that leads
+    /// a directory.
+    #[serde(default)]
+    pub balance_seconds: u64,
+    /// Refuse to place groups on nodes, for a program that needs every group on every node.
+    #[serde(default)]
+    pub groups_everywhere: bool,
     /// Ask a quorum for each `Linearizable` read on this node, as [`Consistency::Quorum`](crate::Consistency) does. For
     /// machines that may be paused while their clock stands still, such as virtual machines that are migrated or restored.
     #[serde(default)]
@@ -303,6 +318,9 @@ pub struct Config {
 }
 
 mod defaults {
+    pub(super) fn capacity() -> u16 {
+        100
+    }
     pub(super) fn groups() -> u64 {
         1
     }
@@ -395,6 +413,10 @@ impl Config {
             first_shards: None,
             phase_2: 0,
             witnesses: Vec::new(),
+            zone: None,
+            capacity: defaults::capacity(),
+            balance_seconds: 0,
+            groups_everywhere: false,
             sync: Sync::default(),
             disk: DiskBackend::default(),
             lone_write: LoneWrite::default(),
@@ -499,6 +521,9 @@ impl Config {
             "`catch_up_mib_per_second` must be between 1 and 1048576",
         )?;
         check(self.learn_mib_per_second <= 1 << 20, "`learn_mib_per_second` must be at most 1048576; 0: no limit")?;
+        check(self.capacity > 0, "`capacity` is at least 1: to empty a node, drain it")?;
+        self.zone.as_deref().map_or(Ok(()), check_zone).map_err(ConfigError::Invalid)?;
+        check(self.balance_seconds <= 86_400, "`balance_seconds` must be at most 86400, a day; 0: never")?;
         check(self.spin_us <= 100_000, "`spin_us` must be at most 100000, a tenth of a second")?;
         check(self.spare_segments <= 1024, "`spare_segments` must be at most 1024")?;
         if let Some(tls) = &self.tls {

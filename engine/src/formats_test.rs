@@ -1,13 +1,21 @@
-//! The pages that describe formats state the versions that the code writes.
+//! The pages that describe formats state the versions that the code writes, and derived encodings stay as they are.
 
 use std::path::Path;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use synod_core::Slot;
 use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
+use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, Order, Policy, Replicas};
 use crate::checkpoint::{format, packs};
 use crate::codec::wire;
+use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
+use crate::state::compact;
+use crate::state::directory::{self, GroupDirectory, placing};
+use crate::state::placements::Command;
 
 #[test]
 fn pages_state_the_versions_that_are_written() {
@@ -39,6 +47,11 @@ fn pages_state_the_versions_that_are_written() {
         ("COMPATIBILITY.md", "## Formats", format!("| record in a frame | {record} |")),
         ("COMPATIBILITY.md", "## Formats", format!("| a node's `meta` | {meta} |")),
         ("COMPATIBILITY.md", "## Formats", format!("| checkpoint | {checkpoint} |")),
+        (
+            "COMPATIBILITY.md",
+            "## Formats",
+            format!("| placement, in summaries, checkpoints and messages | {} |", placing::VERSION),
+        ),
         ("COMPATIBILITY.md", "## Formats", format!("| pack of checkpoints | {pack} |")),
         ("COMPATIBILITY.md", "## Formats", format!("| messages between nodes and with clients | {protocol} |")),
     ] {
@@ -48,4 +61,62 @@ fn pages_state_the_versions_that_are_written() {
         let section = section.unwrap_or_else(|| panic!("{page} has no {heading:?}"));
         assert!(section.contains(&row), "docs/{page}, {heading:?}, does not say {row:?}");
     }
+}
+
+/// A line of hexadecimal digits for each value. Its decoder must also take any one byte changed, and refuse a part.
+fn lines<T: Serialize + DeserializeOwned + PartialEq>(values: &[T]) -> String {
+    let line = |value: &T| {
+        let bytes = compact::encode(value);
+        for (at, byte) in (0..bytes.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let changed = [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
+            assert_eq!(compact::decode::<T>(&changed).as_ref() == Some(value), changed == bytes);
+            assert!(compact::decode::<T>(&bytes[..at]).is_none());
+        }
+        bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".into()]).collect::<String>()
+    };
+    values.iter().map(line).collect()
+}
+
+#[test]
+fn placement_has_the_bytes_of_its_first_version() {
+    let (zone, step) = (Some("a".to_owned()), Move { group: 7, version: 300, nodes: vec![1, 2] });
+    let commands = [
+        Command::Reset,
+        Command::Node { node: 1, replica: u128::MAX / 7, zone: zone.clone() },
+        Command::Drain { node: 2, drained: true },
+        Command::Make { id: 7, phase_2: 1, policy: Policy::Zones, nodes: vec![1] },
+        Command::Set { id: 7, version: 5, policy: Policy::Pinned, nodes: vec![3] },
+        Command::Set { id: 1, version: 0, policy: Policy::Free, nodes: vec![1, 3] },
+        Command::Settle { id: 1, version: 2 },
+        Command::Follow { version: 4 },
+    ];
+    let (pieces, mut state) = (commands.iter().flat_map(Command::pieces), GroupDirectory::default());
+    pieces.clone().zip(1..).for_each(|(piece, slot)| state.order(Slot(slot), directory::Order::Piece(piece), None));
+    assert_eq!(state.assignment(7).unwrap().stay_of(3), Some(6));
+    let node =
+        NodeLayout { node: 1, zone: zone.clone(), capacity: 50, witness: false, up: true, full: false, drained: true };
+    let group = GroupLayout { group: 7, version: 6, policy: None, nodes: vec![3], leaving: vec![1], moving: true };
+    let text = [
+        lines(&commands),
+        pieces.map(|piece| format!("{:x?}\n", piece.header())).collect(),
+        format!("{:x?}\n", state.numbers().collect::<Vec<_>>()),
+        lines(&[
+            PlacementMessage::Profile(Profile { zone, capacity: 50, groups_everywhere: true }),
+            PlacementMessage::Stays(vec![(9, 6)]),
+            PlacementMessage::Awaited { uid: 9, readers: vec![("r".into(), 2)] },
+            PlacementMessage::Reached { uid: 9, chosen: 2 },
+            PlacementMessage::Settled { id: 7, version: 6 },
+            PlacementMessage::Wish(step.clone()),
+            PlacementMessage::Needs(false),
+        ]),
+        lines(&[
+            Order::Create { group: 7, replicas: Replicas::Copies(3), phase_2: 2 },
+            Order::Place { group: 7, replicas: Replicas::Zones(vec!["a".into()]), force: true },
+            Order::Place { group: 7, replicas: Replicas::Nodes(vec![4]), force: false },
+            Order::Move(step),
+            Order::Drain { directory: 2, node: 3, drained: true },
+        ]),
+        lines(&[Layout { directories: 2, nodes: vec![node], groups: vec![group] }]),
+    ];
+    assert_eq!(text.join("\n"), include_str!("../tests/golden/placement-1.txt"));
 }

@@ -296,7 +296,7 @@ pub fn record_specimens() -> Vec<(RecordHeader, Vec<u8>)> {
     apply.apply(Slot(1), &epoch_start(1));
     apply.apply(Slot(2), &batch(1, 1));
     let accepted = vec![(Slot(3), ballot(1), ballot(1))];
-    let summary = Summary { promised: ballot(1), chosen: Slot(2), apply, arrival: 0, accepted }.encode(UID);
+    let summary = Summary { promised: ballot(1), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted }.encode(UID);
     let accept = |slot, round, value| Record::Accept { slot: Slot(slot), ballot: ballot(round), first: Slot(1), value };
     let records = [
         (2, Record::Promise { ballot: ballot(1) }),

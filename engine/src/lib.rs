@@ -53,7 +53,7 @@ pub mod simulation;
 mod start;
 mod state;
 
-pub use api::{batch, limits};
+pub use api::{batch, limits, placement};
 pub use config::hosts;
 pub use start::{inspect, repair};
 

@@ -42,6 +42,7 @@ use crate::start::repair;
 use crate::start::reshard::{self, RehomeError};
 use crate::state::large::LargeBudget;
 
+mod balancer;
 mod certificates;
 mod checkpoint_thread;
 mod copies;
@@ -382,6 +383,7 @@ impl Node {
         };
         let serving = listener.serve_told(HandshakeLimits::default(), welcome).map_err(failed)?;
         node.listener = Some(serving);
+        node.start_balancer();
         node.shared.started.store(true, Ordering::Relaxed);
         Ok(node)
     }

@@ -66,6 +66,7 @@ pub(crate) mod moving;
 mod own_log;
 mod peers;
 pub(crate) mod pins;
+mod placement;
 pub(crate) mod points;
 mod prepare;
 pub(crate) mod producers;
@@ -102,6 +103,7 @@ use measures::Measures;
 use memory::Memory;
 use moving::{Moves, Pass};
 use own_log::OwnLog;
+use placement::Placing;
 use points::Points;
 use producers::Producers;
 use proposals::Proposals;
@@ -173,6 +175,7 @@ pub(crate) struct Shard {
     by_id: Vec<Option<u32>>,
     pub(crate) made: MadeGroups,
     pub(crate) peers: Vec<Peer>,
+    by_node: FxHashMap<u64, usize>,
     pub(crate) lanes: Lanes,
     introduced: Introduced,
     pub(crate) writer: Writer,
@@ -209,6 +212,7 @@ pub(crate) struct Shard {
     pub(crate) shard_map: ShardMap,
     pub(crate) placement: Arc<Placement>,
     pub(crate) moves: Moves,
+    pub(crate) placing: Placing,
     beat_due_ns: u64,
     stock: Stock,
     /// The log has got a new segment since the last beat.
@@ -249,6 +253,7 @@ impl Shard {
         let own_log = OwnLog::ending_at(parts.writer.durable_through());
         Self {
             peers: parts.peers.iter().map(|node| Peer::new(*node, Granted::starting_at(parts.seed))).collect(),
+            by_node: parts.peers.iter().copied().zip(0..).collect(),
             lanes: Lanes::default(),
             introduced: Introduced::nobody(parts.node, &parts.peers),
             by_uid,
@@ -286,6 +291,7 @@ impl Shard {
             shard_map: parts.shard_map,
             placement: parts.placement,
             moves,
+            placing: Placing::default(),
             beat_due_ns: 0,
             stock: Stock::default(),
             rolled: false,
@@ -310,6 +316,7 @@ impl Shard {
         self.wait_before_voting();
         self.wait_before_promising();
         self.open_stock(spares);
+        self.look_at_placed();
         for at in 0..self.groups.len() as u32 {
             self.feed_machine(at);
         }
@@ -323,6 +330,13 @@ impl Shard {
         let shards = self.shard.1 as u64;
         let place = usize::try_from(id / shards).ok().and_then(|place| self.by_id.get(place).copied().flatten());
         place.or_else(|| self.made.place(id))
+    }
+
+    /// Notes the place of a group of the config that is at home here.
+    fn enter_configured(&mut self, id: GroupId, at: u32) {
+        let place = (id / self.shard.1 as u64) as usize;
+        self.by_id.resize(self.by_id.len().max(place + 1), None);
+        self.by_id[place] = Some(at);
     }
 
     /// The place of a group or of a directory, for callers that look at or change its voters.
@@ -371,7 +385,7 @@ impl Shard {
             Action::Send { to, message } => self.send_message(at, to, &message),
             Action::SendAfter { seq, to, vote } => {
                 let Some(peer) = self.peer_of(at, to) else { return };
-                let peer = peer as u8;
+                let peer = peer as u16;
                 let group = &self.groups[at as usize];
                 let early = match &vote {
                     Vote::Prepare { .. } => is(Bug::PrepareLeavesEarly),
@@ -389,8 +403,8 @@ impl Shard {
             }
             Action::Chosen { up_to } => self.on_chosen(at, up_to),
             Action::ServeLearn { to, from, bytes } => {
-                if let Some(peer) = self.peer_of(at, to) {
-                    self.serve_learn(at, peer as u8, from, bytes as usize);
+                if let Some(peer) = self.peer_of(at, to).filter(|peer| self.shares(at, *peer)) {
+                    self.serve_learn(at, peer as u16, from, bytes as usize);
                 }
             }
             Action::Elected { ballot } => {
@@ -423,7 +437,7 @@ impl Shard {
 
     fn send_message(&mut self, at: u32, to: MemberId, message: &Message<Payload>) {
         let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
-        if let Some(peer) = self.peer_of(at, to) {
+        if let Some(peer) = self.peer_of(at, to).filter(|peer| to.learner_peer().is_none() || self.shares(at, *peer)) {
             self.peers[peer].push_control(|out| wire::append_message(out, uid, message), now_us);
         }
     }
@@ -535,13 +549,13 @@ impl Shard {
         };
         // A frame that is still being filled cannot be sent, and nothing may overtake it.
         if let Some(filling) = self.frames.filling.back_mut() {
-            filling.sends.push((peer as u8, part));
+            filling.sends.push((peer as u16, part));
         } else if !self.peers[peer].push_bulk(part, now_us) {
             self.groups[at as usize].replica.disconnected(to);
         }
     }
 
-    fn send_vote(&mut self, peer: u8, at: u32, vote: &Vote<Payload>, wal_us: u32) {
+    fn send_vote(&mut self, peer: u16, at: u32, vote: &Vote<Payload>, wal_us: u32) {
         let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
         let log_end = self.writer.durable_through();
         let peer = &mut self.peers[peer as usize];
@@ -588,6 +602,7 @@ impl Shard {
             LANE => self.on_lane_offer(at, body),
             wire::points::ROUND..=wire::points::POINTS_ANSWER => self.on_list(at, kind, body),
             wire::introductions::INTRODUCTIONS => self.on_introductions(body),
+            wire::placement::PLACEMENT => self.on_placement(at, body),
             _ => Err(wire::Malformed("the kind of frame")),
         };
         if let Err(malformed) = handled {
@@ -608,6 +623,9 @@ impl Shard {
                 continue;
             }
             let Some(at) = self.by_uid.get(&header.uid).copied() else {
+                if header.uid == wire::placement::GREETING {
+                    self.on_greeting(peer);
+                }
                 // Not one of ours, but that never proves that the group is gone.
                 continue;
             };
@@ -692,6 +710,7 @@ impl Shard {
         self.tick_transfers();
         self.follow_placements();
         self.step_moves();
+        self.step_placement();
         self.mark_quiet_log();
     }
 
@@ -822,6 +841,7 @@ impl Shard {
         self.proposals.completions.clear();
         self.reads.under_way.clear();
         self.large.abandon();
+        self.placing = Placing::default();
         self.groups.clear();
     }
 
@@ -849,10 +869,12 @@ impl Shard {
         self.release_held();
         self.cut_short();
         self.follow_directories();
+        self.follow_assignments();
         if let Some(fatal) = &self.fatal {
             return Err(fatal.clone());
         }
         self.deliver_completions();
+        self.answer_placement_orders();
         self.serve_points();
         self.step_transfers();
         Ok(())

@@ -5,6 +5,7 @@
 
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::census::Bound;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -20,6 +21,7 @@ use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
+use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Names, Placement};
 pub use crate::checkpoint::files::Files;
@@ -704,6 +706,33 @@ impl SimShard {
     ) {
         let until_ns = self.shard.now_ns + patience_ns;
         self.shard.change_groups(GroupChange::Place(group, shard), until_ns, ReplyTo::Callback(reply));
+    }
+
+    /// Gives an order about which nodes hold a group.
+    pub fn order(&mut self, order: &Order, patience_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
+        self.shard.place(order, self.shard.now_ns + patience_ns, Box::new(reply));
+    }
+
+    /// Where the groups are, on a node with one shard.
+    pub fn layout(&self) -> Layout {
+        let Ok(layout) = Layout::gather(|key, from| Ok::<_, Infallible>(self.shard.layout(key, from, usize::MAX)));
+        layout
+    }
+
+    /// Whether the shard would dial a node.
+    pub fn needs(&self, node: NodeId) -> bool {
+        self.shard.peer_on(node).is_some_and(|peer| self.shard.peers[peer].needed)
+    }
+
+    /// Whether a record that a group's replica has made since the start is durable.
+    pub fn has_durable_record(&self, group: GroupId) -> bool {
+        self.place(group).is_some_and(|at| self.shard.groups[at as usize].durable.0 > 0)
+    }
+
+    /// The voters of a group, as node and replica, and this node's stay in it.
+    pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
+        let group = &self.shard.groups[self.place(group)? as usize];
+        Some((group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(), group.stay))
     }
 
     /// The groups created at run time.

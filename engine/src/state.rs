@@ -2,10 +2,12 @@
 
 pub(crate) mod anchors;
 pub(crate) mod apply;
+pub(crate) mod compact;
 pub(crate) mod configuration;
 pub(crate) mod directory;
 pub(crate) mod indexes;
 pub(crate) mod kept;
 pub(crate) mod large;
 pub(crate) mod payload;
+pub(crate) mod placements;
 pub(crate) mod sessions;

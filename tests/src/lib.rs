@@ -6,6 +6,7 @@
 //! - [`fuzz`]: every decoder under arbitrary bytes.
 //! - [`model`]: the real core under a model checker.
 //! - [`schedules`]: what takes exact timing, on a few [`shards`] driven by hand.
+//! - [`placed`]: larger clusters of such shards, whose groups move between nodes.
 //! - [`orders`]: an operator's orders to real nodes.
 //! - [`memory_logs`], [`pipes`]: custom log stores and transports; [`relay`]: TCP that stalls; [`small_disk`]: a disk that
 //!   fills up.
@@ -27,6 +28,7 @@ pub mod model;
 mod moved;
 pub mod orders;
 pub mod pipes;
+pub mod placed;
 pub mod relay;
 pub mod schedules;
 pub mod shards;

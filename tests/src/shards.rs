@@ -13,7 +13,9 @@ use synod::{
     Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
 };
-use synod_transport::frame::Decoder;
+use synod_transport::frame::{Decoder, Frame};
+use synod_wal::ops::DiskOp;
+use synod_wal::record::Records;
 
 mod datagrams;
 mod tls;
@@ -22,6 +24,9 @@ pub use datagrams::Post;
 
 /// Nanoseconds of a millisecond.
 pub const MS: u64 = 1_000_000;
+
+/// The kind of the frames that hold records.
+const RECORDS: u8 = 3;
 
 /// An answer, once it has come.
 pub type Told<T> = Arc<Mutex<Option<T>>>;
@@ -83,6 +88,12 @@ pub struct Node {
     pub ended: Option<String>,
     /// It may end for other reasons than a log that has lost votes.
     pub may_end: bool,
+    /// The uid of a group whose records do not reach it.
+    pub misses: Option<u128>,
+    /// Bytes that it has written to its log.
+    pub written: u64,
+    /// Bytes that it has sent.
+    pub sent: u64,
     held: BTreeMap<GroupId, Arc<Mutex<Held>>>,
 }
 
@@ -111,6 +122,9 @@ impl Node {
             paused: false,
             ended: None,
             may_end: false,
+            misses: None,
+            written: 0,
+            sent: 0,
             held: BTreeMap::new(),
         }
     }
@@ -211,7 +225,7 @@ impl Shards {
 
     /// The connection of two nodes.
     pub fn conn(a: usize, b: usize) -> u64 {
-        (a.min(b) * 10 + a.max(b)) as u64 + 1
+        (a.min(b) * 10_000 + a.max(b)) as u64 + 1
     }
 
     fn local_ns(&self, node: usize) -> u64 {
@@ -288,6 +302,9 @@ impl Shards {
         if !self.nodes[a].knows(b as u64 + 1) || !self.nodes[b].knows(a as u64 + 1) {
             return;
         }
+        if !self.shard(a).needs(b as u64 + 1) && !self.shard(b).needs(a as u64 + 1) {
+            return;
+        }
         self.encryption.connect(a, b);
         for (of, to) in [(a, b), (b, a)] {
             self.wires.insert((of, to), (Vec::new(), Decoder::new()));
@@ -303,6 +320,21 @@ impl Shards {
             shard.disconnected(Self::conn(a, b));
             shard.peer_connected(to as u64 + 1, Self::conn(a, b), peer);
         }
+    }
+
+    /// Connects the running nodes that have no connection and need one, unless a direction is held back.
+    pub fn dial(&mut self) {
+        for (a, b) in (0..self.nodes.len()).flat_map(|a| (0..a).map(move |b| (a, b))) {
+            let needs = |of: usize, to: usize| self.nodes[of].shard.as_ref().map(|shard| shard.needs(to as u64 + 1));
+            if needs(a, b).zip(needs(b, a)).is_some_and(|(a, b)| a || b) && !self.wires.contains_key(&(a, b)) {
+                self.closed(a, b);
+            }
+        }
+    }
+
+    /// The nodes that one is connected to.
+    pub fn connected(&self, at: usize) -> Vec<usize> {
+        self.wires.range((at, 0)..(at + 1, 0)).map(|((_, to), _)| *to).collect()
     }
 
     /// A node has closed a connection: a new one replaces it, unless a direction is held back.
@@ -429,6 +461,9 @@ impl Shards {
         let (disk_ops, store_ops) = (shard.take_disk_ops(), shard.take_store_ops());
         let asked = !disk_ops.is_empty() || !store_ops.is_empty() || shard.wants_turn();
         for op in disk_ops {
+            if let DiskOp::Write { data, .. } = &op {
+                node.written += data.bytes().len() as u64;
+            }
             node.disk.start(op);
         }
         if !node.stalled {
@@ -445,12 +480,12 @@ impl Shards {
         }
         self.post_datagrams(at);
         self.hear(at, &heard);
-        let nodes = self.nodes.len();
-        let shard = self.nodes[at].shard.as_mut().expect("it runs");
-        for to in 0..nodes {
-            if let Some((wire, _)) = self.wires.get_mut(&(at, to)) {
-                self.encryption.send((at, to), &shard.take_output(Self::conn(at, to), 1 << 20), wire);
-            }
+        let node = &mut self.nodes[at];
+        let shard = node.shard.as_mut().expect("it runs");
+        for ((_, to), (wire, _)) in self.wires.range_mut((at, 0)..(at + 1, 0)) {
+            let bytes = shard.take_output(Self::conn(at, *to), 1 << 20);
+            node.sent += bytes.len() as u64;
+            self.encryption.send((at, *to), &bytes, wire);
         }
         asked
     }
@@ -502,11 +537,22 @@ impl Shards {
 
     /// A node gets bytes over a connection; it has not had its turn yet.
     pub fn receive(&mut self, at: usize, connection: u64, decoder: &mut Decoder, mut bytes: &[u8]) {
+        let misses = self.nodes[at].misses;
         let shard = self.shard(at);
         while !bytes.is_empty() {
             bytes = &bytes[decoder.push(bytes)..];
             while let Some(frame) = decoder.next().unwrap() {
-                shard.receive(connection, &frame);
+                let Some(uid) = misses.filter(|_| frame.header.kind == RECORDS) else {
+                    shard.receive(connection, &frame);
+                    continue;
+                };
+                for (header, _, range) in Records::new(frame.body).map(Result::unwrap).filter(|(of, ..)| of.uid != uid)
+                {
+                    shard.receive(
+                        connection,
+                        &Frame { header: frame.header, body: &frame.body[range.start..][..header.record_bytes()] },
+                    );
+                }
             }
         }
     }

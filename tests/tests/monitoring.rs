@@ -96,3 +96,21 @@ fn a_node_that_starts_is_alive_and_not_ready() {
     let _node = node.join().unwrap().unwrap();
     wait_page(address, "/readyz", 200, "ok");
 }
+
+#[test]
+fn a_node_that_lacks_entries_is_not_ready() {
+    let (mut cluster, address) = prepare(3, 2);
+    cluster.configs[0].learn_mib_per_second = 1;
+    cluster.configs.iter_mut().for_each(|config| (config.preferred_leader, config.cache_mib) = (Some(2), 1));
+    (1..=3).for_each(|node| cluster.start_node(node));
+    wait_page(address, "/readyz", 200, "ok");
+    cluster.stop_node(1);
+    (1..=300).for_each(|sequence| cluster.commit(1, 1, sequence, &Entries::one(&[7; 64 << 10]).unwrap()));
+    cluster.start_node(1);
+    // The limit holds while something is being committed.
+    wait_until("a node that catches up", || {
+        let _ = cluster.leader(2).propose(2, b"entry").wait();
+        http_get(address, "/readyz", "*/*").is_some_and(|(status, text)| status == 503 && text.contains("catching up"))
+    });
+    wait_page(address, "/readyz", 200, "ok");
+}

@@ -1,6 +1,7 @@
 //! Simulated clusters: a few seeds in every test run, and all plans that ever failed. `cargo run --release -p synod-sim
 //! --bin sim -- --seeds N` runs more.
 
+use synod_sim::placed;
 use synod_sim::sim::plan::Plan;
 use synod_sim::sim::{kept, run};
 
@@ -38,4 +39,25 @@ fn a_plan_comes_back_from_its_line() {
     }
     assert!("seed=1 nodes=3".parse::<Plan>().unwrap_err().contains("groups"));
     assert!("color=1".parse::<Plan>().unwrap_err().contains("color"));
+}
+
+#[test]
+fn groups_move_between_nodes_under_faults() {
+    let runs: Vec<_> = (1..=6).map(placed::run).collect();
+    assert!(runs.iter().map(|counts| counts["voters moved away"]).sum::<u64>() > 50, "{runs:?}");
+    assert_eq!(placed::run(1), runs[0], "a seed happens again");
+}
+
+#[test]
+fn a_node_works_for_its_own_groups_only() {
+    let (three, twelve) = (placed::cost(3, 6, 4), placed::cost(12, 24, 4));
+    assert!(twelve.commits * 10 >= three.commits * 39 && three.commits > 0, "{three:?} {twelve:?}");
+    assert!(twelve.written * 10 <= three.written * 11 && twelve.sent * 10 <= three.sent * 11, "{three:?} {twelve:?}");
+    assert_eq!(twelve.connections, 5, "two for its groups, three for the directory");
+}
+
+#[test]
+fn idle_placed_groups_cost_no_packet() {
+    let (few, many) = (placed::cost(9, 9, 0), placed::cost(9, 1500, 0));
+    assert!(many.sent * 10 <= few.sent * 11 && many.written == 0, "{few:?} {many:?}");
 }

@@ -211,3 +211,32 @@ fn a_flood_of_half_open_connections_stops_no_commit() {
     let mut client = connector(&cluster, Access::Read).client();
     wait_until("a client gets in", || client.info(1, PATIENCE).is_ok());
 }
+
+#[test]
+fn a_handshake_without_end_is_cut_off_for_its_length() {
+    let cluster = start(1);
+    let (id, listener) =
+        (cluster.configs[0].cluster().id().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let TlsConfig { certificate, key, ca, revoked, accept_plaintext, .. } =
+        certify(&cluster.configs[0], Principal::Node(2));
+    let tls = Tls::load(Settings {
+        cluster: id,
+        node: Some(2),
+        certificate,
+        key,
+        ca,
+        revoked,
+        names: [].into(),
+        accept_plaintext,
+    });
+    let address = listener.local_addr().unwrap();
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        // Three full records of a message of 60 KiB. Both ends of a connection have the same limit.
+        let record = [&[22, 3, 3, 64, 0, 2, 0, 240, 0][..], &[0; (16 << 10) - 4]].concat();
+        let _ = stream.write_all(&record.repeat(3));
+        stream
+    });
+    says(dial_tls(&tls.unwrap(), address, &hello(Role::Peer, id, 2), "", PATIENCE), "longer than 32 KiB");
+    server.join().unwrap();
+}

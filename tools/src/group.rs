@@ -1,11 +1,13 @@
-//! `synod group`: groups that are created and dropped while the cluster runs, moving groups between shards, and how
+//! `synod group`: groups that are created and dropped while the cluster runs, moving groups between nodes and shards, and how
 //! long their logs keep entries.
 
 use synod::GroupId;
 use synod::client::Client;
 use synod::client::protocol::MadeGroupV1;
+use synod::placement::Order;
 
 use crate::error::ToolError;
+use crate::placement::{self, Where};
 use crate::target::{ClusterFile, Target, made_groups};
 use crate::terminal::say;
 use crate::waiting::{Waiting, Whom};
@@ -15,12 +17,19 @@ Examples:
   synod group create --cluster demo/cluster.toml --group 9
   synod group create --cluster demo/cluster.toml --group 9 --keep until_trimmed
   synod group create --cluster demo/cluster.toml --group 9 --phase-2 1
+  synod group create --cluster demo/cluster.toml --group 9 --copies 3
+  synod group place  --cluster demo/cluster.toml --group 9 --nodes 4,5,6
   synod group list   --cluster demo/cluster.toml
   synod group drop   --cluster demo/cluster.toml --group 9
   synod group move   --cluster demo/cluster.toml --group 2 --to-shard 1
   synod group keep   --cluster demo/cluster.toml --group 2 window
 
-A new group has a replica on every node. Its number must be higher than `groups` in the nodes' configs.
+A new group has a replica on every node, unless --copies, --zones or --nodes chooses some. Its number must be higher \
+than `groups` in the nodes' configs.
+
+`place` moves any group to other nodes while it is in use. The old ones delete it once all new ones have it and vote. \
+The move goes on if this command or a node is killed. `synod balance` keeps a group in its --zones, and on its --nodes. \
+`synod status --placement` shows where groups are.
 
 `drop` deletes a group for good, on all nodes: its log, its checkpoints and its sessions. You can use its number \
 again for a new group, which has another uid.
@@ -54,7 +63,9 @@ pub(crate) struct Args {
 enum Action {
     /// Create a group
     Create(Create),
-    /// Delete a group that was created at run time, with all its entries
+    /// Choose the nodes that hold a group
+    Place(Place),
+    /// Delete a group that was created at run time or placed, with all its entries
     Drop(Target),
     /// List the groups that were created at run time
     List(List),
@@ -111,6 +122,20 @@ struct Create {
     /// How long its log keeps entries [default: as each node's config says]
     #[arg(long, value_enum, value_name = "HOW_LONG")]
     keep: Option<Keep>,
+    #[command(flatten)]
+    on: Where,
+}
+
+#[derive(clap::Args)]
+#[command(mut_group("where", |group| group.required(true)))]
+struct Place {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    on: Where,
+    /// Replace a move that is under way
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(clap::Args)]
@@ -121,12 +146,16 @@ struct List {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
-        Action::Create(Create { target, phase_2, keep }) => {
+        Action::Create(Create { target, phase_2, keep, on }) => {
             let mut client = target.client()?;
             let waiting = orders(&client, format!("to make group {}", target.group));
-            let made = client.create_group(target.group, *phase_2)?;
+            match on.replicas() {
+                Some(replicas) => {
+                    place(&mut client, target, &Order::Create { group: target.group, replicas, phase_2: *phase_2 })?
+                }
+                None => show(&[client.create_group(target.group, *phase_2)?]),
+            }
             drop(waiting);
-            show(&[made]);
             if let Some(keep) = keep {
                 tell(&mut client, target.group, *keep).map_err(|error| {
                     let (group, keep) = (target.group, synod::Keep::from(*keep));
@@ -139,6 +168,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
         Action::Keep(Keeping { target, keep }) => {
             tell(&mut target.client()?, target.group, *keep)?;
+        }
+        Action::Place(Place { target, on, force }) => {
+            let mut client = target.client()?;
+            let _waiting = orders(&client, format!("to move group {}", target.group));
+            let replicas = on.replicas().expect("one of the flags must be given");
+            place(&mut client, target, &Order::Place { group: target.group, replicas, force: *force })?;
         }
         Action::Drop(target) => {
             let mut client = target.client()?;
@@ -154,6 +189,14 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
         Action::List(list) => show(&made_groups(&list.cluster.read()?)?),
     }
+    Ok(())
+}
+
+/// Gives an order for a group, and waits until it is carried out.
+fn place(client: &mut Client, target: &Target, order: &Order) -> Result<(), ToolError> {
+    let version = client.place(order)?;
+    let layout = placement::wait(client, (target.group, version), target.timeout())?;
+    say(format_args!("group {} is on nodes {}\n", target.group, placement::list(&layout.nodes)));
     Ok(())
 }
 

@@ -55,7 +55,8 @@ To add a node to a running cluster, under a number that the cluster never had:
 
 The file of node 4 lists all members, including itself, and has the same `groups` as the others. The other nodes keep \
 running. (Instead of `introduce`, you can add node 4 to their files and restart them.) The new node gets the entries \
-of every group, but votes only in those to which `synod member add` adds it.
+of every group that is not placed, but votes only in those to which `synod member add` adds it. To give it a share of \
+the groups instead, see `synod help balance`.
 
 A witness is a node that votes but keeps no entries: `witnesses = [3]`, the same on all nodes, makes node 3 one. Two \
 full nodes and a witness survive the loss of any one of the three.";

@@ -8,6 +8,7 @@
 mod ahead;
 mod append;
 mod backup;
+mod balance;
 mod certs;
 mod error;
 mod export;
@@ -22,6 +23,7 @@ mod local;
 mod lock;
 mod member;
 mod meta;
+mod placement;
 mod read;
 mod reader;
 mod repair;
@@ -82,6 +84,7 @@ enum Command {
     Import(import::Args),
     Member(member::Args),
     Group(group::Args),
+    Balance(balance::Args),
     Read(read::Args),
     Repair(repair::Args),
     Transfer(transfer::Args),
@@ -108,6 +111,7 @@ pub fn main() -> ExitCode {
         Command::Import(args) => import::run(&args),
         Command::Member(args) => member::run(&args),
         Command::Group(args) => group::run(&args),
+        Command::Balance(args) => balance::run(&args),
         Command::Read(args) => read::run(&args),
         Command::Repair(args) => repair::run(&args),
         Command::Transfer(args) => transfer::run(&args),

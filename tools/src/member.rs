@@ -4,6 +4,7 @@ use synod::{Membership, MembershipChange, NodeId};
 
 use crate::error::ToolError;
 use crate::introduce;
+use crate::placement::list;
 use crate::target::VotersOf;
 use crate::terminal::say;
 use crate::waiting::{Waiting, Whom};
@@ -25,7 +26,10 @@ To add a node to a running cluster:
     --address 127.0.0.1:7004
   synod member add --cluster demo/cluster.toml --group 1 --node 4
 
-Every node has a replica of every group. Voters decide what is committed; learners only get the entries. `add` waits \
+In a group that is placed on nodes (`synod help group`), `add` brings a replica to the node and `remove` deletes it; \
+`synod balance` then leaves that group alone.
+
+Other groups have a replica on every node. Voters decide what is committed; learners only get the entries. `add` waits \
 until the node has caught up. Do not switch a node off before its `remove` has ended. If a change fails because the \
 voters have another version, somebody else has changed them: look again with `show`.
 
@@ -39,9 +43,9 @@ remove its vote from every group and every directory. If too few of a directory'
 drop or move its groups.
 
 `introduce` tells the nodes in the cluster file about a new node. It is enough to reach one of them: they tell each \
-other, and nodes that are down learn of it later. Then add the new node to the cluster file too, because clients look \
-there for leaders. You can introduce a node again at any time, and must do so if it has moved to another address. \
-What a node's own config says about another node overrides the introduction. At most 64 nodes can be introduced, and \
+other, and nodes that are down learn of it later. Clients find it by themselves, but \
+`synod status` shows it only if it is in the cluster file or has placed groups. You can introduce a node again at any time, and must do so if it has moved to another address. \
+What a node's own config says about another node overrides the introduction. At most 1024 nodes can be introduced, and \
 none is ever forgotten. `show` lists them.
 
 By default, a majority of the voters elects a leader (phase 1), and a majority chooses an entry (phase 2). With \
@@ -168,10 +172,6 @@ impl At {
 }
 
 fn show(membership: &Membership) {
-    let list = |nodes: &[NodeId]| match nodes {
-        [] => "none".to_owned(),
-        nodes => nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", "),
-    };
     let Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } = membership;
     let quorums = match (majority, voters.len()) {
         (true, voters) => format!("{phase_2} of {voters}, a majority"),

@@ -6,7 +6,7 @@ use synod::Consistency;
 
 use crate::error::ToolError;
 use crate::tail;
-use crate::target::Replica;
+use crate::target::Source;
 use crate::waiting::{Waiting, Whom};
 
 const EXAMPLES: &str = "\
@@ -16,7 +16,7 @@ Examples:
     --consistency at-least --index 1001
 
 The command writes a node's committed entries to stdout, as `synod tail` does, and then ends. You can ask any node \
-that is not a witness. --consistency says what the output must contain:
+that has the group and is not a witness. --consistency says what the output must contain:
   linearizable  all that was acknowledged before the command began; the leader
                 answers by its lease if it has one
   quorum        the same, but the leader always asks a quorum
@@ -37,7 +37,7 @@ enum Freshness {
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    of: Replica,
+    of: Source,
     /// How fresh the output must be
     #[arg(long, value_enum, default_value = "linearizable")]
     consistency: Freshness,
@@ -59,10 +59,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Freshness::AtLeast => Consistency::AtLeast(args.index.unwrap_or(0)),
         Freshness::Stale => Consistency::Stale,
     };
-    let mut client = args.of.client()?;
+    let (mut client, node) = args.of.open()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
-    let waiting = Waiting::new(client.connector(), Whom::Node(args.of.node), "to have what is asked for");
-    let last = client.read_index(args.of.node, args.of.group, consistency, wait)?;
+    let waiting = Waiting::new(client.connector(), Whom::Node(node), "to have what is asked for");
+    let last = client.read_index(node, args.of.group, consistency, wait)?;
     drop(waiting);
-    tail::copy(&mut client, args.of.node, args.of.group, args.from, last.saturating_add(1))
+    tail::copy(&mut client, node, args.of.group, args.from, last.saturating_add(1))
 }

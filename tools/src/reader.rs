@@ -3,6 +3,7 @@
 //! A place is kept on every node that answers, so that the log also stays where it is not being read. The furthest
 //! place counts: a node that was away has an earlier one.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::JoinHandle;
@@ -10,9 +11,11 @@ use std::time::Duration;
 
 use synod::client::log_requests::{ReaderPlace, check_reader_name};
 use synod::client::{Client, ClientError, Connector};
-use synod::{GroupId, NodeId};
+use synod::{GroupId, NodeId, ReadError};
 
 use crate::error::ToolError;
+use crate::placement::{holders, placed};
+use crate::survey::Survey;
 use crate::tail::Output;
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{complain, say};
@@ -102,15 +105,17 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
     let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which readers there are");
     let (mut places, mut failures) = (Vec::new(), Vec::new());
-    for node in cluster.members.iter().map(|member| member.node) {
-        match client.readers(node, group, PATIENCE) {
+    let nodes = Survey::take(&mut client, cluster).nodes;
+    let asked = nodes.len();
+    for (node, answer) in nodes {
+        match answer.and_then(|_| client.readers(node, group, PATIENCE)) {
             Ok(readers) => places.extend(readers.into_iter().map(|reader| (node, reader))),
             Err(error) => failures.push(error),
         }
     }
     say(table(places));
     failures.iter().for_each(complain);
-    if failures.len() == cluster.members.len() {
+    if failures.len() == asked {
         return Err(ToolError::Failed("no node can list its readers".into()));
     }
     Ok(())
@@ -131,7 +136,7 @@ fn table(mut places: Vec<(NodeId, ReaderPlace)>) -> String {
 }
 
 fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(), ToolError> {
-    let nodes: Vec<NodeId> = cluster.members.iter().map(|member| member.node).collect();
+    let nodes = holders(&cluster, group);
     let _waiting = Waiting::new(&cluster, Whom::All, format!("to drop reader {name:?}"));
     let mut client = cluster.client();
     let (mut dropped, mut failures) = (Vec::new(), Vec::new());
@@ -179,7 +184,7 @@ pub(crate) fn find_place(
         return Err(ClientError::Unknown(format!("group {group}, as far as node {node} knows")));
     };
     let mut first = log.first_index;
-    let nodes: Vec<NodeId> = client.cluster().members.iter().map(|member| member.node).collect();
+    let nodes = holders(client.connector(), group);
     // Nodes that do not answer have no later place than the others, unless the reader ended when only they were up.
     let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), PATIENCE).ok()).flatten();
     // A node that was away for long may still have an earlier group with this number.
@@ -203,38 +208,50 @@ pub(crate) fn find_place(
     }
 }
 
-/// While a reader's entries are written, notes at every node of the cluster how far it has got.
+/// While a reader's entries are written, notes at every node of the group how far it has got.
 pub(crate) struct Places {
     name: String,
-    /// A thread for each node, so that one that does not answer holds up no other.
-    threads: Vec<JoinHandle<Result<(), ClientError>>>,
-    /// What the threads wait on: they end when these are dropped.
-    over: Vec<Sender<()>>,
+    /// Gives what became of the last note at each node.
+    thread: JoinHandle<Vec<Result<(), String>>>,
+    /// The thread ends when this is dropped.
+    over: Sender<()>,
 }
 
 impl Places {
     pub(crate) fn keep(cluster: &Connector, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
-        let start = |node| {
-            let (over, ends) = mpsc::channel();
-            let note = Note { node, group, name: name.to_owned(), output: Arc::clone(output) };
-            let client = cluster.client();
-            (std::thread::spawn(move || note.keep(client, &ends)), over)
-        };
-        let (threads, over) = cluster.members.iter().map(|member| start(member.node)).unzip();
-        Self { name: name.to_owned(), threads, over }
+        let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
+        let (over, ends) = mpsc::channel();
+        let thread = std::thread::spawn(move || {
+            // A thread for each node, so that one that does not answer holds up no other.
+            let start = |node| {
+                let (over, ends) = mpsc::channel();
+                let (note, client) =
+                    (Note { node, group, name: reader.clone(), output: Arc::clone(&output) }, cluster.client());
+                (std::thread::spawn(move || note.keep(client, &ends)), over)
+            };
+            let mut threads: BTreeMap<_, _> =
+                holders(&cluster, group).into_iter().map(|node| (node, start(node))).collect();
+            let mut client = cluster.client();
+            while ends.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
+                let Some(now) = placed(&mut client, group) else { continue };
+                threads.retain(|node, _| now.is_on(*node));
+                for node in now.nodes {
+                    threads.entry(node).or_insert_with(|| start(node));
+                }
+            }
+            let threads: Vec<_> = threads.into_values().map(|(thread, _over)| thread).collect();
+            let ends = threads.into_iter().filter_map(|thread| thread.join().ok());
+            ends.map(|end| end.map_err(|error| error.to_string())).collect()
+        });
+        Self { name: name.to_owned(), thread, over }
     }
 
     /// Notes the place one last time. It is enough if one node has it.
     pub(crate) fn finish(self) -> Result<(), ToolError> {
         drop(self.over);
-        let (mut is_noted, mut failure) = (false, String::new());
-        for thread in self.threads {
-            match thread.join() {
-                Ok(Ok(())) => is_noted = true,
-                Ok(Err(error)) => failure = error.to_string(),
-                Err(_) => failure = "a bug".into(),
-            }
-        }
+        let ends = self.thread.join().unwrap_or_default();
+        let is_noted = ends.iter().any(Result::is_ok);
+        let failure = ends.into_iter().filter_map(Result::err).next_back().unwrap_or("the group is gone".into());
         if is_noted {
             return Ok(());
         }
@@ -266,6 +283,8 @@ impl Note {
                     Ok(()) => (noted, answers) = (Some(place), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => answers = false,
+                    // The group may be on its way there.
+                    Err(error) if error.to_string().ends_with(&ReadError::UnknownGroup(self.group).to_string()) => {}
                     Err(_) => rest = LONG_PERIOD,
                 }
             }

@@ -1,6 +1,7 @@
 //! `synod status`: who leads, and how far every node has got.
 
 mod json;
+mod placement;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ Examples:
   synod status --cluster demo/cluster.toml
   synod status --cluster demo/cluster.toml --wait 60   # before you stop a node
   synod status --cluster demo/cluster.toml --nodes --watch
+  synod status --cluster demo/cluster.toml --placement
   synod status --cluster demo/cluster.toml --json | jq .problems
 
   group leader node process shard applied next ... quorum log_mib first   keep
@@ -38,7 +40,7 @@ Examples:
                   2   40212     0      17 1001 ...    2+2 28/4096   501 window
                   3    down
 
-What is wrong, if anything, comes first, on stderr. Then there is a line for each group and node:
+What is wrong, if anything, comes first, on stderr. Then there is a line for each group and each of its nodes:
   process     the node's process id
   shard       the shard of the node that has the group
   applied     the last slot that the node has applied
@@ -73,6 +75,9 @@ pub(crate) struct Args {
     /// Show a line for each node instead: its release, certificate and status page, and how it writes its log
     #[arg(long)]
     nodes: bool,
+    /// Show the groups of each node instead, after those that lack copies or are moving
+    #[arg(long, conflicts_with_all = ["nodes", "json"])]
+    placement: bool,
     /// Print all of it as one line of JSON, as docs/monitoring.md describes it
     #[arg(long, conflicts_with = "nodes")]
     json: bool,
@@ -86,15 +91,21 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     loop {
-        let report = Report::take(&mut client, args.wait);
+        let report = Report::take(&mut client, &cluster, args.wait);
         if args.watch.is_some() && !args.json && std::io::stdout().is_terminal() {
             say(CLEAR);
         }
         let text = if args.json {
-            json::render(&cluster, &report)
+            json::render(client.cluster(), &report)
         } else {
             report.problems.iter().for_each(complain);
-            if args.nodes { report.nodes_table() } else { table(&cluster, &report.survey, &report.logs) }
+            if args.placement {
+                placement::table(&report.survey)
+            } else if args.nodes {
+                report.nodes_table()
+            } else {
+                table(&cluster, &report.survey, &report.logs)
+            }
         };
         let is_read = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes()).is_ok();
         let Some(seconds) = args.watch.filter(|_| is_read) else {
@@ -238,9 +249,12 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
         "keep"
     );
     let mut line = |text: std::fmt::Arguments| writeln!(out, "{text}").expect("a string takes all");
-    for group in survey.groups(cluster) {
+    let mut groups = Vec::from_iter(survey.groups(cluster));
+    groups.sort_by_cached_key(|group| std::cmp::Reverse(survey.copies_lacking(*group)));
+    for group in groups {
+        let holders: Vec<NodeId> = survey.holders(group).collect();
         let leader = survey.leader(group).map_or("none".into(), |node| node.to_string());
-        for (at, (node, answer)) in survey.nodes.iter().enumerate() {
+        for (at, (node, answer)) in survey.nodes.iter().filter(|(node, _)| holders.contains(node)).enumerate() {
             let head = if at == 0 { format!("{group:>7} {leader:>6}") } else { " ".repeat(14) };
             match (answer, survey.group(*node, group)) {
                 (Ok(up), Some(info)) => {
@@ -334,7 +348,7 @@ mod tests {
         // Node 1 has not heard yet that node 2 leads group 1.
         let one = up(1, vec![info(1, 1, 3), info(2, 0, 0)]);
         let two = up(2, vec![info(1, 2, 5)]);
-        let survey = Survey { nodes: vec![one, two, down] };
+        let survey = Survey { layout: Default::default(), nodes: vec![one, two, down] };
         // Node 1 runs an older release.
         let held = Held { first_index: 501, keep: Some(Keep::UntilTrimmed), bytes: 0, refuses: None };
         let logs = Logs::from([((2, 1), held)]);
@@ -406,7 +420,7 @@ mod tests {
                     (node, Ok(NodeInfo { node, process: 4000, groups: vec![at(1), at(2)] }))
                 }
             };
-            Survey { nodes: (1..).zip(chosen).map(node).collect() }
+            Survey { layout: Default::default(), nodes: (1..).zip(chosen).map(node).collect() }
         };
         let before = survey([Some(17), Some(12), None]);
         let lacks = |chosen| survey(chosen).lacks(&cluster(), &before);
@@ -426,7 +440,10 @@ mod tests {
                 let groups = [vec![led(1), led(2)], more.clone()].concat();
                 (node, Ok(NodeInfo { node, process: 4000, groups }))
             });
-            Survey { nodes: nodes.chain([(3, Err(ClientError::Failed("no".into())))]).collect() }
+            Survey {
+                layout: Default::default(),
+                nodes: nodes.chain([(3, Err(ClientError::Failed("no".into())))]).collect(),
+            }
         };
         let leaderless = |third: [Vec<GroupInfoV1>; 2]| survey(&third).leaderless(&cluster());
         let led_by_one = [vec![led(9)], vec![info(9, 0, 0)]];

@@ -1,25 +1,62 @@
 //! What all nodes of a cluster say about themselves.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use synod::client::protocol::GroupInfoV1;
 use synod::client::{Client, ClientError, NodeInfo};
-use synod::{Cluster, GroupId, NodeId};
+use synod::placement::Layout;
+use synod::{Cluster, GroupId, NodeId, directory_group};
 
 /// A node that is up answers at once; this limit is for one that hangs.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Every node's answer, in the order of the cluster file.
+/// Every node's answer, in the order of the cluster file; then those of other nodes that hold placed groups.
 pub(crate) struct Survey {
     pub(crate) nodes: Vec<(NodeId, Result<NodeInfo, ClientError>)>,
+    /// Where the groups are that are placed on nodes.
+    pub(crate) layout: Layout,
 }
 
 impl Survey {
     /// Asks every node.
     pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
-        let nodes = cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
-        Self { nodes }
+        let mut nodes: Vec<_> =
+            cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
+        let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
+        // The node that knows most comes first.
+        up.sort_by_cached_key(|node| {
+            Reverse(
+                client
+                    .group_info(*node, directory_group(0), PATIENCE)
+                    .ok()
+                    .flatten()
+                    .map(|of| (of.applied_slot, of.epoch)),
+            )
+        });
+        let mut layout = up.into_iter().find_map(|node| client.layout(node, PATIENCE).ok()).unwrap_or_default();
+        layout.groups.retain(|of| of.policy.is_some());
+        let mut others: BTreeSet<NodeId> =
+            layout.groups.iter().flat_map(|of| of.nodes.iter().chain(&of.leaving)).copied().collect();
+        others.retain(|node| cluster.members.iter().all(|member| member.node != *node));
+        nodes.extend(others.into_iter().map(|node| (node, client.info(node, PATIENCE))));
+        Self { nodes, layout }
+    }
+
+    /// The nodes that have a group, or should.
+    pub(crate) fn holders(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+        let placed = self.layout.group(group);
+        let holds = move |node: &NodeId| {
+            placed.is_none_or(|of| of.is_on(*node) || of.moving && self.group(*node, group).is_some())
+        };
+        self.nodes.iter().map(|(node, _)| *node).filter(holds)
+    }
+
+    /// How many copies of a placed group are not up and voting.
+    pub(crate) fn copies_lacking(&self, group: GroupId) -> usize {
+        let voting = self.holders(group).filter(|node| self.group(*node, group).is_some_and(|info| info.votes));
+        self.layout.group(group).map_or(0, |of| of.nodes.len().saturating_sub(voting.count()))
     }
 
     /// What one node says about a group; `None` when the node is down or does not know the group.
@@ -42,7 +79,8 @@ impl Survey {
     /// The groups of the cluster file, and any others that a node has.
     pub(crate) fn groups(&self, cluster: &Cluster) -> BTreeSet<GroupId> {
         let known = self.answers().flat_map(|node| node.groups.iter().map(|info| info.group));
-        (1..=cluster.groups).chain(known).collect()
+        let all = (1..=cluster.groups).chain(known).chain(self.layout.groups.iter().map(|of| of.group));
+        all.filter(|group| self.layout.group(*group).is_none_or(|of| !of.is_dropped())).collect()
     }
 
     /// The first group without a leader. A group created at run time only counts when most of the nodes that are up
@@ -53,7 +91,9 @@ impl Survey {
             2 * known.len() > self.answers().count() && known.iter().any(|info| info.votes)
         };
         let groups = self.groups(cluster).into_iter();
-        groups.filter(|group| *group <= cluster.groups || is_there(*group)).find(|group| self.leader(*group).is_none())
+        groups
+            .filter(|group| *group <= cluster.groups || self.layout.group(*group).is_some() || is_there(*group))
+            .find(|group| self.leader(*group).is_none())
     }
 
     /// Why it is not yet true that any one node can be stopped: a node is down, a group has no leader, or a node lacks
@@ -65,8 +105,16 @@ impl Survey {
         if let Some(group) = self.leaderless(cluster) {
             return Some(format!("group {group} has no leader"));
         }
-        let of_nodes = || self.nodes.iter().map(|(node, _)| *node);
         self.groups(cluster).into_iter().find_map(|group| {
+            if self.copies_lacking(group) > 0 {
+                return Some(format!("group {group} lacks a copy"));
+            }
+            if self.layout.group(group).is_some_and(|of| {
+                self.answers().any(|up| !of.nodes.contains(&up.node) && self.group(up.node, group).is_some())
+            }) {
+                return Some(format!("group {group} is moving"));
+            }
+            let of_nodes = || self.holders(group);
             let chosen = of_nodes().filter_map(|node| Some(before.group(node, group)?.chosen_slot)).max()?;
             let behind = |node| Some((node, chosen.checked_sub(self.group(node, group)?.applied_slot)?));
             let (node, slots) = of_nodes().filter_map(behind).find(|(_, slots)| *slots > 0)?;

@@ -21,8 +21,9 @@ use synod::client::{Client, ClientError};
 use synod::{CommittedEntries, GroupId, NodeId, ReadError, time_text};
 
 use crate::error::ToolError;
+use crate::placement::{holders, list, placed};
 use crate::reader::{self, Places};
-use crate::target::Replica;
+use crate::target::Source;
 use crate::waiting::{QUIET, note};
 
 const EXAMPLES: &str = "\
@@ -37,6 +38,8 @@ the same lines.
 
 With --until-end, the command ends when it has written everything that was committed when it began. Without it, the \
 command follows the log until you stop it, or until nobody reads its output any more.
+
+Without --node, the command follows the group when it moves to other nodes.
 
 If the node restarts, the command waits for it and goes on. It gives up when waiting does not help: the group does \
 not exist, the node is a witness or belongs to another cluster, or the entries were trimmed. With --until-end, it \
@@ -74,7 +77,7 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    of: Replica,
+    of: Source,
     /// The index of the first entry to write [default: 1; with --reader, the first that is left]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
@@ -93,8 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if let Some(name) = &args.reader {
         check_reader_name(name).map_err(ToolError::Usage)?;
     }
-    let Replica { node, group, .. } = args.of;
-    let mut client = args.of.client()?;
+    let ((mut client, node), group) = (args.of.open()?, args.of.group);
     let patience = args.patience.map_or(PATIENCE, |seconds| Duration::from_secs(seconds.into()));
     let patience = args.until_end.then_some(patience);
     let end = match patience {
@@ -103,6 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     let output = Output::new()?;
     let mut copying = Copying::new(&mut client, (node, group), end, patience);
+    copying.follows = args.of.node.is_none();
     let Some(name) = &args.reader else { return copying.copy(args.from.unwrap_or(1), &output) };
 
     let from = copying.find_place(name, args.from)?;
@@ -162,6 +165,8 @@ struct Copying<'a> {
     patience: Option<Duration>,
     /// The reader whose place is kept.
     reader: Option<String>,
+    /// No node was named: it goes where the group goes.
+    follows: bool,
     /// Whether the node has ever answered.
     met: bool,
     /// When entries last came.
@@ -186,6 +191,7 @@ impl<'a> Copying<'a> {
             end,
             patience,
             reader: None,
+            follows: false,
             met: false,
             came: now,
             got_on: now,
@@ -275,6 +281,14 @@ impl<'a> Copying<'a> {
 
     /// Waits a moment if the error is a passing one.
     fn wait_out(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
+        if self.follows
+            && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
+            && let Ok((leader, _)) = self.client.leader(self.group)
+            && leader != self.node
+        {
+            self.node = leader;
+            return Ok(());
+        }
         let why = match &error {
             ClientError::Connection { .. } => {
                 if !self.met && self.patience.is_none() {
@@ -285,6 +299,14 @@ impl<'a> Copying<'a> {
             // For these, the node only returns a text.
             ClientError::Failed(text) if text.ends_with(&ReadError::Witness.to_string()) => return Err(error.into()),
             ClientError::Failed(text) if text.ends_with(&ReadError::UnknownGroup(self.group).to_string()) => {
+                if let Some(of) = placed(self.client, self.group).filter(|of| !of.is_on(self.node) && !of.is_dropped())
+                {
+                    return Err(ToolError::Failed(format!(
+                        "{error}: it is on nodes {}; leave out --node, and {}",
+                        list(&of.nodes),
+                        self.how_to_go_on(next)
+                    )));
+                }
                 if !self.is_anywhere() {
                     return Err(error.into());
                 }
@@ -314,8 +336,8 @@ impl<'a> Copying<'a> {
 
     /// Whether any node has the group: one that was just created does not exist everywhere yet.
     fn is_anywhere(&mut self) -> bool {
-        let members = self.client.cluster().members.clone();
-        members.iter().any(|of| matches!(self.client.group_info(of.node, self.group, ANSWER.0), Ok(Some(_))))
+        let nodes = holders(self.client.connector(), self.group);
+        nodes.into_iter().any(|node| matches!(self.client.group_info(node, self.group, ANSWER.0), Ok(Some(_))))
     }
 
     /// Reports why nothing comes when that has lasted a while, and gives up when it has lasted too long.

@@ -62,6 +62,10 @@ pub(crate) struct Target {
 }
 
 impl Target {
+    pub(crate) fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout.into())
+    }
+
     /// A client, whether or not there is such a group.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         Ok(client(self.cluster.read()?, self.timeout))
@@ -141,6 +145,34 @@ impl Replica {
     }
 }
 
+/// A group to read, at a node that has it.
+#[derive(clap::Args)]
+pub(crate) struct Source {
+    #[command(flatten)]
+    cluster: ClusterFile,
+    /// The node to ask [default: the group's leader]
+    #[arg(long)]
+    pub(crate) node: Option<NodeId>,
+    /// The group
+    #[arg(long)]
+    pub(crate) group: GroupId,
+}
+
+impl Source {
+    /// A client, and the node to ask.
+    pub(crate) fn open(&self) -> Result<(Client, NodeId), ToolError> {
+        let cluster = self.cluster.read()?;
+        check_group(&cluster, self.group)?;
+        let mut client = cluster.client();
+        if let Some(node) = self.node {
+            return check_node(&cluster, node).map(|()| (client, node));
+        }
+        let _waiting = Waiting::new(&cluster, Whom::Leader(self.group), "to answer");
+        let (leader, _) = client.leader(self.group)?;
+        Ok((client, leader))
+    }
+}
+
 /// How long a node may take to say which groups were created at run time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -186,7 +218,7 @@ pub(crate) fn made_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolE
 
 /// Fails unless the cluster has the node.
 pub(crate) fn check_node(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
-    if cluster.members.iter().any(|member| member.node == node) {
+    if cluster.clone().find(node).is_ok() {
         return Ok(());
     }
     let nodes: Vec<String> = cluster.members.iter().map(|member| member.node.to_string()).collect();

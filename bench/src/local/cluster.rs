@@ -4,6 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use synod::client::Connector;
+use synod::placement::{self, Replicas};
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, TlsConfig};
 
@@ -51,6 +53,9 @@ pub enum ClusterError {
         /// Why.
         source: std::io::Error,
     },
+    /// The groups could not be placed on nodes.
+    #[error("the groups cannot be placed: {0}")]
+    Place(String),
     /// No port is free.
     #[error("no free port on 127.0.0.1 between {} and {}: stop what uses them", PORTS.start, PORTS.end)]
     NoPort,
@@ -89,7 +94,7 @@ impl Cluster {
         let configs = configs(dir, conditions)?;
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join("cluster.toml");
-        let client = Principal::Client(Access::Write);
+        let client = Principal::Client(Access::Admin);
         let tls = conditions
             .tls
             .then(|| certify(dir, configs[0].cluster().id().expect("it was drawn"), client))
@@ -141,6 +146,44 @@ impl Cluster {
             alive(start.elapsed());
         }
         Ok(())
+    }
+
+    /// Puts each group on `copies` nodes, and waits until no other has it and its first node leads it.
+    pub(super) fn place(
+        &mut self,
+        groups: u32,
+        copies: usize,
+        mut alive: impl FnMut(Duration),
+    ) -> Result<(), ClusterError> {
+        self.settle(groups, &mut alive)?;
+        let failed = |error: &dyn std::error::Error| ClusterError::Place(error.to_string());
+        let mut client = Connector::read(&self.dir.join("cluster.toml")).map_err(|error| failed(&error))?.client();
+        let start = Instant::now();
+        for group in 1..=groups.into() {
+            client
+                .place(&placement::Order::Place { group, replicas: Replicas::Copies(copies), force: false })
+                .map_err(|error| failed(&error))?;
+            alive(start.elapsed());
+        }
+        let wanted = self.replicas[0].config.preferred_leader;
+        loop {
+            let (layout, status) = (client.layout(1, ANSWER_MAX).map_err(|error| failed(&error))?, self.status()?);
+            let is_right = |node: u64, of: &GroupStatus| {
+                layout.group(of.group).is_some_and(|placed| {
+                    let leader = wanted.filter(|node| placed.is_on(*node)).or(placed.nodes.first().copied());
+                    placed.policy.is_some()
+                        && !placed.moving
+                        && placed.is_on(node)
+                        && of.leads == (leader == Some(node))
+                })
+            };
+            if status.iter().all(|(node, groups)| groups.iter().all(|of| is_right(*node, of))) {
+                return Ok(());
+            }
+            self.in_time(start, PREPARE_MAX, "not all groups are on their nodes")?;
+            std::thread::sleep(10 * POLL);
+            alive(start.elapsed());
+        }
     }
 
     fn in_time(&mut self, start: Instant, limit: Duration, what: &str) -> Result<(), ClusterError> {
@@ -277,10 +320,10 @@ impl Cluster {
         while start.elapsed() < CATCH_UP_MAX {
             let status = self.status()?;
             let seen = status.iter().flat_map(|(_, groups)| groups).all(|group| group.applied == group.observed);
-            let facts = |groups: &[GroupStatus]| {
-                groups.iter().map(|group| (group.group, group.slot, group.applied)).collect::<Vec<_>>()
-            };
-            if seen && status.windows(2).all(|pair| facts(&pair[0].1) == facts(&pair[1].1)) {
+            let mut first = std::collections::BTreeMap::new();
+            let agrees =
+                |of: &GroupStatus| *first.entry(of.group).or_insert((of.slot, of.applied)) == (of.slot, of.applied);
+            if seen && status.iter().flat_map(|(_, groups)| groups).all(agrees) {
                 return Ok(true);
             }
             std::thread::sleep(POLL);
@@ -292,6 +335,11 @@ impl Cluster {
     /// CPU time of all replica processes so far, in seconds.
     pub(super) fn cpu_seconds(&self) -> Option<f64> {
         self.replicas.iter().map(|replica| replica.process.cpu_seconds()).sum()
+    }
+
+    /// Bytes that all replica processes have written so far.
+    pub(super) fn written_bytes(&self) -> Option<u64> {
+        self.replicas.iter().map(|replica| replica.process.written_bytes()).sum()
     }
 
     /// Each replica's node, resident bytes, and most resident bytes.

@@ -169,6 +169,12 @@ impl Process {
         cpu_seconds(&stat)
     }
 
+    /// Bytes written to disk so far.
+    pub(super) fn written_bytes(&self) -> Option<u64> {
+        let io = std::fs::read_to_string(format!("/proc/{}/io", self.child.id())).ok()?;
+        io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
+    }
+
     /// Resident bytes now and at most so far.
     pub(super) fn memory(&self) -> (Option<u64>, Option<u64>) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();

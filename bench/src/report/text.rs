@@ -36,7 +36,10 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     };
     let shape = format!(
         "{}, {}, {} each, {} B entries",
-        plural(run.replicas.into(), "replica"),
+        run.copies.map_or_else(
+            || plural(run.replicas.into(), "replica"),
+            |copies| format!("{} on {}", plural(copies.into(), "replica"), plural(run.replicas.into(), "node"))
+        ),
         plural(run.groups.into(), "group"),
         plural(run.shards.into(), "shard"),
         thousands(run.payload.into()),
@@ -160,7 +163,7 @@ fn verification(report: &Report) -> String {
 /// The verdict in words, with the gist first.
 pub(crate) fn judgement(report: &Report) -> Vec<String> {
     let seen = &report.verification;
-    let replicas = plural(report.conditions.replicas.into(), "replica");
+    let replicas = plural(report.conditions.copies.unwrap_or(report.conditions.replicas).into(), "replica");
     let unknown =
         format!("{} of unknown outcome, of which {} took effect", count(seen.unknown), count(seen.unknown_applied));
     match seen.clean {

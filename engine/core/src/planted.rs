@@ -169,6 +169,20 @@ bugs! {
     BusyGroupsAreNotTold,
     /// Files get their names without a sync of the directory. Carried out by the simulator's disk.
     NamesAreNotSynced,
+    /// A node that gets a group back is the replica that it was, and votes as it again, without its votes.
+    StaysAreOneReplica,
+    /// The report that a move is done counts for a later move of the group.
+    OldReportsSettle,
+    /// A leader whose directory lags changes the voters back to what that says.
+    OldPlacementsAreFollowed,
+    /// A move counts as done before the new voters have the log.
+    MovesSettleEarly,
+    /// A replica that has moved away is made again, empty, when its node starts.
+    MovedReplicasComeBack,
+    /// The successor of a group's only voter leads below its epoch.
+    EpochsGoBack,
+    /// A replica gives up its log for a checkpoint that it does not fetch, since its machine has applied as much.
+    AppliedCountsAsDurable,
 }
 
 #[cfg(feature = "planted")]

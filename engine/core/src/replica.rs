@@ -118,6 +118,10 @@ pub struct Replica<P> {
     pub(crate) learning: Option<Learning>,
     /// Which peer a replica without a vote asks next.
     pub(crate) peer_to_ask: usize,
+    /// The peers that it asks; if none, all.
+    pub(crate) sources: Vec<usize>,
+    /// What the sender of the last chosen value knew to be chosen.
+    pub(crate) sender_chosen: Slot,
     /// The highest round seen anywhere since the last try to lead.
     pub(crate) round_seen: u64,
     records: RecordSeq,
@@ -166,6 +170,8 @@ impl<P: Payload> Replica<P> {
             told_leader: None,
             learning: None,
             peer_to_ask: 0,
+            sources: Vec::new(),
+            sender_chosen: Slot::ZERO,
             records: RecordSeq(0),
             low: Slot::ZERO,
         };
@@ -230,6 +236,19 @@ impl<P: Payload> Replica<P> {
     pub fn peers_grew(&mut self, peers: usize) {
         assert!(self.config.peers <= peers, "peers keep their places");
         self.config.peers = peers;
+    }
+
+    /// The next try to lead will be above this ballot. A new voter must be told the log's last epoch: if it has replaced the only
+    /// voter, no promise is left to say so, and all batches of a lower epoch would be void.
+    pub fn campaign_above(&mut self, epoch: Ballot) {
+        if !is(Bug::EpochsGoBack) {
+            self.round_seen = self.round_seen.max(epoch.round);
+        }
+    }
+
+    /// Only these peers have the group: while this replica has no vote, it asks no others.
+    pub fn learn_only_from(&mut self, peers: Vec<usize>) {
+        self.sources = peers;
     }
 
     /// Takes a message that needs no durable record of its sender.

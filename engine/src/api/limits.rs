@@ -70,10 +70,16 @@ pub const EARLIER_POSITIONS_MAX: usize = 256;
 /// The size of a group's sessions in the log: six numbers for a session with one position, and three for an earlier position,
 /// each of at most nine bytes; the count of positions takes one byte.
 pub const SESSIONS_BYTES_MAX: usize = SESSIONS_MAX * (6 * 9 + 1) + EARLIER_POSITIONS_MAX * 3 * 9;
-/// Groups made at run time that a directory can have; there is one for each shard that the cluster began with.
+/// Groups made at run time, with a replica on every node, that a directory can have. There is one directory for each shard
+/// that the cluster began with.
 pub const GROUPS_MADE_MAX: usize = 1024;
 /// Groups of the config that may be placed on other shards than their own, per directory.
 pub const GROUPS_PLACED_MAX: usize = 1024;
+/// A directory of this size [places](crate::placement) no further group on nodes. A group of three copies takes about 35
+/// bytes.
+pub const DIRECTORY_BYTES_MAX: usize = 768 << 10;
+/// The longest name of a zone.
+pub const ZONE_BYTES_MAX: usize = 64;
 /// Groups that a shard may have dropped since it started: each leaves a little memory in use, and beyond this limit a leader
 /// creates no more groups.
 pub const GROUPS_DROPPED_MAX: usize = 1 << 16;
@@ -92,12 +98,12 @@ pub const LOG_READS_MAX: usize = 64 << 10;
 /// Groups listed in one reply to a client, which asks again from the last one on for the rest.
 pub const GROUPS_TOLD_MAX: usize = 4096;
 /// Nodes that may be introduced to a running cluster.
-pub const INTRODUCED_MAX: usize = 64;
+pub const INTRODUCED_MAX: usize = 1024;
 /// Client connections per shard.
 pub const CLIENTS_MAX: usize = 1024;
 
 const _: () = assert!(RECORD_HEADER_BYTES + ENTRY_BYTES_MAX + 64 + 64 <= FRAME_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX <= ENTRY_BYTES_MAX);
-// In places a set of peers is the bits of one number.
-const _: () = assert!(INTRODUCED_MAX + synod_core::replica::VOTERS_MAX <= 128);
+// A peer without a vote is addressed by its place.
+const _: () = assert!(INTRODUCED_MAX + synod_core::replica::VOTERS_MAX <= synod_core::MemberId::LEARNERS as usize);
 const _: () = assert!(PARTS_MAX <= u16::MAX as usize);

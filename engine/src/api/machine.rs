@@ -128,7 +128,7 @@ pub trait StateMachine: std::any::Any + Send {
         let _ = index;
     }
 
-    /// The group was dropped, and this machine with it. A machine that stores its own data deletes it here, durably, since a
+    /// The group was dropped, or has left this node. A machine that stores its own data deletes it here, durably, since a
     /// later group may have the same number. This may be called more than once, with some or none of the data left. It is
     /// also called on a machine just made for a new group, which is then made again.
     fn dropped(&mut self) {}

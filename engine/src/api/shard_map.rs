@@ -51,6 +51,11 @@ impl ShardMap {
         self.shard_of(self.home(group))
     }
 
+    /// Whether a group is at home on the shard of its directory. Only such a group can be placed on nodes.
+    pub(crate) fn is_with_directory(&self, group: GroupId) -> bool {
+        self.shard(group) == self.shard_of(self.directory(group))
+    }
+
     /// The shard of a home.
     pub(crate) fn shard_of(&self, home: u64) -> usize {
         (home % self.shards) as usize

@@ -14,9 +14,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::protocol::{RejectionV1, ReplyV1, Request};
-use super::{
-    CONNECT_TIME, Client, ClientError, Connector, DENIED, NodeClient, Search, TOO_LARGE, member, not_next, refused,
-};
+use super::{CONNECT_TIME, Client, ClientError, Connector, DENIED, NodeClient, Search, TOO_LARGE, not_next, refused};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
@@ -385,7 +383,8 @@ impl Appender {
     fn connect(&mut self) -> Result<(), ClientError> {
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
-            let client = self.cluster.connect(member(&self.cluster, node)?, self.group, CONNECT_TIME)?;
+            let member = self.cluster.find(node)?;
+            let client = self.cluster.connect(member, self.group, CONNECT_TIME)?;
             // A node that accepts no data for this long hangs.
             client.stream.socket().set_write_timeout(Some(SILENCE)).map_err(|error| client.failed(error))?;
             self.search.leader = Some(node);

@@ -13,8 +13,8 @@ use synod_transport::net::encrypted::TlsStream;
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
 
-use super::{Client, ClientError, NodeClient, client_hello, lost};
-use crate::api::outcome::GroupId;
+use super::{CONNECT_TIME, Client, ClientError, NodeClient, client_hello, lost, member};
+use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
 
 /// A [`Cluster`] with the certificate to show to its nodes, if they want one.
@@ -68,6 +68,22 @@ impl Connector {
     /// A client of the cluster. It connects when it needs to.
     pub fn client(&self) -> Client {
         Client::of(self.clone())
+    }
+
+    /// The member with this number. If the cluster file lacks it, the other nodes are asked for its address, and it is added.
+    ///
+    /// # Errors
+    /// When no node that answers knows it.
+    pub fn find(&mut self, node: NodeId) -> Result<Member, ClientError> {
+        member(self, node).or_else(|unknown| {
+            let mut client = self.client();
+            let told = self.members.iter().find_map(|asked| {
+                let peer = client.peers(asked.node, CONNECT_TIME).ok()?.into_iter().find(|peer| peer.node == node)?;
+                Some(Member { node, address: hosts::parse(&peer.address).ok()? })
+            });
+            self.cluster.members.extend(told);
+            told.ok_or(unknown)
+        })
     }
 
     /// What to tell a person if the client's own certificate ends soon.

@@ -1,5 +1,5 @@
 //! Requests that the first release does not know: how long a group's log keeps its entries, what a node holds of it, the
-//! places of its readers, and which other nodes a node is connected to.
+//! places of its readers, which other nodes a node is connected to, and which nodes hold a group.
 //!
 //! Programs written against the first release list all of its [`Request`](super::protocol::Request)s and
 //! [`ReplyV1`](super::protocol::ReplyV1)s, so those stay as they are, and new ones are defined here. The frames are the same,
@@ -13,6 +13,8 @@
 use super::protocol::SHARDS;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId, Overload};
+use crate::api::placement::{Layout, Order};
+use crate::state::compact;
 
 const KEEP: u8 = 100;
 const LOGS: u8 = 101;
@@ -21,6 +23,8 @@ const PLACE_READER: u8 = 103;
 const DROP_READER: u8 = 104;
 const PEERS: u8 = 105;
 const HEALTH: u8 = 106;
+const PLACE: u8 = 107;
+const LAYOUT: u8 = 108;
 
 const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
@@ -29,6 +33,7 @@ const OF_LOGS: u64 = 3;
 const OF_READERS: u64 = 4;
 const OF_PEERS: u64 = 5;
 const OF_HEALTH: u64 = 6;
+const OF_LAYOUT: u64 = 7;
 
 /// What a node answers to a request that it does not know.
 pub(crate) const MALFORMED: &str = "malformed request";
@@ -101,6 +106,23 @@ pub enum LogRequest {
     Peers,
     /// How the node is. The answer is [`LogReply::Health`].
     Health,
+    /// Change which nodes hold a group; sent to the leader of its directory. The answer is that of an append without entries,
+    /// whose slot is the new version.
+    Place {
+        /// What to do.
+        order: Order,
+        /// How long the node may take.
+        wait_ms: u32,
+    },
+    /// Where the groups of one directory are. The answer is [`LogReply::Layout`].
+    Layout {
+        /// The directory's number, or one of its groups.
+        group: GroupId,
+        /// The lowest number of a group to list.
+        from: GroupId,
+        /// How many to list at most; the node may list fewer.
+        count: u32,
+    },
 }
 
 impl LogRequest {
@@ -110,6 +132,8 @@ impl LogRequest {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
             Self::Peers | Self::Health => SHARDS,
+            Self::Place { order, .. } => order.key(),
+            Self::Layout { group, .. } => *group,
         }
     }
 
@@ -123,11 +147,18 @@ impl LogRequest {
             Self::DropReader { name, .. } => (DROP_READER, None, &**name),
             Self::Peers => (PEERS, None, ""),
             Self::Health => (HEALTH, None, ""),
+            Self::Place { .. } => (PLACE, None, ""),
+            Self::Layout { .. } => (LAYOUT, None, ""),
         };
         let mut out = vec![operation, 0, 0, 0, 0, 0, 0, 0];
         out.extend_from_slice(&self.group().to_le_bytes());
         out.extend(number.into_iter().flat_map(u64::to_le_bytes));
         out.extend_from_slice(name.as_bytes());
+        match self {
+            Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
+            Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
+            _ => {}
+        }
         out
     }
 
@@ -143,6 +174,13 @@ impl LogRequest {
             DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
             PEERS => Self::Peers,
             HEALTH => Self::Health,
+            PLACE => {
+                let (order, wait_ms): (Order, u32) = compact::decode(std::mem::take(&mut rest))?;
+                (order.key() == group).then_some(Self::Place { order, wait_ms })?
+            }
+            LAYOUT => {
+                compact::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
+            }
             _ => return None,
         };
         rest.is_empty().then_some(request)
@@ -268,6 +306,11 @@ pub enum LogReply {
         /// How it is.
         health: NodeHealth,
     },
+    /// Where groups are.
+    Layout {
+        /// All nodes, and the groups that were asked for.
+        layout: Layout,
+    },
 }
 
 impl LogReply {
@@ -280,11 +323,13 @@ impl LogReply {
             Self::Readers { .. } => OF_READERS,
             Self::Peers { .. } => OF_PEERS,
             Self::Health { .. } => OF_HEALTH,
+            Self::Layout { .. } => OF_LAYOUT,
         };
         let mut out = MAGIC.to_vec();
         put(&mut out, &[kind]);
         match self {
             Self::Done => {}
+            Self::Layout { layout } => out.extend(compact::encode(layout)),
             Self::Failed { text } => out.extend_from_slice(text.as_bytes()),
             Self::Logs { logs } => {
                 put(&mut out, &[logs.len() as u64]);
@@ -326,6 +371,7 @@ impl LogReply {
         let mut rest = body.strip_prefix(&MAGIC)?;
         let reply = match take(&mut rest)? {
             DONE => Self::Done,
+            OF_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
             FAILED => Self::Failed { text: take_text(&mut rest)? },
             OF_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
             OF_READERS => Self::Readers {

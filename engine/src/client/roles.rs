@@ -35,10 +35,10 @@ impl Request {
 impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
-            Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health => Access::Read,
+            Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
             // A place holds the log, and can fill the disk.
             Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
-            Self::Keep { .. } => Access::Admin,
+            Self::Keep { .. } | Self::Place { .. } => Access::Admin,
         }
     }
 }

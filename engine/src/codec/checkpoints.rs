@@ -22,6 +22,7 @@ pub(crate) const PULL_BYTES_MAX: u32 = 256 << 10;
 
 /// A message of one group.
 #[derive(Clone, PartialEq, Eq, Debug)]
+#[expect(clippy::large_enum_variant, reason = "one at a time, and never stored")]
 pub(crate) enum CheckpointMessage {
     Offer(Kept),
     Want,

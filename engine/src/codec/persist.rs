@@ -34,6 +34,8 @@ pub(crate) struct Summary {
     pub(crate) apply: ApplyState,
     /// The number of the move that brought the group into this log; 0: it has always been here.
     pub(crate) arrival: u64,
+    /// Which of the group's [stays](crate::state::placements) on this node it belongs to.
+    pub(crate) stay: u64,
     /// (slot, ballot, origin) of each value accepted above the chosen prefix.
     pub(crate) accepted: Vec<(Slot, Ballot, Ballot)>,
 }
@@ -50,7 +52,7 @@ impl Summary {
             }
         }
         let keep = self.apply.keep.map_or(0, Keep::number);
-        let numbers = [self.apply.slot.0, self.promised.pack(), self.arrival, keep, self.chosen.0, 0, 0];
+        let numbers = [self.apply.slot.0, self.promised.pack(), self.arrival, keep, self.chosen.0, self.stay, 0];
         let header = RecordHeader {
             body_len: body.len() as u32,
             body_crc: body_crc(&[&body]),
@@ -76,9 +78,9 @@ impl Summary {
             let (slot, ballot, origin) = (numbers.next()?, numbers.next()?, numbers.next()?);
             accepted.push((Slot(slot), Ballot::unpack(ballot), Ballot::unpack(origin)));
         }
-        let [_, promised, arrival, _, chosen, _, _] = header.numbers;
+        let [_, promised, arrival, _, chosen, stay, _] = header.numbers;
         let (promised, chosen) = (Ballot::unpack(promised), Slot(chosen));
-        let summary = Self { promised, chosen, apply, arrival, accepted };
+        let summary = Self { promised, chosen, apply, arrival, stay, accepted };
         (numbers.next().is_none() && summary.apply.slot.0 == header.numbers[0]).then_some(summary)
     }
 }
@@ -88,7 +90,8 @@ impl Summary {
 /// known.
 pub(crate) fn base_record(uid: u128, apply: &ApplyState, known: bool) -> (RecordHeader, Vec<u8>) {
     let (chosen, apply) = (apply.slot, apply.clone());
-    let summary = Summary { promised: Ballot::ZERO, chosen, apply, arrival: u64::from(!known), accepted: Vec::new() };
+    let summary =
+        Summary { promised: Ballot::ZERO, chosen, apply, arrival: u64::from(!known), stay: 0, accepted: Vec::new() };
     let (header, body) = summary.encode(uid);
     (RecordHeader { kind: kind::BASE, ..header }, body)
 }
@@ -111,6 +114,11 @@ pub(crate) fn kept_header(value: &RecordHeader, first_index: u64) -> RecordHeade
 /// earlier stay, and no longer valid.
 pub(crate) fn arrival_header(uid: u128, number: u64) -> RecordHeader {
     plain_header(kind::ARRIVAL, uid, [number, 0, 0, 0, 0, 0, 0])
+}
+
+/// A group comes to this node, empty: anything that the log says about it before this is no longer valid.
+pub(crate) fn stay_header(uid: u128, stay: u64) -> RecordHeader {
+    plain_header(kind::ARRIVAL, uid, [0, 0, 0, 0, 0, stay, 0])
 }
 
 /// The most runs in one record of [`readable_record`], which must leave room for others in its frame.
@@ -152,6 +160,7 @@ mod tests {
             chosen: Slot(0),
             apply: ApplyState::default(),
             arrival: 3,
+            stay: 0,
             accepted: vec![(Slot(1), ballot, ballot), (Slot(2), ballot, Ballot::ZERO)],
         };
         let (header, body) = summary.encode(7);

@@ -18,6 +18,7 @@ use crate::state::payload::{
 };
 
 pub(crate) mod introductions;
+pub(crate) mod placement;
 pub(crate) mod points;
 
 /// Wire frame kind: a run of records with their own checksums.

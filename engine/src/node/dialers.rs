@@ -13,6 +13,8 @@ pub(crate) enum News {
     Connected(usize),
     /// This shard has lost its connection, for this reason.
     Broken(usize, String),
+    /// Whether this shard has a use for a connection. At first it has.
+    Needed(usize, bool),
     /// The peer has dialled, and said at which address it can be dialled itself.
     Says(String),
     /// The node is stopping.
@@ -29,6 +31,8 @@ pub(crate) struct Dialers {
 struct Running {
     /// No more dialers are started.
     stopped: bool,
+    /// What shards have said of a node before it had a dialer: whether they need it.
+    early: HashMap<NodeId, HashMap<usize, bool>>,
     by_node: HashMap<NodeId, (Sender<News>, JoinHandle<()>)>,
 }
 
@@ -41,14 +45,20 @@ impl Dialers {
             return;
         }
         let (send, receive) = mpsc::channel();
+        for (shard, needed) in running.early.remove(&node).unwrap_or_default() {
+            let _ = send.send(News::Needed(shard, needed));
+        }
         let thread = spawn(receive);
         running.by_node.insert(node, (send, thread));
     }
 
     /// Tells the dialer of a peer something, if there is one.
     pub(crate) fn tell(&self, node: NodeId, news: News) {
-        if let Some((dialer, _)) = self.running().by_node.get(&node) {
+        let mut running = self.running();
+        if let Some((dialer, _)) = running.by_node.get(&node) {
             let _ = dialer.send(news);
+        } else if let News::Needed(shard, needed) = news {
+            running.early.entry(node).or_default().insert(shard, needed);
         }
     }
 

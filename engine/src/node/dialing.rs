@@ -43,6 +43,8 @@ const YIELD_NS: u64 = 3_000_000_000;
 struct Links {
     /// For each shard, since when it has a connection.
     up_ns: Vec<Option<u64>>,
+    /// For each shard, whether it has a use for one.
+    needed: Vec<bool>,
     /// When to dial for the first shard without one.
     dial_ns: u64,
     backoff: Backoff,
@@ -70,9 +72,9 @@ impl Links {
         self.dial_ns = from_ns + 1000 * self.backoff.next_pause_us();
     }
 
-    /// The first shard without a connection.
+    /// The first shard that needs a connection and has none.
     fn down(&self) -> Option<usize> {
-        self.up_ns.iter().position(Option::is_none)
+        self.up_ns.iter().zip(&self.needed).position(|(up_ns, needed)| up_ns.is_none() && *needed)
     }
 }
 
@@ -83,6 +85,7 @@ impl Shared {
         let yields = self.config.node < node;
         let mut links = Links {
             up_ns: vec![None; posts.len()],
+            needed: vec![true; posts.len()],
             dial_ns: now_ns() + if yields { YIELD_NS } else { 0 },
             backoff: Backoff::new(self.config.node << 32 | node),
             yields,
@@ -105,7 +108,17 @@ impl Shared {
                 }
                 Ok(News::Broken(shard, why)) => {
                     links.broken(shard, now_ns());
-                    watch.lost(now_ns(), why);
+                    if links.needed[shard] {
+                        watch.lost(now_ns(), why);
+                    }
+                }
+                Ok(News::Needed(shard, needed)) => {
+                    let was_whole = links.down().is_none();
+                    links.needed[shard] = needed;
+                    if was_whole && links.down().is_some() {
+                        links.dial_ns = now_ns() + if yields { YIELD_NS } else { 0 };
+                        watch.needed(now_ns());
+                    }
                 }
                 Ok(News::Says(says)) if says != checked => {
                     self.check_address(node, &says);

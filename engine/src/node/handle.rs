@@ -1,5 +1,6 @@
 //! Using a node from any thread: proposing, reading, asking.
 
+mod placement;
 mod session;
 
 use std::future::Future;
@@ -406,7 +407,7 @@ impl Handle {
         self.change_groups(GroupChange::Create(group, phase_2), timeout)
     }
 
-    /// Drops a group that was created at run time. Once this is ordered the group takes no more proposals; its last slot is
+    /// Drops a group that was created at run time or [placed](crate::placement). Once this is ordered the group takes no more proposals; its last slot is
     /// chosen, and then every node deletes what it has of the group. Its number is free again when this gives `Ok`. Ask the
     /// same node as for [`Handle::create_group`].
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
@@ -418,7 +419,8 @@ impl Handle {
     /// shard of its directory. When this gives `Ok`, the order is durable and the same for all nodes. Each node then moves
     /// the group by itself, with all its data. Meanwhile the group is unavailable on that node, for as long as it takes to
     /// copy its part of the log. See [`Handle::shard_of`] and [`Event::GroupMoved`](crate::Event::GroupMoved). Ask the same
-    /// node as for [`Handle::create_group`].
+    /// node as for [`Handle::create_group`]. A group that is [placed on nodes](crate::placement) stays on its default shard,
+    /// and gives [`GroupError::Busy`].
     pub fn place_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Place(group, shard), timeout)
     }
@@ -630,7 +632,7 @@ impl Handle {
         while let Some(placings) = self.pins.next_placings() {
             let mut held = Vec::new();
             for placing in placings {
-                match self.place(&placing, placing.index.map_or(PlaceStep::Drop, PlaceStep::Hold)) {
+                match self.step_place(&placing, placing.index.map_or(PlaceStep::Drop, PlaceStep::Hold)) {
                     Ok(uid) => held.push((uid, placing)),
                     Err(reason) => (placing.reply)(Err(reason)),
                 }
@@ -639,7 +641,7 @@ impl Handle {
             let noted = self.pins.place(places).map_err(|error| format!("the place cannot be written down: {error}"));
             for (_, placing) in held {
                 let done = match placing.index {
-                    Some(index) if noted.is_ok() => self.place(&placing, PlaceStep::MoveOn(index)).map(drop),
+                    Some(index) if noted.is_ok() => self.step_place(&placing, PlaceStep::MoveOn(index)).map(drop),
                     _ => noted.clone(),
                 };
                 (placing.reply)(done);
@@ -647,7 +649,7 @@ impl Handle {
         }
     }
 
-    fn place(&self, of: &Placing, step: PlaceStep) -> Result<u128, String> {
+    fn step_place(&self, of: &Placing, step: PlaceStep) -> Result<u128, String> {
         let (group, name) = (of.group, of.name.clone());
         self.order(group, |reply| ShardRequest::PlaceReader { name, step, reply })
     }

@@ -78,6 +78,11 @@ impl Watch {
         (self.reason, self.patience_ns) = (reason, if stays { 0 } else { AWAY_NS });
     }
 
+    /// It has no connection, and there was no use for one until now.
+    pub(crate) fn needed(&mut self, now_ns: u64) {
+        *self = Self { paid_ns: self.paid_ns, ..Self::new(now_ns) };
+    }
+
     /// All connections to it are up.
     pub(crate) fn found(&mut self) {
         (self.away_ns, self.met) = (None, true);

@@ -29,6 +29,7 @@ use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
 use crate::checkpoint::store::Store;
 use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::placement;
 use crate::client::protocol::{Request, rejected};
 use crate::clock::now_ns;
 use crate::data_dir::pins::{Pins, Placing};
@@ -408,6 +409,12 @@ impl Driver {
         self.ticks.borrow_mut().need(shard.next_tick_ns());
         let notices = std::mem::take(&mut shard.notices);
         let asked = std::mem::take(&mut shard.clients.asked);
+        for (group, name, index) in shard.placing.readers.drain(..) {
+            self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
+        }
+        for (node, needed) in std::mem::take(&mut shard.placing.needed) {
+            (self.peers)(node, News::Needed(shard.shard_number(), needed));
+        }
         let stop_by = self.stop_by_ns.get();
         if stop_by > 0 && (shard.is_idle() || shard.now_ns >= stop_by) {
             shard.resign_all();
@@ -765,7 +772,10 @@ impl Driver {
     /// Has a client's request about logs answered or carried out by the shard responsible; the reply comes back by mail.
     fn ask_of_log(&self, connection: u64, request: u64, asked: LogRequest) {
         let (group, here) = (asked.group(), self.shard.borrow().shard_number());
-        let target = Target::named(group, self.posts.len());
+        let target = match asked {
+            LogRequest::Place { .. } | LogRequest::Layout { .. } => Target::Directory(group),
+            _ => Target::named(group, self.posts.len()),
+        };
         let to = self.shard.borrow().placement.shard_for(target);
         let back = self.posts[here].clone();
         let answer = move |mail: Mail| {
@@ -795,6 +805,19 @@ impl Driver {
                 let reply = move |outcome: Outcome| answer(Mail::Reply { connection, request, reply: outcome.into() });
                 let reply = Reply::Callback(Box::new(reply));
                 ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns: now_ns(), reply }
+            }
+            LogRequest::Place { order, wait_ms } => {
+                let reply =
+                    move |outcome| answer(Mail::Reply { connection, request, reply: placement::reply(outcome) });
+                ShardRequest::Place { order, wait_ns: u64::from(wait_ms) * 1_000_000, reply: Box::new(reply) }
+            }
+            LogRequest::Layout { from, count, .. } => {
+                let reply = tell.clone();
+                ShardRequest::Layout {
+                    from,
+                    count: count as usize,
+                    reply: Box::new(move |layout| reply(LogReply::Layout { layout })),
+                }
             }
             LogRequest::Logs { .. } | LogRequest::Readers { .. } => {
                 let reply = tell.clone();

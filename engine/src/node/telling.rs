@@ -37,7 +37,7 @@ impl Teller {
         Arc::new(move |event| {
             let heard = match event {
                 Event::LeaderChanged { group, leader, .. } => Some(Heard::Leads(*group, *leader)),
-                Event::GroupDropped { group } => Some(Heard::Dropped(*group)),
+                Event::GroupDropped { group } | Event::GroupLeft { group } => Some(Heard::Dropped(*group)),
                 _ => None,
             };
             // When the node stops, no one is listening.

@@ -53,6 +53,14 @@ impl Shard {
         }
     }
 
+    /// Like [`Shard::admit`], for a command about placement: a move may be what relieves a log at its limit.
+    pub(super) fn admit_command(&self, at: u32) -> Result<(), Rejection> {
+        match self.admit(at, 0, self.now_ns) {
+            Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
+            admitted => admitted,
+        }
+    }
+
     fn overload(&self, at: u32, bytes: usize, submitted_ns: u64) -> Option<Overload> {
         if self.admission.is_late(submitted_ns, self.now_ns) {
             Some(Overload::Wait)

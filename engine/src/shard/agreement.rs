@@ -108,7 +108,7 @@ impl Shard {
         }
     }
 
-    /// Sends a checksum to all peers, once.
+    /// Sends a checksum to all peers that have the group, once.
     fn tell_sum(&mut self, at: u32, sum: Sum) {
         let now_us = self.now_us();
         let group = &mut self.groups[at as usize];
@@ -117,8 +117,8 @@ impl Shard {
         }
         group.agreement.told = sum.slot;
         let uid = group.names.uid;
-        for peer in &mut self.peers {
-            peer.push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain), now_us);
+        for peer in self.sharers(at) {
+            self.peers[peer].push_control(|out| wire::append_applied(out, uid, sum.slot, sum.chain), now_us);
         }
     }
 

@@ -10,6 +10,7 @@ use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
 use crate::state::apply::Effect;
 use crate::state::payload::Payload;
+use crate::state::placements::Piece;
 
 impl Shard {
     pub(super) fn on_chosen(&mut self, at: u32, up_to: Slot) {
@@ -46,15 +47,24 @@ impl Shard {
         let slot = group.apply.slot.next();
         let entry = group.replica.log().get(slot).expect("what is chosen and not applied is in memory");
         let value: Value<Payload> = entry.value.clone();
+        let made = group.apply.directory.len();
         let effect = group.apply.apply(slot, &value);
         match effect {
             Effect::Void => mark(Mark::BatchVoid),
             Effect::Duplicate(_) => mark(Mark::BatchDuplicate),
-            Effect::Sessions if group.kind == GroupKind::Directory => self.made.note_applied(group.names.home),
+            Effect::Sessions if group.kind == GroupKind::Directory => {
+                // A command about placement concerns one group, and a directory may have very many.
+                let is_piece = matches!(&value.body, Body::Batch(of) if Piece::of(of.header().client, 0).is_some());
+                if !is_piece || group.apply.directory.len() < made {
+                    self.made.note_applied(group.names.home);
+                }
+                self.note_placements(at, false);
+            }
             Effect::Sessions => self.expiry.note(at, slot, now_ns),
             Effect::UnknownSession => mark(Mark::SessionUnknown),
             _ => {}
         }
+        let group = &mut self.groups[at as usize];
         if value.is_stub() {
             // A witness has no entries to read, and no state machine to apply them to.
         } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {

@@ -71,7 +71,7 @@ impl Shard {
     // ---- offering a checkpoint ----
 
     /// Answers a replica that needs slots that were trimmed here.
-    pub(super) fn offer_or_state(&mut self, at: u32, peer: u8, from: u64) {
+    pub(super) fn offer_or_state(&mut self, at: u32, peer: u16, from: u64) {
         if self.is_witness() {
             return; // Nothing that a witness has would help.
         }
@@ -180,7 +180,10 @@ impl Shard {
         if !behind && !lacks {
             return;
         }
-        let needs = group.machine_next < offer.state.next_index;
+        // This node's log ends with the offer. What the machine has applied counts only if a restart finds it without the log.
+        let durable =
+            group.machine.as_ref().map_or(0, |machine| machine.durable_index()).max(group.checkpoints.index());
+        let needs = group.machine_next <= offer.index() || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
         if !group.checkpoints.taken || !needs {
             // The entries' effects are not needed, or are already there, or cannot be taken over.
             return self.install(at, peer, offer.state);
@@ -457,7 +460,7 @@ impl Shard {
             let peer = self.checkpoints.transfers.want_peer % self.peers.len();
             self.checkpoints.transfers.want_peer = peer + 1;
             for at in 0..self.groups.len() as u32 {
-                if self.groups[at as usize].checkpoints.lacks {
+                if self.groups[at as usize].checkpoints.lacks && self.shares(at, peer) {
                     self.send_checkpoint(at, peer, &CheckpointMessage::Want);
                 }
             }

@@ -74,7 +74,7 @@ pub(crate) struct Asking {
     /// How much its next answer may bring; zero for the usual amount.
     next_bytes: usize,
     /// Up to where answers say that values are chosen, since something was missing here; zero if none has said so.
-    known: Slot,
+    pub(super) known: Slot,
     /// How many times in a row no answer has come.
     pub(super) in_vain: u8,
 }
@@ -324,6 +324,7 @@ impl Shard {
     /// A message of `bytes` has arrived, and is about to be handled.
     pub(super) fn note_answer(&mut self, at: u32, progress: Progress, bytes: usize) {
         let Progress::Learned { last, chosen } = progress else { return };
+        self.groups[at as usize].replica.sender_has(chosen);
         let in_turn = self.takes_turns(at);
         let asking = &mut self.groups[at as usize].asking;
         asking.in_vain = 0;

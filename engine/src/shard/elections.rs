@@ -58,15 +58,15 @@ pub(crate) struct Elections {
     due: VecDeque<u32>,
     running: usize,
     pub(crate) max: usize,
-    /// The silent peers, as bits, that the leaders here have already taken into account, and until when they need not do so
+    /// The silent peers that the leaders here have already taken into account, and until when they need not do so
     /// again.
-    pub(super) silent_peers: (u128, u64),
+    pub(super) silent_peers: (Vec<usize>, u64),
 }
 
 impl Default for Elections {
     fn default() -> Self {
         let (timers, due) = (BTreeSet::new(), VecDeque::new());
-        Self { timers, due, running: 0, max: ELECTIONS_MAX, silent_peers: (0, 0) }
+        Self { timers, due, running: 0, max: ELECTIONS_MAX, silent_peers: Default::default() }
     }
 }
 
@@ -142,14 +142,13 @@ impl Shard {
     /// Whether a group asks a peer for chosen values that cannot be reached, while another can. Under load it would never catch
     /// up if it waited for each such peer.
     fn asks_in_vain(&self, at: u32) -> bool {
-        let reached = |peer: &Peer| peer.connection.is_some() && !peer.lost;
         let Some(asked) = self.groups[at as usize].replica.asks() else { return false };
         let votes = self.groups[at as usize].replica.votes();
         let in_vain = self.peer_of(at, asked).is_none_or(|peer| {
             // A witness has nothing for a replica without a vote.
-            !reached(&self.peers[peer]) || !votes && self.replica_of(at, peer).is_witness()
+            !self.peers[peer].is_up() || !votes && self.replica_of(at, peer).is_witness()
         });
-        in_vain && self.peers.iter().any(reached)
+        in_vain && (0..self.peers.len()).any(|peer| self.peers[peer].is_up() && self.shares(at, peer))
     }
 
     /// Fires the timers that are due, and begins elections.
@@ -163,7 +162,7 @@ impl Shard {
             let election = self.groups[at as usize].timer.0 == Timer::Election;
             // A node that prefers the group begins as soon as votes may leave: it has right of way.
             let early = election && self.groups[at as usize].early_tries > 0;
-            if self.wal_stuck() || self.yields() || !self.may_vote() && !early || self.learn_waits(at) {
+            if self.wal_stuck() || self.yields(at) || !self.may_vote() && !early || self.learn_waits(at) {
                 mark(Mark::TimerPutOff);
                 self.arm_timer(at, true);
             } else if election {
@@ -186,7 +185,7 @@ impl Shard {
 
     /// Begins the elections that are due, as long as there is room for them.
     fn begin_elections(&mut self) {
-        if !self.elections.is_any_due() || !self.may_vote() || self.wal_stuck() || self.yields() {
+        if !self.elections.is_any_due() || !self.may_vote() || self.wal_stuck() {
             return;
         }
         while let Some(at) = self.elections.due.front().copied() {
@@ -203,7 +202,7 @@ impl Shard {
             }
             self.elections.due.pop_front();
             group.election = Election::None;
-            if self.must_not_campaign(at) {
+            if self.must_not_campaign(at) || self.yields(at) {
                 mark(Mark::ElectionPutOff);
                 self.arm_timer(at, true);
                 continue;
@@ -213,6 +212,8 @@ impl Shard {
             // A preference wears off.
             let tries = &mut self.groups[at as usize].early_tries;
             *tries = tries.saturating_sub(1);
+            let group = &mut self.groups[at as usize];
+            group.replica.campaign_above(group.apply.epoch());
             self.act(at, &[], |r, out| r.timeout(out));
             if self.groups[at as usize].timer == (Timer::Election, None) {
                 self.arm_timer(at, true);
@@ -247,19 +248,21 @@ impl Shard {
 
     /// Steps down where a phase-2 quorum is silent, or where the log does not advance.
     pub(super) fn leave_lost_groups(&mut self) {
-        let all_gone = self.wal_stuck() || self.yields();
-        let silent = |peer: &Peer| self.now_ns >= peer.answered_ns + QUORUM_LOST_NS;
-        let silent = self.peers.iter().enumerate().fold(0, |all, (at, peer)| all | u128::from(silent(peer)) << at);
+        let all_gone = self.wal_stuck();
+        let silent = |peer: &Peer| peer.needed && self.now_ns >= peer.answered_ns + QUORUM_LOST_NS;
+        let silent: Vec<usize> = (0..self.peers.len()).filter(|at| silent(&self.peers[*at])).collect();
         // A peer that stays away need not be handled again at every beat.
         let noticed = silent == self.elections.silent_peers.0 && self.now_ns < self.elections.silent_peers.1;
-        if !all_gone && (silent == 0 || noticed) {
+        if !all_gone && self.writer.starved().is_none() && (silent.is_empty() || noticed) {
             return;
         }
         self.elections.silent_peers = (silent, self.now_ns + SILENT_AGAIN_NS);
         for at in 0..self.groups.len() as u32 {
             let replica = &self.groups[at as usize].replica;
             let quorums = replica.quorums();
-            if replica.leads() && (all_gone || self.reachable(at, replica.configuration()) < quorums.phase_2) {
+            if replica.leads()
+                && (all_gone || self.yields(at) || self.reachable(at, replica.configuration()) < quorums.phase_2)
+            {
                 self.act(at, &[], |r, out| r.quorum_lost(out));
             }
         }

@@ -41,6 +41,16 @@ pub enum Event {
         /// The group.
         group: GroupId,
     },
+    /// The group is moving here from other nodes. Its replica is empty at first, and catches up.
+    GroupArrived {
+        /// The group.
+        group: GroupId,
+    },
+    /// The group has moved to other nodes, and this one has nothing left of it.
+    GroupLeft {
+        /// The group.
+        group: GroupId,
+    },
     /// This node has a newer durable checkpoint of the group, taken from its own state machine.
     CheckpointTaken {
         /// The group.

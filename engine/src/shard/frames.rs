@@ -50,7 +50,7 @@ pub(crate) struct Filling {
     pub(crate) held: Vec<Held>,
     pub(crate) tracked: Vec<(u32, Tracked, RecordSpan)>,
     /// What goes to peers once the frame is sealed: (peer, part).
-    pub(crate) sends: Vec<(u8, Part)>,
+    pub(crate) sends: Vec<(u16, Part)>,
     /// Whether this frame is only a mark: it has no records.
     pub(crate) mark: bool,
 }
@@ -61,13 +61,13 @@ pub(crate) struct Waits {
     /// The last record of each group in the frame.
     pub(crate) marks: Vec<(u32, RecordSeq)>,
     /// Votes: (peer, group, vote).
-    pub(crate) votes: Vec<(u8, u32, Vote<Payload>)>,
+    pub(crate) votes: Vec<(u16, u32, Vote<Payload>)>,
 }
 
 impl Waits {
     /// Adds a vote. While a disk hangs, candidates and leaders ask again and again, so votes that newer ones replace are
     /// dropped before the list grows.
-    pub(crate) fn push_vote(&mut self, peer: u8, group: u32, vote: Vote<Payload>) {
+    pub(crate) fn push_vote(&mut self, peer: u16, group: u32, vote: Vote<Payload>) {
         if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN {
             self.drop_replaced();
         }

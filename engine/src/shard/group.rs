@@ -1,7 +1,7 @@
 //! A group as its shard holds it: the replica, its open batches, its proposals in flight, its applied state.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, RecordSeq, Replica, Slot, Timer};
@@ -14,6 +14,7 @@ use super::elections::Election;
 use super::frames::Tracked;
 use super::large::LargeEntry;
 use super::membership::PendingChange;
+use super::placement::Placed;
 use super::points::PointRead;
 use super::reads::ReadRequest;
 use super::support::{Binding, Tenure};
@@ -120,6 +121,11 @@ pub(crate) enum GroupKind {
 }
 
 impl GroupKind {
+    /// That of a group made by the order in this slot, or of the config if that is 0.
+    pub(crate) fn of(made: Slot) -> Self {
+        if made == Slot::ZERO { Self::Configured } else { Self::Made(made) }
+    }
+
     /// Marks the ids of sessions, so that a group made again under the same number knows none of its predecessor's. A session's
     /// id is its slot, with the order that made the group in the upper bits.
     pub(crate) fn session_mark(self) -> u64 {
@@ -146,14 +152,14 @@ pub(crate) struct GroupNames {
 }
 
 /// Entries that a replica lacks, and the peers that say they have trimmed them.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Default, Debug)]
 pub(crate) struct Lacking {
     /// The first of them.
     pub(crate) from: u64,
     /// When a peer first said so.
     pub(crate) since_ns: u64,
-    /// The peers, as bits, that do not have the first of them.
-    pub(crate) without: u128,
+    /// The peers that do not have the first of them.
+    pub(crate) without: BTreeSet<usize>,
     /// The lowest index at which any of those peers' logs begins.
     pub(crate) nearest: u64,
 }
@@ -225,6 +231,10 @@ pub(crate) struct Group {
     pub(crate) unread: Unread,
     /// The number of the move that brought it into this log; 0 if it has always been in it.
     pub(crate) arrival: u64,
+    /// Which of its [stays](crate::state::placements) on this node this is.
+    pub(crate) stay: u64,
+    /// Its nodes, unless it is on all.
+    pub(crate) placed: Option<Box<Placed>>,
     /// It is about to leave for another shard: it neither sends nor receives.
     pub(crate) still: bool,
     /// It makes no promise before this time, as it was bound to a leader on its old shard.
@@ -303,6 +313,8 @@ impl Group {
             prepares: _,
             preferred: _,
             arrival: _,
+            stay: _,
+            placed: _,
             still: _,
             // What it has, and where in the log.
             replica: _,
@@ -405,6 +417,8 @@ impl Group {
             trimmed: 0,
             unread: Unread::default(),
             arrival: 0,
+            stay: 0,
+            placed: None,
             still: false,
             promises_from_ns: 0,
             dirty: false,
@@ -446,8 +460,14 @@ impl Group {
             chosen: log.chosen(),
             apply: self.apply.settled(),
             arrival: self.arrival,
+            stay: self.stay,
             accepted: accepted.collect(),
         }
+    }
+
+    /// Whether it is on chosen nodes, by this node's directory or by its own log.
+    pub(crate) fn is_placed(&self) -> bool {
+        self.placed.is_some() || self.apply.directory.followed() > 0
     }
 
     /// The first index that can still be read here.

@@ -9,12 +9,14 @@ use synod_wal::ops::DiskError;
 
 use super::group::{GroupKind, GroupNames, Lacking};
 use super::links::Peer;
+use super::placement::Placed;
 use super::reads::Purpose;
 use super::{Part, Shard, record_of};
 use crate::codec::persist::base_of;
 use crate::codec::wire;
 use crate::data_dir::peers::Genesis;
 use crate::state::apply::ApplyState;
+use crate::state::placements::replica_in;
 
 /// How long a replica asks for entries that some peers have trimmed, before it takes over their effects and leaves a gap in its
 /// log.
@@ -37,7 +39,7 @@ impl Shard {
     pub(super) fn replica_on(&self, at: u32, peer: &Peer) -> ReplicaId {
         let GroupNames { uid, home, .. } = self.groups[at as usize].names;
         let by_rule = || if self.shard_map.shard_of(home) == self.shard.0 { peer.names.of(home) } else { 0 };
-        ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule))
+        replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
     }
 
     /// Whether the replicas of this node keep votes only.
@@ -51,8 +53,12 @@ impl Shard {
             return (peer < self.peers.len()).then_some(peer);
         }
         let voter = self.groups[at as usize].replica.voter(member)?;
-        (0..self.peers.len())
-            .find(|peer| self.peers[*peer].node == voter.node && self.replica_of(at, *peer) == voter.replica)
+        self.peer_on(voter.node).filter(|peer| self.replica_of(at, *peer) == voter.replica)
+    }
+
+    /// The place of another node among the peers.
+    pub(crate) fn peer_on(&self, node: u64) -> Option<usize> {
+        self.by_node.get(&node).copied()
     }
 
     /// The founders of one of the cluster's first shards are known: the first voters of all its groups, this node's first
@@ -110,6 +116,9 @@ impl Shard {
     /// before, which no longer exists.
     pub(super) fn give_vote(&mut self, at: u32, learner: MemberId) {
         let Some(place) = learner.learner_peer().filter(|peer| *peer < self.peers.len()) else { return };
+        if !self.is_current(at, place) {
+            return;
+        }
         self.propose_change(at, Some(place));
         let (node, replica) = (self.peers[place].node, self.replica_of(at, place));
         let group = &self.groups[at as usize];
@@ -128,7 +137,7 @@ impl Shard {
 
     /// Sends a peer the effects of a group's slots that are gone here. It gets the slots after those as they are, if the log
     /// keeps them for anybody.
-    pub(super) fn send_state(&mut self, at: u32, peer: u8) {
+    pub(super) fn send_state(&mut self, at: u32, peer: u16) {
         let group = &self.groups[at as usize];
         let is_kept = self.keep_of(group).is_some() && !self.replica_of(at, peer as usize).is_witness();
         let begin = group.anchor_at(group.gone).filter(|of| is_kept && of.sequence <= self.writer.durable_through());
@@ -138,7 +147,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_begin_read(&mut self, at: u32, peer: u8, result: Vec<Result<Vec<u8>, DiskError>>) {
+    pub(super) fn on_begin_read(&mut self, at: u32, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
         let uid = self.groups[at as usize].names.uid;
         let record = result.into_iter().next().and_then(Result::ok);
         let state = record.as_deref().and_then(record_of).and_then(|(header, body)| base_of(&header, body));
@@ -148,13 +157,13 @@ impl Shard {
         }
     }
 
-    fn send_newest_state(&mut self, at: u32, peer: u8) {
+    fn send_newest_state(&mut self, at: u32, peer: u16) {
         let group = &self.groups[at as usize];
         let (uid, state) = (group.names.uid, group.apply.settled());
         self.push_state(peer, uid, &state);
     }
 
-    fn push_state(&mut self, peer: u8, uid: u128, state: &ApplyState) {
+    fn push_state(&mut self, peer: u16, uid: u128, state: &ApplyState) {
         let mut record = Vec::new();
         wire::append_state(&mut record, uid, state);
         let now_us = self.now_us();
@@ -163,6 +172,7 @@ impl Shard {
 
     /// Takes over the effects of slots that were trimmed elsewhere and are missing here.
     pub(super) fn install(&mut self, at: u32, peer: usize, state: ApplyState) {
+        let sharers = self.sharers(at);
         let group = &mut self.groups[at as usize];
         if !group.replica.can_install(state.slot) || group.checkpoints.away || group.checkpoints.restore.is_some() {
             return;
@@ -173,15 +183,25 @@ impl Shard {
             let now_ns = self.now_ns;
             let lacking = &mut group.lacking;
             if lacking.from != begins {
-                *lacking = Lacking { from: begins, since_ns: now_ns, without: 0, nearest: u64::MAX };
+                *lacking = Lacking { from: begins, since_ns: now_ns, without: Default::default(), nearest: u64::MAX };
             }
-            lacking.without |= 1 << peer;
+            let is_news = lacking.without.insert(peer);
             lacking.nearest = lacking.nearest.min(state.next_index);
             let is_nearest = lacking.nearest == state.next_index;
-            let (without, since_ns) = (lacking.without, lacking.since_ns);
-            let is_without = |at: usize| without & (1 << at) != 0;
+            let (without, since_ns) = (&lacking.without, lacking.since_ns);
+            let is_without = |at: usize| without.contains(&at);
             if group.machine.is_some() {
-                if !(0..self.peers.len()).all(is_without) {
+                if !sharers.into_iter().all(is_without) {
+                    return;
+                }
+                if group.placed.is_some() && !group.replica.votes() {
+                    // The group goes on where it is, and so do this node's other groups.
+                    if is_news {
+                        tracing::error!(
+                            group = group.names.id,
+                            "a group cannot come here: its log is trimmed, and its state machine takes no checkpoints"
+                        );
+                    }
                     return;
                 }
                 self.fatal = Some(format!(
@@ -193,9 +213,17 @@ impl Shard {
                 ));
                 return;
             }
+            let is_new =
+                |placed: &&Placed| group.stay > 0 && placed.assignment.wants(self.node) && !group.replica.votes();
+            // Not for ever: it may have a vote that it does not know of, without which there is no leader.
+            if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(without))
+                && now_ns < since_ns + 6 * ASK_FOR_ENTRIES_NS
+            {
+                return;
+            }
             // Readers of this log would find a gap, so peers that may have the entries are asked first, but not for ever.
-            let may_have = |(at, peer): (usize, &Peer)| peer.connection.is_some() && !is_without(at);
-            if now_ns < since_ns + ASK_FOR_ENTRIES_NS && self.peers.iter().enumerate().any(may_have) {
+            let may_have = |at: usize| self.peers[at].connection.is_some() && !is_without(at);
+            if now_ns < since_ns + ASK_FOR_ENTRIES_NS && sharers.into_iter().any(may_have) {
                 return;
             }
             // The peer whose log begins earliest is preferred.

@@ -38,6 +38,7 @@ impl Shard {
         others.into_iter().for_each(|of| self.take_in(of));
         if self.peers.len() > peers {
             self.grow();
+            self.look_at_placed();
         }
         (0..self.peers.len()).for_each(|peer| self.send_introductions(peer));
     }
@@ -62,6 +63,7 @@ impl Shard {
         config.members.push(Member { node, address });
         // Epochs of different processes must differ.
         let granted = Granted::starting_at(self.draw(0..u64::MAX));
+        self.by_node.insert(node, self.peers.len());
         self.peers.push(Peer::new(node, granted));
     }
 

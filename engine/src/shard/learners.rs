@@ -7,8 +7,10 @@
 //! Invariant: nothing relies on what a leader tells. A replica that misses it asks anyway, only later.
 
 use synod_core::MemberId;
+use synod_core::replica::VOTERS_MAX;
 
 use super::Shard;
+use super::group::GroupKind;
 
 impl Shard {
     /// Whether no peer had more for a replica, and nobody is waiting for it.
@@ -18,7 +20,10 @@ impl Shard {
         // If this node is named, it has lost its log: its replica gets the vote back once it has caught up.
         let is_awaited = configuration.voter_on(self.node).is_some();
         let is_settled = !configuration.voters.is_empty() && !configuration.is_end();
-        !group.replica.votes() && is_settled && !is_awaited && group.asking.in_vain as usize >= self.peers.len()
+        !group.replica.votes()
+            && is_settled
+            && !is_awaited
+            && usize::from(group.asking.in_vain) >= self.peers.len().min(VOTERS_MAX)
     }
 
     /// The leader tells all replicas without a vote how far it has got.
@@ -39,7 +44,11 @@ impl Shard {
     /// this replica has got. One that asks often does not: an answer may be on its way, and each answer is followed by another
     /// request.
     pub(super) fn ask_who_tells(&mut self, at: u32, from: MemberId) {
-        if self.asks_rarely(at) {
+        // Moves wait for a directory's learners, and its values are so small that a second answer costs nothing.
+        let group = &self.groups[at as usize];
+        if self.asks_rarely(at)
+            || group.kind == GroupKind::Directory && group.asking.known <= group.replica.log().chosen()
+        {
             self.groups[at as usize].asking.in_vain = 0;
             self.act(at, &[], |r, out| r.learn_now(from, out));
         }

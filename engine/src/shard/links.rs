@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use rustc_hash::FxHashMap;
 use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, encode_frame};
 use synod_transport::outbox::{Chunk, Outbox};
 use synod_wal::frame::SharedFrame;
@@ -10,6 +11,7 @@ use super::lane::PeerLane;
 use super::support::{Granted, Support};
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::shard_map::Names;
+use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
 
 /// A sealed frame of the log as an outbox refers to it.
@@ -51,6 +53,15 @@ pub(crate) struct Peer {
     pub(crate) log: u128,
     /// Which replicas the groups in that log are.
     pub(crate) names: Names,
+    /// Its stays in groups that have moved to its node, by uid.
+    pub(crate) stays: FxHashMap<u128, u64>,
+    /// What it said on its last connection, if its release can place groups.
+    pub(crate) profile: Option<Profile>,
+    /// Whether this shard has a use for a connection, and whether the peer has.
+    pub(crate) needed: bool,
+    pub(crate) needs: bool,
+    /// When one of them last had.
+    pub(crate) needed_ns: u64,
     /// Whether there was a connection since the start.
     pub(crate) met: bool,
     /// Its disk has no room for more of its log.
@@ -118,6 +129,11 @@ impl Peer {
             node,
             log: 0,
             names: Names::all(0),
+            stays: FxHashMap::default(),
+            profile: None,
+            needed: true,
+            needs: true,
+            needed_ns: 0,
             met: false,
             disk_full: false,
             log_end: 0,
@@ -143,6 +159,14 @@ impl Peer {
             bulk: Vec::new(),
             bulk_bytes: 0,
         }
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.connection.is_some() && !self.lost
+    }
+
+    pub(crate) fn stay_in(&self, uid: u128) -> u64 {
+        self.stays.get(&uid).copied().unwrap_or(0)
     }
 
     /// Forgets what was on its way, as the connection is gone.

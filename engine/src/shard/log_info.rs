@@ -43,6 +43,8 @@ impl Shard {
             | LogRequest::PlaceReader { .. }
             | LogRequest::DropReader { .. }
             | LogRequest::Peers
+            | LogRequest::Place { .. }
+            | LogRequest::Layout { .. }
             | LogRequest::Health => {
                 unreachable!("the driver has these carried out elsewhere")
             }

@@ -5,8 +5,8 @@
 //! another shard ([`super::moving`]), that shard is told what the directory says until it has done so.
 //!
 //! Invariants:
-//! - Before a new group's first record, the log has a summary of the directory that names the group, so a start that finds a
-//!   group's vote knows the group. After a group's deletion there is a summary that no longer names it, and no segment goes
+//! - Before a new group's first record, the log says that the order for it is chosen, so a start that finds a
+//!   group's vote knows the group. The same is written for a group's deletion, and no segment goes
 //!   until that is durable: a start finds a group with all its votes, or not at all. For a guest, the entry in the node's
 //!   `meta` file does the work of both.
 //! - A new group begins only once any earlier group with its number is gone from all shards of the node.
@@ -29,7 +29,7 @@ use super::group::{Group, GroupKind, GroupNames, Reply, Run, UnderWay};
 use super::moving::Fate;
 use crate::api::batch::Entries;
 use crate::api::groups::{DIRECTORY_NUMBERS, GroupChange, GroupError, GroupOutcome, MadeGroup};
-use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_DROPPED_MAX, GROUPS_MADE_MAX, WINDOW_BYTES, WINDOW_SLOTS};
+use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_DROPPED_MAX, WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::machine::{MachineFactory, StateMachine};
 use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Outcome, Overload, ProposeError, Rejection, TransferError};
@@ -41,6 +41,7 @@ use crate::shard::request::ReplyTo;
 use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, Made, On, Order};
 use crate::state::payload::Payload;
+use crate::state::placements::{Assignment, Command, Stage, replica_in};
 
 /// How often a directory's leader repeats the order to forget a group.
 const FORGET_AGAIN_NS: u64 = 500_000_000;
@@ -156,7 +157,7 @@ pub(crate) struct MadeGroups {
     changed: BTreeSet<u64>,
     /// Those that could not be followed completely.
     unfinished: BTreeSet<u64>,
-    /// The frame with the summary that no longer names deleted groups; no segment goes before it is durable.
+    /// The frame that says that groups are deleted; no segment goes before it is durable.
     deleting: Option<u64>,
     /// Groups that are being dropped.
     ending: BTreeMap<(u64, Slot), u32>,
@@ -239,6 +240,15 @@ impl MadeGroups {
         }
     }
 
+    /// A group goes on elsewhere. If `meta` names it, it does so until the group is dropped.
+    pub(super) fn leave_node(&mut self, at: u32, group: &Group, slot: Slot) {
+        let (id, made) = (group.names.id, (group.names.home, slot));
+        self.leave(at, (id, made));
+        if group.arrival > 0 {
+            self.noted.insert(made, (id, group.arrival));
+        }
+    }
+
     /// A group is no longer moving: what its directory has said in the meantime was ignored.
     pub(super) fn note_left(&mut self, directory: u64) {
         if self.directories.contains_key(&directory) {
@@ -310,6 +320,7 @@ impl Shard {
 
     fn follow_directory(&mut self, number: u64) {
         let place = self.made.directories[&number];
+        self.note_placements(place, true);
         let applied = self.groups[place as usize].apply.slot;
         let directory = &self.groups[place as usize].apply.directory;
         let here = &self.made.by_slot;
@@ -323,6 +334,7 @@ impl Shard {
         let new: Vec<(Slot, Made)> = directory
             .iter()
             .filter(|(slot, made)| !here.contains_key(&(number, *slot)) && !is_guest(*slot, made.id))
+            .filter(|(_, made)| directory.assignment(made.id).is_none())
             .map(|(slot, made)| (slot, made.clone()))
             .collect();
         // A group on its way is dealt with when it has arrived, and a new one waits while its number is still in use elsewhere.
@@ -345,7 +357,7 @@ impl Shard {
             }
         }
         if (!gone.is_empty() || !new.is_empty() || !over.is_empty()) && !is(Bug::GroupsAreNotRecorded) {
-            let frame = self.push_summary(place);
+            let frame = self.record_directory(place);
             if !gone.is_empty() || !over.is_empty() {
                 self.made.deleting = Some(frame);
             }
@@ -355,46 +367,61 @@ impl Shard {
             self.forget_move(place, id, made.1, self.made.deleting);
         }
         gone.into_iter().for_each(|at| self.delete_group(at));
-        new.into_iter().for_each(|(slot, made)| self.make_group(number, slot, &made));
+        for (slot, made) in new {
+            if let Some(at) = self.add_group(made.id, slot, 0) {
+                self.begin_group(at);
+            }
+        }
         let directory = &self.groups[place as usize].apply.directory;
         let ends = |((_, slot), _): &(&(u64, Slot), &u32)| directory.get(*slot).is_some_and(|made| made.ending);
         let ending: Vec<u32> = self.made.by_slot.range(ours).filter(ends).map(|(_, at)| *at).collect();
         ending.into_iter().for_each(|at| self.end_group(at));
     }
 
-    fn make_group(&mut self, directory: u64, slot: Slot, made: &Made) {
-        let maker = &self.made.maker;
-        let (id, uid) = (made.id, maker.config.uid_of_group(made.id, slot));
-        let machine = match maker.new_machine(id) {
-            Ok(machine) => machine,
-            Err(reason) => {
-                self.fatal = Some(reason);
-                return;
-            }
+    /// Adds an empty replica of the group made by the order in `slot`, or of the config. `None` if the shard must stop.
+    pub(super) fn add_group(&mut self, id: GroupId, slot: Slot, stay: u64) -> Option<u32> {
+        let (maker, home, kind) = (&self.made.maker, self.shard_map.home(id), GroupKind::of(slot));
+        let uid = maker.config.uid_of_group(id, slot);
+        let machine = if kind == GroupKind::Configured { maker.machine(id) } else { maker.new_machine(id) };
+        let machine = machine.map_err(|reason| self.fatal = Some(reason)).ok()?;
+        let founders = self.made.founders.get(&self.shard_map.directory(id)).cloned();
+        let genesis = match kind {
+            GroupKind::Configured => founders.and_then(|founders| founders.with_phase_2(maker.config.phase_2)),
+            _ => self.birth_of(home, slot).and_then(|birth| birth.genesis().or(founders.map(|of| birth.sized(of)))),
         };
-        let founders = || self.made.founders.get(&directory).cloned().map(|founders| made.birth.sized(founders));
-        let genesis = made.birth.genesis().or_else(founders);
-        let replica = maker.replica(maker.name(uid, directory), genesis, Recovered::default());
+        let replica = maker.replica(replica_in(maker.name(uid, home), stay), genesis, Recovered::default());
         let taken = machine.as_ref().is_some_and(|machine| machine.takes_checkpoints());
         let checkpoints = GroupCheckpoints::new(uid, taken, None);
         let log = Default::default();
-        let names = GroupNames { id, uid, home: directory };
+        let names = GroupNames { id, uid, home };
         let mut group = Group::new(names, replica, ApplyState::default(), log, machine, checkpoints, 0);
-        (group.kind, group.preferred) = (GroupKind::Made(slot), maker.config.preferred(id));
+        (group.kind, group.stay, group.preferred) = (kind, stay, maker.config.preferred(id));
         group.begins = self.writer.newest_generation();
-        group.arrival = self.made.noted.get(&(directory, slot)).map_or(0, |(_, number)| *number);
+        group.arrival = self.made.noted.get(&(home, slot)).map_or(0, |(_, number)| *number);
         group.early_tries = early_tries(maker.config.prefers(id));
-        tracing::info!(group = id, uid = format!("{uid:032x}"), "a group is made");
         let at = self.groups.len() as u32;
         self.made.enter(at, &group);
+        if kind == GroupKind::Configured {
+            self.enter_configured(id, at);
+        }
         self.by_uid.insert(uid, at);
         self.groups.push(group);
+        Some(at)
+    }
+
+    /// Lets a replica that was added take part.
+    pub(super) fn begin_group(&mut self, at: u32) {
         self.connect_group(at);
         if self.started {
             self.arm_timer(at, true);
         }
-        if let Some(listener) = &self.events {
-            listener(&Event::GroupMade { group: id });
+        let Group { names: GroupNames { id, uid, .. }, stay, .. } = self.groups[at as usize];
+        if stay == 0 {
+            tracing::info!(group = id, uid = format!("{uid:032x}"), "a group is made");
+            self.tell_event(Event::GroupMade { group: id });
+        } else {
+            tracing::info!(group = id, stay, "a group comes to this node");
+            self.tell_event(Event::GroupArrived { group: id });
         }
     }
 
@@ -460,6 +487,7 @@ impl Shard {
     pub(super) fn retire(&mut self, at: u32, transfer: TransferError, change: MembershipError, read: &ReadError) {
         let GroupNames { id, uid, home } = self.groups[at as usize].names;
         self.forget_election(at);
+        self.forget_placement(at);
         self.fail_in_flight(at);
         self.forget_large(at, read);
         let waiters = self.take_waiters(at);
@@ -534,7 +562,7 @@ impl Shard {
         }
     }
 
-    fn propose_order(
+    pub(super) fn propose_order(
         &mut self,
         directory: u32,
         order: Order,
@@ -574,8 +602,12 @@ impl Shard {
             return Err(GroupError::BadNumber(id));
         }
         let configured = id <= self.made.maker.config.groups;
+        let assignment = self.directory_of(id).and_then(|(_, directory)| directory.assignment(id));
         match change {
-            GroupChange::Create(..) | GroupChange::Drop(_) if configured => return Err(GroupError::Configured(id)),
+            GroupChange::Create(..) if configured => return Err(GroupError::Configured(id)),
+            GroupChange::Drop(_) if configured && assignment.is_none() => return Err(GroupError::Configured(id)),
+            // It stays with its directory.
+            GroupChange::Place(..) if assignment.is_some() => return Err(GroupError::Busy),
             GroupChange::Place(_, shard) if shard >= self.shard.1 => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.shard.1 });
             }
@@ -588,6 +620,12 @@ impl Shard {
         }
         if self.made.orders.len() >= GROUP_ORDERS_MAX {
             return Err(Overload::Group.rejection().into());
+        }
+        let tell = Arc::clone(told);
+        let tell = move |outcome| *tell.lock().expect("no holder panics") = Some(outcome);
+        if let Some(&Assignment { version, policy, .. }) = assignment.filter(|_| configured) {
+            self.propose_command(directory, &Command::Set { id, version, policy, nodes: Vec::new() }, tell)?;
+            return Ok((directory, Some(Slot::ZERO)));
         }
         let list = &self.groups[directory as usize].apply.directory;
         let found = list.find(id).map(|(slot, made)| (slot, made.ending));
@@ -609,7 +647,7 @@ impl Shard {
             (GroupChange::Create(..), Some(_)) => return Err(GroupError::Exists(id)),
             (GroupChange::Drop(_), None) if !busy => return Err(GroupError::UnknownGroup(id)),
             _ if busy => return Err(GroupError::Busy),
-            (GroupChange::Create(..), None) if list.len() >= GROUPS_MADE_MAX => return Err(GroupError::TooMany),
+            (GroupChange::Create(..), None) if list.is_full() => return Err(GroupError::TooMany),
             (GroupChange::Create(_, phase_2), None) if !may_choose(phase_2) => {
                 return Err(GroupError::Quorum { phase_2, voters });
             }
@@ -620,8 +658,7 @@ impl Shard {
             (GroupChange::Drop(_), Some((made, _))) => (Order::End { made }, Some(made)),
             (GroupChange::Drop(_), None) => unreachable!("it is busy or unknown"),
         };
-        let tell = Arc::clone(told);
-        self.propose_order(directory, order, move |outcome| *tell.lock().expect("no holder panics") = Some(outcome))?;
+        self.propose_order(directory, order, tell)?;
         Ok((directory, made))
     }
 
@@ -656,9 +693,13 @@ impl Shard {
             }
             (Some(Ok(at)), None) if list.get(Slot(at.slot)).is_some() => Some(Ok(named(Slot(at.slot), false))),
             (Some(Ok(_)), None) if list.find(id).is_some() => Some(Err(GroupError::Exists(id))),
-            (Some(Ok(_)), None) if list.len() >= GROUPS_MADE_MAX => Some(Err(GroupError::TooMany)),
+            (Some(Ok(_)), None) if list.is_full() => Some(Err(GroupError::TooMany)),
             // It was made, but somebody has already dropped it.
             (Some(Ok(_)), None) => Some(Err(GroupError::Unknown)),
+            (Some(Ok(_)), Some(Slot::ZERO)) if !list.is_ending(id) => Some(Err(GroupError::Busy)),
+            (Some(Ok(_)), Some(Slot::ZERO)) if list.assignment(id).is_some_and(|of| of.stage != Stage::Settled) => {
+                late.then_some(Err(GroupError::Ending))
+            }
             (Some(Ok(_)), Some(made)) if list.get(made).is_none() => Some(Ok(named(made, true))),
             (Some(Ok(_)), Some(_)) => late.then_some(Err(GroupError::Ending)),
             (None, _) => late.then_some(Err(GroupError::Unknown)),

@@ -55,7 +55,7 @@ impl Measures {
 impl Shard {
     /// Only copies: buckets and text are made on the caller's thread.
     pub(super) fn metrics(&self, each_group: bool) -> ShardMetrics {
-        let connected = self.peers.iter().filter(|peer| peer.connection.is_some() && !peer.lost);
+        let connected = self.peers.iter().filter(|peer| peer.is_up());
         let mut metrics = ShardMetrics {
             shard: self.shard.0,
             phases: self.phases.clone(),

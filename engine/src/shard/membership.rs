@@ -12,7 +12,10 @@ use super::elections::QUORUM_LOST_NS;
 use super::links::Peer;
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
 use crate::api::outcome::{GroupId, Rejection};
+use crate::api::placement::{Move, NodeLayout};
+use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::request::ReplyTo;
+use crate::state::placements::{self, Assignment};
 
 /// How often a new voter is asked whether it has caught up.
 const ASK_NS: u64 = 500_000_000;
@@ -30,6 +33,8 @@ pub(crate) struct PendingChange {
 enum Stage {
     /// Nothing is proposed yet: the leader is busy with something else, or the new voter has to catch up.
     Waits,
+    /// The group is placed, so its directory is asked for these voters.
+    Wished(Move),
     /// This configuration is proposed.
     Proposed(Configuration),
     /// It governs.
@@ -39,12 +44,13 @@ enum Stage {
 impl Shard {
     /// Who votes in a group, as this node knows it.
     pub(crate) fn membership(&self, at: u32) -> Membership {
-        self.membership_of(self.groups[at as usize].replica.configuration())
+        self.membership_of(at, self.groups[at as usize].replica.configuration())
     }
 
-    fn membership_of(&self, configuration: &Configuration) -> Membership {
+    fn membership_of(&self, at: u32, configuration: &Configuration) -> Membership {
         let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
-        let mut learners: Vec<u64> = self.peers.iter().map(|peer| peer.node).chain([self.node]).collect();
+        let mut learners: Vec<u64> =
+            self.sharers(at).into_iter().map(|peer| self.peers[peer].node).chain([self.node]).collect();
         learners.retain(|node| !voters.contains(node));
         learners.sort_unstable();
         let (Quorums { phase_1, phase_2 }, majority) = (configuration.quorums(), configuration.phase_2 == 0);
@@ -64,12 +70,12 @@ impl Shard {
     ) {
         let checked = match self.electorate_at(id) {
             None => Err(self.not_here(id).into()),
-            Some(at) => self.check_change(at, version, change).map(|()| at),
+            Some(at) => self.check_change(at, version, change).and_then(|()| Ok((at, self.first_stage(at, change)?))),
         };
         match checked {
             Err(error) => self.answer(reply, Err(error)),
-            Ok(at) => {
-                let pending = PendingChange { change, stage: Stage::Waits, until_ns, ask_ns: 0, reply };
+            Ok((at, stage)) => {
+                let pending = PendingChange { change, stage, until_ns, ask_ns: 0, reply };
                 self.groups[at as usize].change = Some(Box::new(pending));
                 self.changing.push(at);
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
@@ -149,6 +155,53 @@ impl Shard {
         }
     }
 
+    fn first_stage(&self, at: u32, change: MembershipChange) -> Result<Stage, MembershipError> {
+        let group = &self.groups[at as usize];
+        if !group.is_placed() {
+            return Ok(Stage::Waits);
+        }
+        let assignment = group.placed.as_ref().map(|placed| &placed.assignment);
+        let is_settled =
+            |of: &&Assignment| of.stage == placements::Stage::Settled && of.version >= group.apply.directory.followed();
+        let assignment = assignment.filter(is_settled).ok_or(MembershipError::Busy)?;
+        let (id, mut nodes) = (group.names.id, assignment.nodes());
+        match change {
+            MembershipChange::Quorum(_) => return Ok(Stage::Waits),
+            MembershipChange::Add(node) | MembershipChange::AddWitness(node) => nodes.push(node),
+            MembershipChange::Remove(node) => nodes.retain(|of| *of != node),
+            MembershipChange::Replace(old, node) => nodes.iter_mut().filter(|of| **of == old).for_each(|of| *of = node),
+        }
+        let (directory, _) = self.directory_of(id).expect("it has placed the group");
+        let is_closed =
+            |of: &NodeLayout| of.obstacle().is_some() && nodes.contains(&of.node) && !assignment.wants(of.node);
+        match self.node_layouts(directory).into_iter().find(is_closed) {
+            Some(closed) => Err(MembershipError::NotCaughtUp(closed.node)),
+            None => Ok(Stage::Wished(Move { group: id, version: assignment.version, nodes })),
+        }
+    }
+
+    /// The outcome of a change that the directory was asked for: it is done when the move is.
+    fn outcome_of_wish(&self, at: u32, wish: &Move) -> Option<MembershipOutcome> {
+        let assignment = self.directory_of(wish.group)?.1.assignment(wish.group)?;
+        if assignment.version == wish.version {
+            return None;
+        }
+        if assignment.nodes() != wish.nodes {
+            return Some(Err(MembershipError::Unknown));
+        }
+        let membership = Membership { learners: Vec::new(), ..self.membership(at) };
+        let is_known =
+            membership.voters.len() == wish.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
+        (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
+    }
+
+    /// This replica is about to be deleted, perhaps because it was asked for that.
+    pub(super) fn end_own_removal(&mut self, at: u32) {
+        if self.changing.contains(&at) {
+            self.follow_changes();
+        }
+    }
+
     /// How many voters of a group's configuration have answered recently, including this one.
     pub(super) fn reachable(&self, at: u32, configuration: &Configuration) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
@@ -177,7 +230,8 @@ impl Shard {
     pub(super) fn propose_change(&mut self, at: u32, caught_up: Option<usize>) {
         let group = &self.groups[at as usize];
         let Some(pending) = &group.change else { return };
-        if !matches!(pending.stage, Stage::Waits) {
+        // The group may have been placed while the change waited.
+        if !matches!(pending.stage, Stage::Waits) || group.is_placed() && pending.change.node().is_some() {
             return;
         }
         let configuration = group.replica.configuration();
@@ -219,14 +273,21 @@ impl Shard {
         }
     }
 
-    /// Asks the new voter of a waiting change how far it has got.
+    /// Asks the new voter of a waiting change how far it has got, or the directory for the change.
     fn ask_new_voter(&mut self, at: u32) {
         let pending = self.groups[at as usize].change.as_mut().expect("it is followed");
-        if !matches!(pending.stage, Stage::Waits) || self.now_ns < pending.ask_ns {
+        if self.now_ns < pending.ask_ns {
             return;
         }
         pending.ask_ns = self.now_ns + ASK_NS;
-        self.tell_learners(at);
+        match &pending.stage {
+            Stage::Waits => self.tell_learners(at),
+            Stage::Wished(wish) => {
+                let wish = wish.clone();
+                self.tell_directory(wish.group, PlacementMessage::Wish(wish));
+            }
+            Stage::Proposed(_) | Stage::Governs(_) => {}
+        }
     }
 
     /// A change is given up because its group is gone or stands still.
@@ -254,7 +315,11 @@ impl Shard {
             // A later configuration was chosen by these voters, or by voters that they have chosen.
             Stage::Governs(next) if chosen > group.replica.configured_at() || governing != next => {
                 let next = next.clone();
-                Some(Ok(self.membership_of(&next)))
+                Some(Ok(self.membership_of(at, &next)))
+            }
+            Stage::Wished(wish) => {
+                let wish = wish.clone();
+                self.outcome_of_wish(at, &wish).or(late.then_some(Err(MembershipError::Unknown)))
             }
             Stage::Waits if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
             Stage::Waits if late => {

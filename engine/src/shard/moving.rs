@@ -35,6 +35,7 @@ use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
 use super::group::GroupKind;
+use super::links::Peer;
 use super::pins::Pin;
 use super::{Notice, Shard};
 use crate::api::machine::StateMachine;
@@ -242,7 +243,9 @@ impl Shard {
         let mut orders = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Directory) {
             for PlacedGroup { id, made, on } in group.apply.directory.placed() {
-                let to = on.among(self.shard.1).unwrap_or_else(|| self.shard_map.shard(id));
+                // A group that is placed on nodes shares a log with its directory.
+                let is_everywhere = group.apply.directory.assignment(id).is_none();
+                let to = on.among(self.shard.1).filter(|_| is_everywhere).unwrap_or_else(|| self.shard_map.shard(id));
                 let now = self.placement.shard(id);
                 let is_known = (made == Slot::ZERO) == (id <= self.shard_map.groups);
                 if now != to && is_known {
@@ -332,7 +335,7 @@ impl Shard {
         {
             Rejection::NotLeader { leader: None }
         } else {
-            Rejection::UnknownGroup
+            self.elsewhere(id).unwrap_or(Rejection::UnknownGroup)
         }
     }
 
@@ -340,6 +343,7 @@ impl Shard {
     pub(super) fn not_readable_here(&self, id: GroupId) -> ReadError {
         match self.not_here(id) {
             Rejection::UnknownGroup => ReadError::UnknownGroup(id),
+            _ if self.elsewhere(id).is_some() && !self.moves.is_moving(id) => ReadError::UnknownGroup(id),
             _ => ReadError::Moving,
         }
     }
@@ -405,14 +409,19 @@ impl Shard {
         if names.named_len() >= NAMED_MAX {
             return Err(wire::Malformed("more names than there can be"));
         }
+        self.rename(peer, uid, |peer| peer.names.name(uid, replica));
+        Ok(())
+    }
+
+    /// Changes which replica a peer is in a group.
+    pub(super) fn rename(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Peer)) {
         let at = self.by_uid.get(&uid).copied();
         let before = at.map(|at| self.address(at, peer));
-        self.peers[peer].names.name(uid, replica);
+        change(&mut self.peers[peer]);
         if let (Some(at), Some(before)) = (at, before) {
             self.groups[at as usize].replica.disconnected(before);
             let member = self.address(at, peer);
             self.act(at, &[], |r, out| r.connected(member, out));
         }
-        Ok(())
     }
 }

@@ -47,6 +47,7 @@ impl Shard {
         peer.well_ns = self.now_ns;
         // Leaders here are waiting for its support.
         peer.heartbeat_due_ns = self.now_ns;
+        self.greet(at);
         self.send_names(at);
         self.send_introductions(at);
         for group in 0..self.groups.len() as u32 {
@@ -99,7 +100,7 @@ impl Shard {
         mark(Mark::PeerLost);
         self.peers[at].lost = true;
         self.peers[at].well_ns = self.now_ns;
-        if self.peers[at].met {
+        if self.peers[at].met && self.peers[at].needed {
             self.tell_event(Event::PeerLost { shard: self.shard.0, node: self.peers[at].node });
         }
         self.peer_lost(at);

@@ -19,6 +19,8 @@ pub(crate) struct Pin {
     pub(super) index: u64,
     /// When it expires unless it is renewed; `None` for a reader's place, which never does.
     until_ns: Option<u64>,
+    /// False for a new reader's place until it is durable.
+    pub(super) is_noted: bool,
 }
 
 /// A step in setting a reader's place. It takes two steps, and between them the place is made durable.
@@ -68,12 +70,16 @@ impl Shard {
         if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
             return Err(too_many());
         }
-        pins.insert(name, Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)) });
+        pins.insert(name, Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_noted: true });
         Ok(())
     }
 
     /// Takes one step in setting a reader's place; returns the group's uid.
     pub(crate) fn place_reader(&mut self, id: GroupId, name: String, step: PlaceStep) -> Result<u128, String> {
+        // The node must forget the readers of a group that has left it.
+        if step == PlaceStep::Drop && self.group_at(id).is_none() && self.elsewhere(id).is_some() {
+            return Ok(0);
+        }
         let at = self.group_at(id).ok_or_else(|| self.not_readable_here(id).to_string())?;
         if self.is_witness() {
             return Err(ReadError::Witness.to_string());
@@ -87,7 +93,7 @@ impl Shard {
                 ));
             }
             (PlaceStep::Drop, _) => drop(pins.remove(&name)),
-            (PlaceStep::MoveOn(index), Some(pin)) => pin.index = index,
+            (PlaceStep::MoveOn(index), Some(pin)) => (pin.index, pin.is_noted) = (index, true),
             // It was dropped in the meantime.
             (PlaceStep::MoveOn(_), None) => {}
             (PlaceStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
@@ -96,7 +102,7 @@ impl Shard {
                 if pins.len() == PINS_MAX {
                     return Err(too_many());
                 }
-                pins.insert(name, Pin { index, until_ns: None });
+                pins.insert(name, Pin { index, until_ns: None, is_noted: false });
             }
         }
         Ok(group.names.uid)
@@ -116,7 +122,7 @@ impl Shard {
                 let group = &mut self.groups[at as usize];
                 // Otherwise an earlier group of this number had this reader.
                 if pin.is_of(group.names.uid) {
-                    group.checkpoints.pins.insert(pin.name, Pin { index: pin.index, until_ns: None });
+                    group.checkpoints.pins.insert(pin.name, Pin { index: pin.index, until_ns: None, is_noted: true });
                 }
                 continue;
             }

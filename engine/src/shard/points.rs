@@ -272,7 +272,7 @@ impl Shard {
         if replica.votes() {
             return replica.leader().and_then(|ballot| self.peer_of(at, ballot.member)).into_iter().collect();
         }
-        (0..self.peers.len()).filter(|peer| self.peers[*peer].connection.is_some()).collect()
+        self.sharers(at).into_iter().filter(|peer| self.peers[*peer].connection.is_some()).collect()
     }
 
     /// Sends this turn's questions: one message per peer and kind.
@@ -286,10 +286,12 @@ impl Shard {
         let entry = |(at, bind): &(u32, bool)| {
             let group = &self.groups[*at as usize];
             let ballot = group.replica.epoch()?;
-            Some(ListEntry { uid: group.names.uid, ballot, number: u64::from(*bind) })
+            Some((*at, ListEntry { uid: group.names.uid, ballot, number: u64::from(*bind) }))
         };
-        let entries: Vec<ListEntry> = round.iter().filter_map(entry).collect();
+        let round: Vec<(u32, ListEntry)> = round.iter().filter_map(entry).collect();
         for peer in 0..self.peers.len() {
+            let entries: Vec<ListEntry> =
+                round.iter().filter(|(at, _)| self.shares(*at, peer)).map(|(_, entry)| *entry).collect();
             self.push_list(peer, points::ROUND, &header, &entries);
         }
         let forward = std::mem::take(&mut self.points.forward);

@@ -21,6 +21,7 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::state::anchors::padding;
 use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::placements::Piece;
 
 /// How many refused handles a shard remembers.
 pub(super) const CLOSED_HANDLES_MAX: usize = 4096;
@@ -55,7 +56,10 @@ impl Shard {
         session: Option<(u64, u64)>,
         run: Run,
     ) -> Result<(), (Run, Rejection)> {
-        if let Err(rejection) = self.admit(at, entries.body_bytes(), run.submitted_ns) {
+        let is_command = session.is_some_and(|(client, sequence)| Piece::of(client, sequence).is_some());
+        let admitted =
+            if is_command { self.admit_command(at) } else { self.admit(at, entries.body_bytes(), run.submitted_ns) };
+        if let Err(rejection) = admitted {
             return Err((run, rejection));
         }
         let session = self.session_here(at, session);

@@ -110,6 +110,7 @@ impl Shard {
             || votes
             || self.producers.are_any()
             || self.moves.is_any()
+            || self.placing.is_any()
             || self.cleaning.is_any()
             || self.catch_up_limit.is_any()
     }

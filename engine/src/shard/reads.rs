@@ -48,7 +48,7 @@ pub(crate) struct Reads {
 /// What a read from the disk is for.
 pub(crate) enum Purpose {
     /// Chosen values for a lagging replica: peer, the slots asked for.
-    Learn { group: u32, peer: u8 },
+    Learn { group: u32, peer: u16 },
     /// Entries for a reader: the index of each slot's first entry.
     Entries { group: u32, request: ReadRequest, firsts: Vec<u64> },
     /// Entries for the group's machine.
@@ -60,7 +60,7 @@ pub(crate) enum Purpose {
     /// What must stay of the oldest segment.
     Clean,
     /// The state before the beginning of a group's log, for a lagging replica.
-    Begin { group: u32, peer: u8 },
+    Begin { group: u32, peer: u16 },
     /// One part: its slot, and the answer without it.
     Part { group: u32, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
 }

@@ -4,7 +4,7 @@
 //! far as the values are there. Its apply state starts at a summary and takes in the headers of the chosen values after it.
 //! Only what is accepted but not chosen is held in memory.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Record, Recovered, Slot, Value};
@@ -18,6 +18,7 @@ use crate::api::batch::Batch;
 use crate::api::groups::name_of;
 use crate::codec::persist::{Summary, base_of, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
+use crate::config::Config;
 use crate::state::anchors::{Anchor, Anchors, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::indexes::Indexes;
@@ -43,6 +44,8 @@ pub(crate) struct RecoveredGroup {
     pub(crate) gone: Slot,
     /// The number of the move that brought the group into this log; 0 if it has always been in it.
     pub(crate) arrival: u64,
+    /// Which of its stays on this node the records belong to.
+    pub(crate) stay: u64,
     /// Its arrival was in the log, and so is everything since then that says what can be read.
     arrived: bool,
     /// The next summary is the one that it arrived with: chosen values from before that summary follow.
@@ -201,6 +204,29 @@ impl Recoverer {
 }
 
 impl Recoverer {
+    /// The stay that a group's records belong to.
+    pub(crate) fn stay(&self, uid: u128) -> u64 {
+        self.groups.get(&uid).map_or(0, |group| group.stay)
+    }
+
+    /// The placed groups of which this node has no replica, by uid. What the log may still have of them is not complete. Ask before
+    /// any group is finished.
+    pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
+        let mut absent = HashSet::new();
+        for number in 0..config.first_shards() as u64 {
+            let Some(directory) = self.group(config.directory_uid(number)).map(|group| &group.apply.directory) else {
+                continue;
+            };
+            for (id, assignment) in directory.placements().into_iter().flat_map(|all| &all.groups) {
+                let uid = config.uid_of_group(*id, directory.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
+                if assignment.stay_of(config.node) != Some(self.stay(uid)) {
+                    absent.insert(uid);
+                }
+            }
+        }
+        absent
+    }
+
     /// The groups that are left were dropped.
     pub(crate) fn forget_others(&mut self) {
         for (uid, _) in self.groups.drain() {
@@ -260,6 +286,7 @@ impl RecoveredGroup {
             chosen: self.chosen,
             apply: self.apply.clone(),
             arrival: self.arrival,
+            stay: self.stay,
             accepted: accepted.collect(),
         }
     }
@@ -310,9 +337,10 @@ impl RecoveredGroup {
                     self.anchors.insert(anchor);
                 }
                 self.chosen = self.chosen.max(summary.chosen);
-                (self.arrival, self.arriving) = (summary.arrival, false);
+                (self.arrival, self.stay, self.arriving) = (summary.arrival, summary.stay, false);
             }
             // Everything before it is from an earlier stay in this log.
+            kind::ARRIVAL if header.numbers[5] > 0 => *self = Self { stay: header.numbers[5], ..Self::default() },
             kind::ARRIVAL => {
                 *self = Self { arrival: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
             }
@@ -442,7 +470,7 @@ mod tests {
             apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
         }
         let accepted = vec![(Slot(5), ballot(1), ballot(1))];
-        let summary = Summary { promised: ballot(6), chosen: Slot(4), apply, arrival: number, accepted };
+        let summary = Summary { promised: ballot(6), chosen: Slot(4), apply, arrival: number, stay: 0, accepted };
         feed_raw(recoverer, summary.encode(7));
         (3..=4).for_each(|slot| feed(recoverer, 0, &accept(slot, 1, batch(ballot(1), b"entry"))));
         feed(recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
@@ -500,7 +528,8 @@ mod tests {
         for slot in 3..=4 {
             apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
         }
-        let summary = Summary { promised: ballot(1), chosen: Slot(4), apply, arrival: 0, accepted: Vec::new() };
+        let summary =
+            Summary { promised: ballot(1), chosen: Slot(4), apply, arrival: 0, stay: 0, accepted: Vec::new() };
         feed_raw(&mut recoverer, summary.encode(7));
         let (recovered, group) = recoverer.finish(1, 7).unwrap();
         assert_eq!((recovered.chosen, group.apply.next_index, recoverer.malformed), (Slot(4), 4, None));
@@ -573,7 +602,7 @@ mod tests {
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &batch(ballot(1), b"gone"));
-        let summary = Summary { promised: ballot(4), chosen: Slot(2), apply, arrival: 0, accepted: vec![] };
+        let summary = Summary { promised: ballot(4), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
         let mut recoverer = Recoverer::default();
         let (header, body) = summary.encode(7);
         recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
@@ -601,8 +630,14 @@ mod tests {
         apply.apply(Slot(2), &in_session(open, max));
         apply.apply(Slot(3), &in_session(open, max));
         apply.apply(Slot(4), &in_session(2, 1));
-        let summary =
-            Summary { promised: ballot(1), chosen: Slot(4), apply: apply.clone(), arrival: 0, accepted: vec![] };
+        let summary = Summary {
+            promised: ballot(1),
+            chosen: Slot(4),
+            apply: apply.clone(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
         let mut recoverer = Recoverer::default();
         let (header, body) = summary.encode(7);
         recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
@@ -636,8 +671,14 @@ mod tests {
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &batch(ballot(1), b"gone"));
         apply.apply(Slot(3), &part(0));
-        let summary =
-            Summary { promised: ballot(1), chosen: Slot(3), apply: apply.settled(), arrival: 0, accepted: vec![] };
+        let summary = Summary {
+            promised: ballot(1),
+            chosen: Slot(3),
+            apply: apply.settled(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
         let (header, body) = summary.encode(7);
         let mut recoverer = Recoverer::default();
         feed(&mut recoverer, 2, &accept(3, 1, part(0)));
@@ -657,8 +698,14 @@ mod tests {
         let mut apply = ApplyState::default();
         apply.apply(Slot(1), &epoch_start(1));
         apply.apply(Slot(2), &batch(ballot(1), b"chosen"));
-        let installed =
-            Summary { promised: ballot(4), chosen: Slot(2), apply: apply.clone(), arrival: 0, accepted: vec![] };
+        let installed = Summary {
+            promised: ballot(4),
+            chosen: Slot(2),
+            apply: apply.clone(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
         let mut recoverer = Recoverer::default();
         feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));
         feed(&mut recoverer, 0, &accept(2, 2, batch(ballot(2), b"never chosen")));

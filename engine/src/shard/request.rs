@@ -9,6 +9,7 @@ use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
 use crate::api::limits::MAIL_BYTES_UNCOUNTED;
 use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, GroupId, NodeId, Rejection, TransferError};
+use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::protocol::ReplyV1;
@@ -90,6 +91,10 @@ pub(crate) enum ShardRequest {
     /// The shard's groups that were made at run time: all, or those with numbers above `after`, as many as fit into one reply
     /// to a client.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<MadeGroup>> },
+    /// Change which nodes hold a group.
+    Place { order: Order, wait_ns: u64, reply: Callback<PlacementOutcome> },
+    /// Where a directory's groups are: at most `count`, from a number on.
+    Layout { from: GroupId, count: usize, reply: Callback<Layout> },
     /// The shard's numbers, with or without those of each group.
     Metrics { each_group: bool, reply: Callback<ShardMetrics> },
     /// Take a checkpoint.

@@ -75,6 +75,8 @@ impl Shard {
                 let made = self.made_groups();
                 self.answer(reply, if let Some(after) = after { told_at_once(made, after) } else { made });
             }
+            ShardRequest::Place { order, wait_ns, reply } => self.place(&order, until(wait_ns), reply),
+            ShardRequest::Layout { from, count, reply } => reply(self.layout(group, from, count)),
             ShardRequest::Metrics { each_group, reply } => reply(self.metrics(each_group)),
             ShardRequest::Checkpoint { reply } => self.request_checkpoint(group, reply),
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),

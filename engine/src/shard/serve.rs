@@ -19,7 +19,7 @@ use crate::state::payload::{Payload, Place};
 
 impl Shard {
     /// Sends about `bytes` of chosen values from `from` on: from memory, or from the log if they have left memory.
-    pub(super) fn serve_learn(&mut self, at: u32, peer: u8, from: Slot, bytes: usize) {
+    pub(super) fn serve_learn(&mut self, at: u32, peer: u16, from: Slot, bytes: usize) {
         let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
         self.note_learner(at, peer as usize, from);
         let group = &self.groups[at as usize];
@@ -65,11 +65,11 @@ impl Shard {
     }
 
     /// What a peer's replica keeps of a value: a witness is sent no payload.
-    fn kept_by(&self, at: u32, peer: u8, value: &Value<Payload>) -> Value<Payload> {
+    fn kept_by(&self, at: u32, peer: u16, value: &Value<Payload>) -> Value<Payload> {
         if self.replica_of(at, peer as usize).is_witness() { value.stub() } else { value.clone() }
     }
 
-    fn send_records(&mut self, peer: u8, records: Vec<u8>) {
+    fn send_records(&mut self, peer: u16, records: Vec<u8>) {
         let now_us = self.now_ns / 1000;
         // Nothing is lost when there is no room: the replica asks again.
         self.peers[peer as usize].push_bulk(Part::Owned(records), now_us);
@@ -99,7 +99,7 @@ impl Shard {
         }
     }
 
-    fn on_learn_read(&mut self, at: u32, peer: u8, result: Vec<Result<Vec<u8>, DiskError>>) {
+    fn on_learn_read(&mut self, at: u32, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
         let uid = self.groups[at as usize].names.uid;
         let mut values = Vec::new();
         for record in result {

@@ -61,12 +61,12 @@ impl Shard {
         }
     }
 
-    /// With its disk full, this node takes no proposals: a node with room should lead.
-    pub(super) fn yields(&self) -> bool {
+    /// With its disk full, this node takes no proposals: a node with room should lead the group.
+    pub(super) fn yields(&self, at: u32) -> bool {
         let config = &self.made.maker.config;
         let may_lead = |peer: &Peer| !config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
-        self.writer.starved().is_some() && self.peers.iter().any(has_room)
+        self.writer.starved().is_some() && self.sharers(at).into_iter().any(|peer| has_room(&self.peers[peer]))
     }
 
     /// Logs when the disk fills up, and when there is room again.

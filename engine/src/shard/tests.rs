@@ -376,11 +376,11 @@ fn as_many_nodes_as_can_be_introduced_are_peers() {
     shard.started = true;
     shard.now_ns += QUORUM_LOST_NS + 1;
     shard.tick();
-    assert_eq!(shard.elections.silent_peers.0, (1 << (2 + INTRODUCED_MAX)) - 1, "none of them was ever heard");
+    assert_eq!(shard.elections.silent_peers.0, Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
     meet(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
     shard.now_ns += SILENT_AGAIN_NS + BEAT_NS;
     shard.tick();
-    assert_eq!(shard.elections.silent_peers.0, (1 << (1 + INTRODUCED_MAX)) - 1, "the last one was");
+    assert_eq!(shard.elections.silent_peers.0, Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
 }
 
 #[test]

@@ -112,7 +112,7 @@ impl Shard {
     }
 
     /// Returns false if there is nothing to do.
-    fn begin_transfer(&mut self, at: u32, to: NodeId, timeout_ns: u64) -> Result<bool, TransferError> {
+    pub(super) fn begin_transfer(&mut self, at: u32, to: NodeId, timeout_ns: u64) -> Result<bool, TransferError> {
         let group = &self.groups[at as usize];
         let Some(ballot) = group.replica.epoch() else {
             return Err(TransferError::NotLeader { leader: self.leader_of(at) });

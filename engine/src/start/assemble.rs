@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use synod_core::planted::{Bug, is};
 use synod_core::{Configuration, Slot};
 use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover};
 use synod_wal::writer::{Writer, WriterConfig};
@@ -28,7 +29,9 @@ use crate::shard::memory::Memory;
 use crate::shard::recovery::Recoverer;
 use crate::shard::sessions::Expiry;
 use crate::shard::{Parts, Shard};
+use crate::state::directory::GroupDirectory;
 use crate::state::large::Cutting;
+use crate::state::placements::replica_in;
 
 /// Which shard of which directory.
 #[derive(Clone, Debug)]
@@ -148,18 +151,30 @@ pub(crate) fn assemble(
     let maker = Maker { config: config.clone(), names: place.names.clone(), machines: machines.cloned() };
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
     let mut groups = Vec::new();
+    let absent = recoverer.absent(config);
     let mut add = |recoverer: &mut Recoverer, names: GroupNames, kind: GroupKind, genesis: Option<Configuration>| {
         let GroupNames { id, uid, home } = names;
+
+        let stay = recoverer.stay(uid);
+        if absent.contains(&uid) && !is(Bug::MovedReplicasComeBack) {
+            // It has left this node, perhaps just before a crash. If it is to come back, the shard begins it anew.
+            if recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1)
+                && let Some(mut machine) = maker.machine(id).map_err(AssembleError::Refused)?
+            {
+                machine.dropped();
+            }
+            return Ok(GroupDirectory::default());
+        }
         let (state, recovered) =
             recoverer.finish(id, uid).map_err(|error| AssembleError::Damaged(error.to_string()))?;
         let directory = recovered.apply.directory.clone();
-        let replica = maker.replica(maker.name(uid, home), genesis, state);
+        let replica = maker.replica(replica_in(maker.name(uid, home), stay), genesis, state);
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
         // A group that began anew with an empty log did not arrive in that log.
         let may_lack_it = moved.is_some_and(|moved| moved.anew) && recovered.arrival == 0;
-        if recovered.arrival != number && !may_lack_it {
+        if recovered.arrival != number && !may_lack_it && stay == 0 {
             return Err(AssembleError::Damaged(format!(
                 "group {id} came from another shard with move {number}, and the log holds move {}: the end of the log is \
                  damaged, or it is an older copy",
@@ -181,7 +196,7 @@ pub(crate) fn assemble(
         let preferred = if kind.is_visible() { config.preferred(id) } else { 0 };
         let group = Group { anchors, bases, written, counted, kept_to, ..group };
         let early_tries = early_tries(config.prefers(if kind == GroupKind::Directory { home } else { id }));
-        groups.push(Group { kind, preferred, early_tries, arrival: number, ..group });
+        groups.push(Group { kind, preferred, early_tries, arrival: number, stay, ..group });
         Ok::<_, AssembleError>(directory)
     };
     for id in place.groups.iter().copied() {

@@ -207,16 +207,18 @@ impl Inspector {
         let moved = meta.moved.iter().map(|moved| (moved.uid(&config), moved.group));
         let mut left: Vec<_> =
             (1..=meta.groups).map(|group| (config.group_uid(group), group)).chain(directories).chain(moved).collect();
-        let mut missing = None;
+        let (absent, mut missing) = (recoverer.absent(&config), None);
         while let Some((uid, group)) = left.pop() {
             if survey.groups.contains_key(&uid) && survey.numbers.insert(uid, group).is_none() {
                 let (_, found, hole) = recoverer.finish_up_to_hole(uid);
                 left.extend(
                     found.apply.directory.iter().map(|(slot, made)| (config.uid_of_group(made.id, slot), made.id)),
                 );
-                // What is left of a group that is on another shard counts for nothing.
+                // What is left of a group that is on another shard or node counts for nothing.
                 let moved = meta.moved.iter().find(|moved| moved.group == group);
-                if moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize) == survey.shard {
+                if moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize) == survey.shard
+                    && !absent.contains(&uid)
+                {
                     missing = missing.or(hole.map(|slot| format!("slot {slot} of {} is missing", name_of(group))));
                 }
             }

@@ -25,6 +25,7 @@ use crate::shard::memory::Memory;
 use crate::shard::recovery::Recoverer;
 use crate::start::assemble::{AssembleError, ShardPlace, assemble};
 use crate::state::large::Cutting;
+use crate::state::placements::replica_in;
 
 /// What is needed to open a log.
 pub(crate) struct Opening<'a> {
@@ -116,15 +117,17 @@ impl Opening<'_> {
         let directories = shard_map.directories(shard).map(|number| (directory_group(number), Slot::ZERO, None));
         let mut left: VecDeque<(GroupId, Slot, Option<Configuration>)> =
             configured.chain(guests).chain(directories).collect();
+        let absent = found.absent(config);
         while let Some((id, made, genesis)) = left.pop_front() {
             let uid = config.uid_of_group(id, made);
             let (recovered, group, _) = found.finish_up_to_hole(uid);
             let replica = ReplicaId(names.of_named(uid).unwrap_or_else(|| names.of(shard_map.home(id))));
+            let replica = replica_in(replica, group.stay);
             let needs = |configuration: Configuration| {
                 let votes = configuration.member_of(replica).is_some();
                 votes && configuration.voters.len() - 1 < configuration.quorums().both()
             };
-            if recovered.configuration.or(genesis).is_some_and(needs) {
+            if !absent.contains(&uid) && recovered.configuration.or(genesis).is_some_and(needs) {
                 return Some(id);
             }
             // For a directory, add the groups that it names. Those on other shards are not in this log.
@@ -290,7 +293,7 @@ mod tests {
         apply.apply(Slot(1), &Value { origin: Ballot::ZERO, body });
         let mut writer =
             ShardWriter::create(&meta::log_dir(path, 0), 0, replica, node.config.segment_mib * MIB).unwrap();
-        let summary = Summary { promised: Ballot::ZERO, chosen: Slot(1), apply, arrival: 0, accepted: vec![] };
+        let summary = Summary { promised: Ballot::ZERO, chosen: Slot(1), apply, arrival: 0, stay: 0, accepted: vec![] };
         let (header, body) = summary.encode(node.config.uid_of_group(group, Slot::ZERO));
         writer.push(&header, &body).unwrap();
         writer.finish().unwrap();

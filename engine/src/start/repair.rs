@@ -21,8 +21,8 @@ mod plan;
 pub(crate) mod record;
 mod survey;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -107,7 +107,7 @@ pub struct GroupFinding {
     pub version: u64,
     /// The nodes that voted.
     pub voters: Vec<NodeId>,
-    /// Whether this node voted.
+    /// Whether this node voted; where groups are placed on nodes, whether any survivor did.
     pub votes: bool,
     /// Whether the survivors still are a quorum.
     pub quorum: bool,
@@ -206,20 +206,23 @@ impl Repair {
         let meta =
             MetaV8::draw(0, config.node, (config.shards, first_shards), (config.groups, config.phase_2), (false, true));
         // The directories say which groups were made at run time.
-        let (mut made, mut directories) = (Vec::new(), Vec::new());
+        let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
                 plan_group(&survivors, &config, &meta, Subject::of(directory_group(number)));
             made.extend(Subject::all_of(&after.directory));
+            let placed = after.directory.placements().into_iter().flat_map(|all| all.groups.keys());
+            dropped.extend(placed.copied().filter(|id| after.directory.is_ending(*id)));
             directories.push((planned, finding));
         }
         for survivor in &mut survivors {
             made.iter().for_each(|made| survivor.meet(&config, made));
         }
-        let others = (1..=config.groups).map(Subject::of).chain(made).map(|subject| {
-            let (planned, finding, _) = plan_group(&survivors, &config, &meta, subject);
-            (planned, finding)
-        });
+        let others =
+            (1..=config.groups).filter(|id| !dropped.contains(id)).map(Subject::of).chain(made).map(|subject| {
+                let (planned, finding, _) = plan_group(&survivors, &config, &meta, subject);
+                (planned, finding)
+            });
         let (groups, findings) = others.chain(directories).unzip();
         Ok(Self { config, survivors, findings, groups, options: options.clone(), meta })
     }
@@ -232,7 +235,9 @@ impl Repair {
     /// Problems in the survivors' logs that do not prevent their use.
     pub fn warnings(&self) -> Vec<String> {
         let shards = self.survivors.iter().flat_map(|survivor| &survivor.shards);
-        shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn).cloned()).collect()
+        let nowhere = self.findings.iter().filter(|of| !of.ending && !of.votes && of.accepted == 0);
+        let nowhere = nowhere.map(|of| format!("none of these directories has {}: it would begin empty", of.name()));
+        shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn).cloned()).chain(nowhere).collect()
     }
 
     /// Why this must not be repaired, if there is a reason.
@@ -515,7 +520,12 @@ fn plan_group(
     let evidence: Vec<Evidence<Payload>> = survivors.iter().map(|of| of.group(uid).evidence.clone()).collect();
     let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
     let base = &survivors[plan.base];
-    let (finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
+    let (mut finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
+    // No one node has all placed groups.
+    let directory = config.directory_uid(config.shard_map().directory(home));
+    if survivors.iter().any(|of| of.group(directory).apply.directory.placements().is_some()) {
+        finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
+    }
     ((subject, plan), finding, after)
 }
 

@@ -185,7 +185,7 @@ impl<'a> Resharding<'a> {
             let elsewhere = elsewhere(config, &now, shard);
             ends.push(read_log(logs, &directory.logs(), &place, from, &elsewhere, &mut recoverer)?);
         }
-        let home_of = homes_of_groups(config, &recoverer);
+        let home_of = homes_of_groups(config, &recoverer)?;
         let mut digests = HashMap::new();
         for uid in home_of.keys() {
             let Some(group) = recoverer.group(*uid) else { continue };
@@ -397,7 +397,7 @@ fn elsewhere(config: &Config, now: &MetaV8, shard: usize) -> HashSet<u128> {
 }
 
 /// The homes of all existing groups, by uid.
-fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> HashMap<u128, u64> {
+fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u128, u64>, String> {
     let shard_map = config.shard_map();
     let mut by_uid: HashMap<u128, u64> =
         (1..=config.groups).map(|id| (config.group_uid(id), shard_map.home(id))).collect();
@@ -406,8 +406,19 @@ fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> HashMap<u128, u64>
         by_uid.insert(uid, number);
         let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.directory.iter());
         by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
+        let placements = recoverer.group(uid).and_then(|group| group.apply.directory.placements());
+        // Only the directory's log says whether the node has a replica, so the two must stay in one log.
+        if let Some(id) = placements.and_then(|all| all.groups.keys().find(|id| !shard_map.is_with_directory(**id))) {
+            return Err(format!(
+                "group {id} of the config is placed on nodes, and must stay on the shard of its directory: choose a \
+                 number of shards that divides {}",
+                shard_map.first_shards
+            ));
+        }
     }
-    by_uid
+    let absent = recoverer.absent(config);
+    by_uid.retain(|uid, _| !absent.contains(uid));
+    Ok(by_uid)
 }
 
 #[cfg(test)]

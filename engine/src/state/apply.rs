@@ -33,7 +33,7 @@ pub(crate) struct ApplyState {
     pub(crate) sessions: Sessions,
     /// The last configuration that was chosen, if any was.
     pub(crate) configuration: Option<Configuration>,
-    /// The groups created at run time; only the group of a shard's directory has any.
+    /// The groups created at run time, if this is a directory. Another group has at most the placement that it follows.
     pub(crate) directory: GroupDirectory,
     /// How long the log keeps entries, if that was ever set in it. It is stored in headers, not in the state's own bytes,
     /// because releases that do not know it read those too.
@@ -140,6 +140,8 @@ impl ApplyState {
         link[..8].copy_from_slice(&slot.0.to_le_bytes());
         link[8..16].copy_from_slice(&value.origin.pack().to_le_bytes());
         link[16] = u8::from(matches!(effect, Effect::Entries { .. }));
+        // A release that skips commands about placement must not seem to agree.
+        link[16] |= u8::from(self.directory.placements().is_some()) << 1;
         link[17] = self.directory.len() as u8;
         // At most 1024, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
@@ -171,6 +173,11 @@ impl ApplyState {
                 (Effect::Part, batch.crc)
             }
         }
+    }
+
+    /// The ballot of the last epoch that was started.
+    pub(crate) fn epoch(&self) -> Ballot {
+        self.epoch.origin
     }
 
     /// A state of which only the slot and the next index are known.

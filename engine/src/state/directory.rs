@@ -14,6 +14,8 @@
 //!   which is when its last slot is chosen.
 //! - The effect of an order depends only on the list and the order itself, so it is the same on every replica.
 
+pub(crate) mod placing;
+
 use std::collections::BTreeMap;
 
 use rkyv::{Archive, Deserialize, Serialize};
@@ -21,6 +23,7 @@ use synod_core::{Configuration, ReplicaId, Slot};
 
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
 use crate::api::outcome::GroupId;
+use crate::state::placements::{Piece, Placements};
 
 /// Sessions from this number on are orders, or the commands of [`crate::state::sessions`]; no client has such a session.
 const MAKE: u64 = u64::MAX - 8;
@@ -71,6 +74,8 @@ pub(crate) enum Order {
         /// Where.
         on: On,
     },
+    /// A part of a command about which nodes hold a group.
+    Piece(Piece),
 }
 
 /// A shard, and how many shards there were when it was chosen.
@@ -106,6 +111,7 @@ impl Order {
             Self::Forget { made } => (FORGET, made.0),
             Self::Place { id, on } => (PLACE | on.pack(), id),
             Self::PlaceMade { made, on } => (PLACE_MADE | on.pack(), made.0),
+            Self::Piece(piece) => piece.header(),
         }
     }
 
@@ -122,7 +128,7 @@ impl Order {
             PLACE_MADE..=PLACE_MADE_LAST => {
                 Some(Self::PlaceMade { made: Slot(sequence), on: On::unpack(client - PLACE_MADE)? })
             }
-            _ => None,
+            _ => Piece::of(client, sequence).map(Self::Piece),
         }
     }
 }
@@ -185,6 +191,10 @@ pub(crate) struct GroupDirectory {
     made: BTreeMap<Slot, Made>,
     /// The groups of the config that were ever placed: the slot of the order, and where.
     placed: BTreeMap<GroupId, (Slot, On)>,
+    /// The keys of `made`, by name.
+    slots: BTreeMap<GroupId, Slot>,
+    /// Which nodes hold groups. While there is none, the state has the bytes that the first release reads.
+    placements: Option<Box<Placements>>,
 }
 
 impl GroupDirectory {
@@ -196,20 +206,27 @@ impl GroupDirectory {
                 // The node that gave the order has counted the founders, who do not change.
                 let enough = voters.is_empty()
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
-                if enough && self.made.len() < GROUPS_MADE_MAX && self.find(id).is_none() {
+                if enough && !self.is_full() && self.find(id).is_none() {
                     let voters = voters.iter().map(|voter| (voter.node, voter.replica.0)).collect();
                     let birth = Birth { phase_2, voters };
-                    self.made.insert(slot, Made { id, ending: false, birth, placed: None });
+                    self.insert(slot, Made { id, ending: false, birth, placed: None });
                 }
             }
             Order::End { made } => {
                 if let Some(made) = self.made.get_mut(&made) {
                     made.ending = true;
+                    let assignment = self.placements.as_mut().and_then(|all| all.groups.get_mut(&made.id));
+                    assignment.into_iter().for_each(|assignment| assignment.set(slot.0, &[]));
                 }
             }
             Order::Forget { made } => {
                 if self.made.get(&made).is_some_and(|made| made.ending) {
-                    self.made.remove(&made);
+                    self.remove(made);
+                }
+            }
+            Order::Piece(piece) => {
+                if let Some(command) = self.placements.get_or_insert_default().join(piece) {
+                    self.carry_out(slot, command);
                 }
             }
             Order::Place { id, on } => {
@@ -223,6 +240,22 @@ impl GroupDirectory {
                 }
             }
         }
+    }
+
+    fn insert(&mut self, slot: Slot, made: Made) {
+        self.slots.insert(made.id, slot);
+        self.made.insert(slot, made);
+    }
+
+    fn remove(&mut self, slot: Slot) {
+        let Some(Made { id, .. }) = self.made.remove(&slot) else { return };
+        self.slots.remove(&id);
+        self.placements.iter_mut().for_each(|all| drop(all.groups.remove(&id)));
+    }
+
+    /// Whether there is no room for another group that is on all nodes.
+    pub(crate) fn is_full(&self) -> bool {
+        self.slots.keys().filter(|id| self.assignment(**id).is_none()).count() >= GROUPS_MADE_MAX
     }
 
     /// Whether a group of the config may be placed.
@@ -256,6 +289,11 @@ impl GroupDirectory {
         self.made.iter().map(|(slot, made)| (*slot, made))
     }
 
+    /// The names of the groups, in order, from one on.
+    pub(crate) fn names_from(&self, from: GroupId) -> impl Iterator<Item = GroupId> {
+        self.slots.range(from..).map(|(id, _)| *id)
+    }
+
     /// The group created by the order in this slot, if it exists.
     pub(crate) fn get(&self, made: Slot) -> Option<&Made> {
         self.made.get(&made)
@@ -263,11 +301,15 @@ impl GroupDirectory {
 
     /// The group with this name, and the slot of the order that created it.
     pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &Made)> {
-        self.iter().find(|(_, made)| made.id == id)
+        self.slots.get(&id).map(|slot| (*slot, &self.made[slot]))
     }
 
     /// The numbers that encode it.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
+        self.compact_numbers().unwrap_or_else(|| self.plain_numbers().collect()).into_iter()
+    }
+
+    fn plain_numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let group = |(slot, made): (&Slot, &Made)| {
             let Made { id, ending, birth: Birth { phase_2, voters }, placed } = made;
             let (placed_by, on) = placed.map_or((0, 0), |(slot, on)| (slot.0, on.pack()));
@@ -283,12 +325,16 @@ impl GroupDirectory {
 
     /// Reads a directory from a run of numbers; `None` if the orders up to `slot` could not have led to them.
     pub(crate) fn take(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
-        let count = numbers.next()?;
-        if count > GROUPS_MADE_MAX as u64 {
-            return None;
+        match numbers.next()? {
+            placing::COMPACT => Self::take_compact(slot, numbers),
+            count if count > GROUPS_MADE_MAX as u64 => None,
+            count => Self::take_plain(slot, count, numbers),
         }
+    }
+
+    fn take_plain(slot: Slot, count: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let mut directory = Self::default();
-        let (mut last, mut names) = (Slot::ZERO, std::collections::BTreeSet::new());
+        let mut last = Slot::ZERO;
         for _ in 0..count {
             let (made, id, ending) = (Slot(numbers.next()?), numbers.next()?, numbers.next()?);
             let phase_2 = u16::try_from(numbers.next()?).ok()?;
@@ -310,10 +356,10 @@ impl GroupDirectory {
                 of.push((node, u128::from(high) << 64 | u128::from(low)));
             }
             let group = Made { id, ending: ending == 1, birth: Birth { phase_2, voters: of }, placed };
-            if !names.insert(id) || group.birth.genesis().is_some_and(|genesis| !genesis.is_legal()) {
+            if directory.find(id).is_some() || group.birth.genesis().is_some_and(|genesis| !genesis.is_legal()) {
                 return None;
             }
-            directory.made.insert(made, group);
+            directory.insert(made, group);
             last = made;
         }
         let count = numbers.next()?;

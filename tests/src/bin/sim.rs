@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use synod::simulation::marks;
+use synod_sim::placed;
 use synod_sim::sim::plan::{FAULTS, Plan, S};
 use synod_sim::sim::{kept, run, shrink, world::Report};
 use tracing_subscriber::EnvFilter;
@@ -38,6 +39,12 @@ struct Args {
     /// Kinds of faults to leave out, by their names in the summary of a run.
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(FAULTS))]
     without: Vec<String>,
+    /// Run the seeds on clusters of 3 to 12 nodes whose groups move between them.
+    #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
+    placement: bool,
+    /// Show what a node has to do in a cluster of so many nodes and groups, with so many entries per group every 5 ms.
+    #[arg(long, exclusive = true, num_args = 3, value_names = ["NODES", "GROUPS", "ENTRIES"], action = clap::ArgAction::Set)]
+    cost: Vec<usize>,
     /// Threads; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
@@ -95,10 +102,33 @@ impl Sum {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let [nodes, groups, entries] = args.cost[..] {
+        println!("{:?}", placed::cost(nodes.max(3), groups as u64, entries));
+        return ExitCode::SUCCESS;
+    }
+    if args.placement {
+        return placement(&args);
+    }
     match args.plan.clone().or_else(|| args.seed.map(|seed| args.plan(seed))) {
         Some(plan) => one(&args, &plan),
         None => many(&args),
     }
+}
+
+fn placement(args: &Args) -> ExitCode {
+    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init();
+    let (mut sum, mut status) = (placed::Counts::new(), ExitCode::SUCCESS);
+    for seed in args.seed.map_or(args.from..args.from + args.seeds, |seed| seed..seed + 1) {
+        match std::panic::catch_unwind(|| placed::run(seed)) {
+            Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
+            Err(_) => {
+                println!("it fails: sim --placement --seed {seed}");
+                status = ExitCode::FAILURE;
+            }
+        }
+    }
+    sum.iter().for_each(|(what, count)| println!("  {what:<32} {count:>10}"));
+    status
 }
 
 fn one(args: &Args, plan: &Plan) -> ExitCode {

@@ -37,9 +37,7 @@ impl Log {
         let (leader, _) = client.leader(group)?;
         let survey = Survey::take(&mut client, cluster);
         let mut nodes = Vec::new();
-        for node in
-            cluster.members.iter().map(|member| member.node).filter(|node| only.is_none_or(|only| only == *node))
-        {
+        for node in survey.holders(group).filter(|node| only.is_none_or(|only| only == *node)) {
             match survey.group(node, group) {
                 Some(info) if info.witness && only.is_some() => {
                     return Err(ToolError::Failed(format!(

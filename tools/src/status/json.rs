@@ -7,11 +7,14 @@ use super::report::Report;
 
 pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
     let Report { survey, health, problems, failure, .. } = report;
-    let nodes = cluster.members.iter().zip(&survey.nodes).map(|(member, (node, answer))| {
+    let nodes = survey.nodes.iter().map(|(node, answer)| {
+        let (member, layout) = (cluster.members.iter().find(|of| of.node == *node), survey.layout.node(*node));
         let health = health.get(node);
         json!({
             "node": node,
-            "address": hosts::show(member.address),
+            "address": member.map(|member| hosts::show(member.address)),
+            "zone": layout.map(|of| &of.zone),
+            "drained": layout.is_some_and(|of| of.drained),
             "up": answer.is_ok(),
             "error": answer.as_ref().err().map(ToString::to_string),
             "process": answer.as_ref().ok().map(|up| up.process),
@@ -23,7 +26,15 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
     });
     let groups = survey.groups(cluster).into_iter().map(|group| {
         let replicas: Value = survey.answers().filter_map(|up| replica(report, up.node, group)).collect();
-        json!({ "group": group, "leader": survey.leader(group), "replicas": replicas })
+        let placed = survey.layout.group(group);
+        json!({
+            "group": group,
+            "leader": survey.leader(group),
+            "placed_on": placed.map(|of| &of.nodes),
+            "moving": placed.is_some_and(|of| of.moving),
+            "copies_lacking": survey.copies_lacking(group),
+            "replicas": replicas,
+        })
     });
     let all = json!({
         "cluster": cluster.cluster,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use synod::NodeId;
-use synod::client::Client;
 use synod::client::log_requests::{NodeHealth, PeerInfo};
+use synod::client::{Client, Connector};
 
 use super::{Logs, PATIENCE, ask_for_logs, ask_for_peers, lacks_room, wait, why_leaderless};
 use crate::survey::Survey;
@@ -26,19 +26,19 @@ pub(super) struct Report {
 
 impl Report {
     /// With `patience`, first waits for so many seconds for a whole cluster.
-    pub(super) fn take(client: &mut Client, patience: Option<u32>) -> Self {
-        let cluster = client.connector().clone();
-        let waiting = Waiting::new(&cluster, Whom::All, "to say how far it is");
-        let mut survey = Survey::take(client, &cluster);
+    pub(super) fn take(client: &mut Client, cluster: &Connector, patience: Option<u32>) -> Self {
+        let waiting = Waiting::new(cluster, Whom::All, "to say how far it is");
+        let mut survey = Survey::take(client, cluster);
         drop(waiting);
         let lacks =
-            patience.and_then(|seconds| wait(client, &cluster, &mut survey, Duration::from_secs(seconds.into())));
+            patience.and_then(|seconds| wait(client, cluster, &mut survey, Duration::from_secs(seconds.into())));
         let (logs, peers) = (ask_for_logs(client, &survey), ask_for_peers(client, &survey));
 
         let down = survey.nodes.iter().filter_map(|(_, answer)| Some(answer.as_ref().err()?.to_string()));
         let mut problems: Vec<String> = down
             .map(|why| if why.contains("cannot connect") { why + ": start it, or read its log" } else { why })
             .collect();
+        problems.extend(super::placement::problem(&survey));
         problems.extend(lacks_room(&logs));
         let mut health = BTreeMap::new();
         for node in survey.answers().map(|up| up.node) {
@@ -54,7 +54,7 @@ impl Report {
         problems.extend(apart(&peers));
         problems.extend(differing(&survey));
         problems.extend(cluster.warning());
-        let failure = match survey.leaderless(&cluster) {
+        let failure = match survey.leaderless(cluster) {
             Some(group) => Some(format!("group {group} has no leader: {}", why_leaderless(&survey, &peers))),
             None => lacks.map(|lacks| format!("no node can be stopped yet: {lacks}")),
         };

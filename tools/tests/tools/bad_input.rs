@@ -45,7 +45,6 @@ fn wrong_usage_exits_with_2() {
         (&["append", "--cluster", "x"], "--group <GROUP>"),
         (&["append", "--group", "1"], "--cluster <FILE>"),
         (&["append", "--cluster", "x", "--group", "1", "input.txt"], "'input.txt'"),
-        (&["tail", "--cluster", "x", "--group", "1"], "--node <NODE>"),
         (&["tail", "--cluster", "x", "--node", "1"], "--group <GROUP>"),
         (&["tail", "--cluster", "x", "--node", "1", "--group", "1", "--from", "0"], "--from <INDEX>"),
         (&["tail", "--cluster", "x", "--node", "1", "--group", "18446744073709551616"], "--group <GROUP>"),

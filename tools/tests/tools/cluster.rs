@@ -104,6 +104,28 @@ impl TestCluster {
         self.cluster.members.iter().map(|member| member.node).collect()
     }
 
+    /// Lets a node join, with node 1's configuration and a change. The cluster file does not get it.
+    pub(crate) fn join(&mut self, node: NodeId, change: impl FnOnce(&mut Config)) {
+        let mut config = Config { node, dir: self.node_dir(node), ..Config::read(&self.config_file(1)).unwrap() };
+        let member = Member { node, address: free_addresses(1)[0] };
+        config.members.push(member);
+        change(&mut config);
+        std::fs::write(self.config_file(node), toml::to_string(&config).unwrap()).unwrap();
+        Node::init_joining(&config).unwrap();
+        self.run(&format!("member introduce --node {node} --address {}", member.address)).success();
+        self.serve(node);
+        wait_for("the new node", || {
+            let mut client = self.client();
+            let (leader, _) = client.leader(synod::directory_group(0)).ok()?;
+            client.layout(leader, PATIENCE).ok()?.node(node).filter(|of| of.up).map(drop)
+        });
+    }
+
+    /// Runs a command of `synod` with the cluster file.
+    pub(crate) fn run(&self, command: &str) -> Finished {
+        run(&command.split(' ').chain(["--cluster", arg(&self.cluster_file())]).collect::<Vec<_>>())
+    }
+
     /// Starts a node and waits until it is ready.
     pub(crate) fn serve(&mut self, node: NodeId) {
         self.serve_as(SYNOD.as_ref(), node);

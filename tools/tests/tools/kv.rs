@@ -20,7 +20,7 @@ fn transfer(address: SocketAddr, amount: i64) -> RedisResult<(i64, i64, u64)> {
 }
 
 /// Tells the clients to stop, also when the test fails.
-struct Stop<'a>(&'a AtomicBool);
+pub(crate) struct Stop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for Stop<'_> {
     fn drop(&mut self) {
@@ -71,4 +71,19 @@ fn transactions_are_whole_and_stay_while_processes_are_killed_and_paused() {
         nodes.extend((0..3).map(start));
         goes_on();
     });
+}
+
+#[test]
+fn a_store_refuses_a_plain_port_beside_tls_and_to_place_groups() {
+    let cluster = TestCluster::prepare(1, 1, 1, |_| ());
+    let (file, client) = (cluster.config_file(1), format!("--client=1={}", free_addresses(1)[0]));
+    let store = Running::start(&["kv", "serve", "--config", arg(&file), &client]);
+    cluster.wait_leaders();
+    cluster.run("group place --group 1 --copies 1").check_failure(&["needs all groups"]);
+    drop(store);
+    cluster.run(&format!("certs dev --dir {}", arg(&file.with_file_name("certs")))).success();
+    let tls = "[tls]\ncertificate = 'certs/node-1.pem'\nkey = 'certs/node-1.key'\nca = 'certs/ca.pem'\n";
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
+    Running::start(&["kv", "serve", "--config", arg(&file), "--client=1=0.0.0.0:0"])
+        .wait_stderr("[tls] does not cover");
 }

@@ -22,6 +22,7 @@ mod member;
 mod network;
 mod operations;
 mod pipe;
+mod placement;
 mod process;
 mod reader;
 mod rejoin;

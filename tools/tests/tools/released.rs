@@ -52,6 +52,12 @@ fn what_a_release_has_written_is_all_there() {
     let before = cluster.tail(1, 1, &[]);
     cluster.append_all(1, b"one more\n").success();
     cluster.check_tails(1, &[&before[..], b"one more\n"].concat());
+    for (group, sum) in &BB8EF8D[3..] {
+        for nodes in ["1,2", "3"] {
+            cluster.run(&format!("group place --group {group} --nodes {nodes}")).success();
+        }
+        assert!(sha256(&dir, &cluster.tail(3, *group, &[])).starts_with(sum), "group {group} has moved whole");
+    }
 }
 
 #[test]
@@ -64,6 +70,7 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
     cluster.wait_whole();
     let mut expected = cluster.tail(1, 4, &[]);
     for node in cluster.nodes() {
+        cluster.run("group place --group 4 --copies 2").check_failure(&["older release"]);
         cluster.stop(node);
         let others: Vec<_> = cluster.nodes().into_iter().filter(|other| *other != node).collect();
         // Each release's tool works with nodes of both.
@@ -77,4 +84,8 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
         cluster.wait_whole();
         cluster.check_tails(4, &expected);
     }
+    cluster.run("group place --group 4 --nodes 2,3").success();
+    // Node 1 sends the old tool on.
+    cluster.append_as(&released, 4, b"placed\n").success();
+    cluster.check_tails_at(&[2, 3], 4, &[&expected[..], b"placed\n"].concat());
 }

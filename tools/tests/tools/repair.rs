@@ -25,7 +25,7 @@ fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 /// Writes the configuration of a node of the new cluster.
-fn write_new(cluster: &TestCluster, node: u64, id: u128) -> PathBuf {
+pub(crate) fn write_new(cluster: &TestCluster, node: u64, id: u128) -> PathBuf {
     let old = Config::read(&cluster.config_file(node)).unwrap();
     let dir = cluster.node_dir(node).with_file_name(format!("new-{node}"));
     let path = cluster.config_file(node).with_file_name(format!("new-{node}.toml"));
@@ -34,7 +34,7 @@ fn write_new(cluster: &TestCluster, node: u64, id: u128) -> PathBuf {
     path
 }
 
-fn serve(file: &Path) -> Running {
+pub(crate) fn serve(file: &Path) -> Running {
     let mut running = Running::start(&["serve", "--config", arg(file)]);
     running.wait_stdout("is ready");
     running

@@ -227,7 +227,8 @@ impl<P: Payload> Replica<P> {
 
     /// Asks the next peer for what is chosen.
     pub(crate) fn learn_from_next(&mut self, out: Out<'_, P>) {
-        let peer = self.peer_to_ask % self.config.peers.max(1);
+        let source = self.sources.iter().filter(|peer| **peer >= self.peer_to_ask).min().or(self.sources.iter().min());
+        let peer = source.copied().unwrap_or(self.peer_to_ask % self.config.peers.max(1));
         self.peer_to_ask = peer + 1;
         self.learn(MemberId::learner(peer), self.log().chosen().next(), out);
     }
@@ -240,12 +241,19 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Says what the sender of the next [`Message::Learned`] knows to be chosen. Without it, a replica that has no vote
+    /// guesses by the size of an answer whether there is more.
+    pub fn sender_has(&mut self, chosen: Slot) {
+        self.sender_chosen = chosen;
+    }
+
     /// Whether to ask another peer after an answer that brought the slots after `since`: it was so small that its
     /// sender may have no more. With large values even a full answer has few slots; then another peer is asked only
     /// when the answer passes a multiple of `ROUND_SLOTS`.
     pub(crate) fn asks_another(&self, since: Slot) -> bool {
         let chosen = self.log().chosen();
-        if chosen.0.saturating_sub(since.0) >= LITTLE_SLOTS {
+        let left = self.sender_chosen.0.saturating_sub(chosen.0);
+        if chosen.0.saturating_sub(since.0) >= LITTLE_SLOTS || left > CAUGHT_UP_SLOTS {
             return false;
         }
         if chosen.0 / ROUND_SLOTS != since.0 / ROUND_SLOTS {
@@ -253,7 +261,7 @@ impl<P: Payload> Replica<P> {
         }
         // Values that have already left memory may have been large.
         let bytes = |slot| self.log().get(Slot(slot)).map_or(LITTLE_BYTES, |entry| entry.value.bytes());
-        (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < LITTLE_BYTES
+        left == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < LITTLE_BYTES
     }
 
     /// Which peer this replica is asking for chosen values, if any.

@@ -55,10 +55,10 @@ fn a_list_has_its_bound() {
     for node in 4..4 + INTRODUCED_MAX as u64 {
         assert_eq!(known.introduce(&config(), member(node, 7000 + node as u16), false).map(|of| of.version), Ok(1));
     }
-    assert_eq!(known.introduce(&config(), member(100, 7100), false), Err(IntroduceError::TooMany));
-    assert_eq!(known.introduce(&config(), member(4, 7100), false), Ok(of(4, 7100, 2)), "who is in it may move");
+    assert_eq!(known.introduce(&config(), member(9000, 6100), false), Err(IntroduceError::TooMany));
+    assert_eq!(known.introduce(&config(), member(4, 6100), false), Ok(of(4, 6100, 2)), "who is in it may move");
     let before = known.clone();
-    known.merge(&[of(100, 7101, 9)]);
+    known.merge(&[of(9000, 6101, 9)]);
     assert_eq!(known, before);
 }
 

@@ -291,9 +291,7 @@ impl Shard {
         if let Some((_, birth)) = made {
             self.made.arrive(at, &self.groups[at as usize], Some(birth).filter(|_| !is_home));
         } else if is_home {
-            let place = (id / self.shard.1 as u64) as usize;
-            self.by_id.resize(self.by_id.len().max(place + 1), None);
-            self.by_id[place] = Some(at);
+            self.enter_configured(id, at);
         }
         tracing::info!(group = id, number, shard = self.shard.0, "a group has come from another shard");
         for peer in 0..self.peers.len() {

@@ -46,8 +46,9 @@ impl Shard {
     pub(super) fn depart(&mut self, (id, made): (GroupId, Slot), to: usize) {
         let Some(at) = self.group_at(id) else { return };
         let group = &self.groups[at as usize];
-        let kind = if made == Slot::ZERO { GroupKind::Configured } else { GroupKind::Made(made) };
-        let may = group.kind == kind
+        let may = group.kind == GroupKind::of(made)
+            && group.placed.is_none()
+            && group.stay == 0
             && to < self.shard.1
             && to != self.shard.0
             && !group.still

@@ -8,11 +8,12 @@ use std::path::Path;
 
 use synod_core::{Ballot, Body, Record, Slot, Value};
 use synod_wal::disk::{BlockingDisk, DiskConfig, SyncMode};
-use synod_wal::record::RecordHeader;
+use synod_wal::record::{RecordHeader, body_crc};
 
 use super::RepairError;
 use super::plan::Plan;
 use super::survey::{FoundGroup, RecordReader, ShardLog};
+use crate::api::batch::Entries;
 use crate::api::groups::name_of;
 use crate::api::outcome::GroupId;
 use crate::codec::persist::{READABLE_RUNS_MAX, Summary, arrival_header, readable_record, record_header};
@@ -20,10 +21,19 @@ use crate::codec::wire::{kind, value_with};
 use crate::start::new_log::NewLog;
 use crate::state::apply::ApplyState;
 use crate::state::configuration;
-use crate::state::payload::{Payload, Place};
+use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::placements::Command;
 
 fn failed(error: impl ToString) -> RepairError {
     RepairError::Refused(error.to_string())
+}
+
+/// The command that ends all placement: the new cluster has one node.
+fn reset() -> Payload {
+    let (client, sequence) = Command::Reset.pieces()[0].header();
+    let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
+    let (bytes, crc) = (body.len() as u32, body_crc(&[&body]));
+    Payload::new(BatchHeader { entries: 1, bytes, crc, client, sequence, part: None }, Place::Owned(body.into()))
 }
 
 /// A group that was written, or is being written.
@@ -57,7 +67,8 @@ impl ShardWriter {
                     let Written { uid, promised, state } = group;
                     let (chosen, apply) = (state.slot, state.settled());
                     let (header, body) =
-                        Summary { promised: *promised, chosen, apply, arrival: 0, accepted: Vec::new() }.encode(*uid);
+                        Summary { promised: *promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }
+                            .encode(*uid);
                     self.log.push(&header, &body).map_err(failed)?;
                 }
             }
@@ -116,7 +127,7 @@ impl ShardWriter {
         if base.slot > Slot::ZERO {
             let apply = base.clone();
             let (promised, chosen, accepted) = (Ballot::ZERO, apply.slot, Vec::new());
-            let (header, body) = Summary { promised, chosen, apply, arrival: 0, accepted }.encode(uid);
+            let (header, body) = Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted }.encode(uid);
             self.push(&header, &body)?;
             self.group().state = base.clone();
         }
@@ -141,6 +152,10 @@ impl ShardWriter {
         }
         for value in &plan.kept {
             self.learn(value)?;
+        }
+        if self.group().state.directory.placements().is_some() {
+            self.learn(&Value { origin: plan.ballot, body: Body::EpochStart })?;
+            self.learn(&Value { origin: plan.ballot, body: Body::Batch(reset()) })?;
         }
         let forced = Body::Configuration(Box::new(plan.forced.clone()));
         self.learn(&Value { origin: plan.ballot, body: forced })?;

@@ -30,6 +30,7 @@ use crate::shard::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, GroupDirectory, Made};
 use crate::state::payload::Payload;
+use crate::state::placements::replica_in;
 
 /// A survivor: the directory of a stopped node, locked for as long as this value lives.
 pub(crate) struct Survivor {
@@ -198,6 +199,7 @@ impl ShardLog {
                 // The last summary that recovery continued from; a repeated one says the same. The summary that a group
                 // brings along from another shard is newer than its first values.
                 if header.kind == kind::ARRIVAL {
+                    bases.remove(&header.uid);
                     arriving.insert(header.uid);
                 } else if header.kind == kind::SUMMARY
                     && let Some(summary) = Summary::decode(header, body)
@@ -241,9 +243,14 @@ impl ShardLog {
         };
         let founders: Vec<Configuration> = (0..meta.first.len()).map(founders).collect();
         let mut groups = BTreeMap::new();
+        let absent = recoverer.absent(&Config { node: meta.node, ..config.clone() });
         let mut left = subjects(config, meta, shard);
         while let Some(subject) = left.pop_front() {
             let (id, uid, home) = (subject.id, subject.uid(config), subject.home(config));
+            if absent.contains(&uid) {
+                groups.insert(uid, FoundGroup::nothing(uid, ReplicaId(0), Configuration::default(), true));
+                continue;
+            }
             let (recovered, found, hole) = recoverer.finish_up_to_hole(uid);
             if let Some(slot) = hole {
                 damage.get_or_insert(format!("{}: slot {slot} of {} is missing", dir.display(), name_of(id)));
@@ -256,7 +263,7 @@ impl ShardLog {
             let replica = moved.map_or_else(|| meta.replica_at(home), |moved| moved.replica);
             let told = found.told().max(recovered.chosen);
             let evidence = Evidence {
-                replica: ReplicaId(replica),
+                replica: replica_in(ReplicaId(replica), found.stay),
                 sound: true,
                 promised: recovered.promised,
                 configuration: recovered.configuration.unwrap_or_else(genesis),

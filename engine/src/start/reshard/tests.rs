@@ -119,7 +119,8 @@ impl Room {
                 let mut apply = ApplyState::default();
                 apply.apply(Slot(1), &epoch_start(1));
                 apply.apply(Slot(2), &batch(1, b"gone", (0, 0)));
-                let summary = Summary { promised: ballot(9), chosen: Slot(2), apply, arrival: 0, accepted: vec![] };
+                let summary =
+                    Summary { promised: ballot(9), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
                 let (header, body) = summary.encode(uid);
                 log.push(&header, &body).unwrap();
                 push(log, uid, 2, &accept(3, 9, batch(1, b"here", (0, 0))));
@@ -198,7 +199,7 @@ impl Open {
             assert_eq!(on[uid], shard);
             Some((*uid, (digest, self.directory.names(&self.config, shard).of(*home))))
         };
-        homes_of_groups(&self.config, &recoverer).iter().filter_map(digest).collect()
+        homes_of_groups(&self.config, &recoverer).unwrap().iter().filter_map(digest).collect()
     }
 
     fn checkpoints(&self) -> BTreeMap<String, String> {

@@ -1,0 +1,305 @@
+//! The moves that balance a layout: a pure function.
+//!
+//! First comes what must move. Then the numbers of replicas are made even; then bytes and commits, by swaps, which keep those
+//! numbers; then leaders. Each step lowers a sum of squares and leaves the earlier sums alone. So planning ends, and a plan
+//! that knows no loads does not undo one that does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{GroupLayout, Layout, Move, NodeLayout, Policy};
+use crate::api::outcome::GroupId;
+
+/// A node may have this much more than its share of bytes or commits.
+const TOLERANCE: f64 = 1.1;
+/// Below these means, of bytes and of commits per second, a difference is not worth a move.
+const NEGLIGIBLE: [f64; 2] = [64.0 * 1024.0 * 1024.0, 100.0];
+/// The least that a swap must take off the sum of squares, where the mean load is 1.
+const GAIN_MIN: f64 = 1e-3;
+/// How many of a node's lightest groups are tried in return for a heavy one.
+const LIGHTEST: usize = 8;
+
+/// What a group costs each of its nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Load {
+    /// The size of its log.
+    pub bytes: u64,
+    /// Entries per second.
+    pub commits: u64,
+}
+
+/// What it takes to balance a layout.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct Plan {
+    /// At most one for each group; they can be carried out in any order.
+    pub moves: Vec<Move>,
+    /// Groups that should move and cannot, and why.
+    pub obstacles: Vec<(GroupId, String)>,
+}
+
+/// Plans the moves that empty drained nodes, put copies into different zones, and fill nodes in proportion to their capacities.
+///
+/// With `copies`, groups get this many, unless a person has chosen their nodes or zones. Groups that were never placed are
+/// placed if that changes anything, or if `copies` is given. A group that is moving, or has a node that is down, is moved only
+/// by a drain. Groups that `loads` lacks weigh nothing.
+pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usize>) -> Plan {
+    let mut planner = Planner::new(layout, loads);
+    let mut obstacles = Vec::new();
+    for at in 0..planner.groups.len() {
+        let before = planner.groups[at].on.clone();
+        if let Err(why) = planner.mend(at, copies) {
+            planner.put(at, before);
+            planner.groups[at].fixed = true;
+            obstacles.push((planner.groups[at].was.group, why));
+        }
+    }
+    while planner.even_replicas() || planner.even_loads() {}
+    planner.even_leaders();
+    let moves = planner.groups.iter().filter_map(|Planned { was, on, fixed, .. }| {
+        let nodes: Vec<_> = on.iter().map(|node| layout.nodes[*node].node).collect();
+        let changes = match was.policy {
+            Some(_) => nodes != was.nodes,
+            None => !fixed && (copies.is_some() || nodes.len() < layout.nodes.len()),
+        };
+        changes.then_some(Move { group: was.group, version: was.version, nodes })
+    });
+    Plan { moves: moves.collect(), obstacles }
+}
+
+/// Bytes and commits, as shares of a node's mean.
+type Weight = [f64; 2];
+
+struct Planned<'a> {
+    was: &'a GroupLayout,
+    /// Positions in the list of nodes.
+    on: Vec<usize>,
+    weight: Weight,
+    /// It is not moved for the sake of balance.
+    fixed: bool,
+}
+
+struct Planner<'a> {
+    nodes: &'a [NodeLayout],
+    groups: Vec<Planned<'a>>,
+    /// For each node, its groups and what they weigh together.
+    held: Vec<BTreeSet<usize>>,
+    weights: Vec<Weight>,
+    /// For each node, its capacity as a share of the mean.
+    sizes: Vec<f64>,
+}
+
+impl<'a> Planner<'a> {
+    fn new(layout: &'a Layout, loads: &BTreeMap<GroupId, Load>) -> Self {
+        let nodes = &layout.nodes[..];
+        let load = |of: &GroupLayout| loads.get(&of.group).map_or([0.0; 2], |of| [of.bytes as f64, of.commits as f64]);
+        let sum = |kind: usize| layout.groups.iter().map(|of| load(of)[kind] * of.nodes.len() as f64).sum::<f64>();
+        let eligible = || nodes.iter().filter(|of| of.is_eligible());
+        let (count, capacity) = (eligible().count().max(1) as f64, |of: &NodeLayout| f64::from(of.capacity.max(1)));
+        let means = [0, 1].map(|kind| sum(kind) / count);
+        let mean_capacity = eligible().map(capacity).sum::<f64>().max(1.0) / count;
+        let sizes = nodes.iter().map(|of| capacity(of) / mean_capacity).collect();
+        let (held, weights) = (vec![BTreeSet::new(); nodes.len()], vec![[0.0; 2]; nodes.len()]);
+        let mut planner = Self { nodes, groups: Vec::new(), held, weights, sizes };
+        for was in layout.groups.iter().filter(|of| !of.nodes.is_empty()) {
+            let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |of| of.node).ok());
+            let Some(on) = on.collect() else { continue };
+            let share = |kind: usize| if means[kind] < NEGLIGIBLE[kind] { 0.0 } else { load(was)[kind] / means[kind] };
+            planner.groups.push(Planned { was, on: Vec::new(), weight: [0, 1].map(share), fixed: false });
+            planner.put(planner.groups.len() - 1, on);
+        }
+        planner
+    }
+
+    fn put(&mut self, at: usize, on: Vec<usize>) {
+        let group = &mut self.groups[at];
+        for node in std::mem::replace(&mut group.on, on) {
+            self.held[node].remove(&at);
+            (0..2).for_each(|kind| self.weights[node][kind] -= group.weight[kind]);
+        }
+        for node in &group.on {
+            self.held[*node].insert(at);
+            (0..2).for_each(|kind| self.weights[*node][kind] += group.weight[kind]);
+        }
+    }
+
+    fn shift(&mut self, at: usize, from: usize, to: usize) {
+        self.put(at, self.groups[at].on.iter().map(|node| if *node == from { to } else { *node }).collect());
+    }
+
+    /// Whether a node may get a replica of a group: in place of the one on `from`, or as one more.
+    fn allows(&self, at: usize, from: Option<usize>, to: usize) -> bool {
+        let (group, target) = (&self.groups[at], &self.nodes[to]);
+        let stays_in_zone = from.is_some_and(|from| self.nodes[from].shares_zone(target));
+        let is_alone = || group.on.iter().all(|other| Some(*other) == from || !self.nodes[*other].shares_zone(target));
+        target.obstacle().is_none()
+            && target.witness == from.is_some_and(|from| self.nodes[from].witness)
+            && !group.on.contains(&to)
+            && (stays_in_zone || group.was.policy != Some(Policy::Zones) && is_alone())
+    }
+
+    /// What another replica would cost a node.
+    fn next_cost(&self, node: usize) -> u64 {
+        self.nodes[node].cost(self.held[node].len())
+    }
+
+    /// What its last replica costs a node that has any.
+    fn last_cost(&self, node: usize) -> u64 {
+        self.nodes[node].cost(self.held[node].len() - 1)
+    }
+
+    /// A node's bytes or commits, where its fair share is 1.
+    fn load(&self, node: usize, kind: usize) -> f64 {
+        self.weights[node][kind] / self.sizes[node]
+    }
+
+    fn emptiest(&self, allows: impl Fn(usize) -> bool) -> Option<usize> {
+        (0..self.nodes.len()).filter(|to| allows(*to)).min_by_key(|to| self.next_cost(*to))
+    }
+
+    /// Whether a group has another replica in the zone of the one on `node`.
+    fn is_crowded(&self, at: usize, node: usize) -> bool {
+        self.groups[at].on.iter().any(|other| *other != node && self.nodes[*other].shares_zone(&self.nodes[node]))
+    }
+
+    /// Makes the moves that a group needs whatever the balance is.
+    fn mend(&mut self, at: usize, copies: Option<usize>) -> Result<(), String> {
+        let (nodes, was, on) = (self.nodes, self.groups[at].was, self.groups[at].on.clone());
+        let is_free = was.policy.is_none_or(|policy| policy == Policy::Free);
+        let has_witness = on.iter().any(|node| nodes[*node].witness);
+        let copies = copies.filter(|_| is_free && !was.moving && !has_witness).unwrap_or(on.len());
+        let down = on.iter().map(|node| &nodes[*node]).find(|of| !of.up && !of.drained);
+        self.groups[at].fixed = was.moving || down.is_some() || was.policy == Some(Policy::Pinned);
+        if copies != on.len() || on.iter().any(|node| nodes[*node].drained) {
+            let up = on.iter().filter(|node| nodes[**node].up).count();
+            // While a group moves, other nodes than these may be its voters.
+            if 2 * up <= on.len() && !was.moving {
+                return Err(format!(
+                    "only {up} of its {} nodes are up, which is no quorum: bring others back",
+                    on.len()
+                ));
+            }
+            if let Some(NodeLayout { node, .. }) = down {
+                return Err(format!("its node {node} is down: bring that back, or drain it too"));
+            }
+        }
+        self.resize(at, copies)?;
+        for from in self.groups[at].on.clone() {
+            if is_free && !self.groups[at].fixed && self.is_crowded(at, from) {
+                let apart = |to| self.allows(at, Some(from), to) && !nodes[from].shares_zone(&nodes[to]);
+                if let Some(to) = self.emptiest(apart) {
+                    self.shift(at, from, to);
+                    continue;
+                }
+            }
+            if nodes[from].drained {
+                let to = self.emptiest(|to| self.allows(at, Some(from), to)).ok_or_else(|| {
+                    let zone = nodes[from].zone.as_ref().map_or(String::new(), |zone| format!(" in zone {zone:?}"));
+                    format!("no node can take its copy from node {}: add a node{zone}", nodes[from].node)
+                })?;
+                self.shift(at, from, to);
+            }
+        }
+        Ok(())
+    }
+
+    fn resize(&mut self, at: usize, copies: usize) -> Result<(), String> {
+        while self.groups[at].on.len() != copies.max(1) {
+            let mut on = self.groups[at].on.clone();
+            if on.len() < copies {
+                let to = self.emptiest(|to| self.allows(at, None, to));
+                on.push(to.ok_or_else(|| format!("there are nodes or zones for only {} copies", on.len()))?);
+            } else {
+                let rank =
+                    |node: &usize| (self.nodes[*node].drained, self.is_crowded(at, *node), self.last_cost(*node));
+                let spare = on.iter().copied().max_by_key(rank);
+                on.retain(|node| Some(*node) != spare);
+            }
+            self.put(at, on);
+        }
+        Ok(())
+    }
+
+    fn movable(&self, node: usize) -> Vec<usize> {
+        self.held[node].iter().copied().filter(|at| !self.groups[*at].fixed).collect()
+    }
+
+    /// The fullest node gives first, so that none gives what it would have to get back. Returns whether anything moved.
+    fn even_replicas(&mut self) -> bool {
+        let mut untried: Vec<Vec<usize>> = (0..self.nodes.len()).map(|node| self.movable(node)).collect();
+        // What moves anyway is tried first.
+        for (of, groups) in self.nodes.iter().zip(&mut untried) {
+            groups.sort_by_key(|at| !self.groups[*at].was.nodes.contains(&of.node));
+        }
+        let mut moved = false;
+        loop {
+            let givers = (0..self.nodes.len()).filter(|node| !untried[*node].is_empty());
+            let Some(from) = givers.max_by_key(|node| self.last_cost(*node)) else { return moved };
+            let at = untried[from].pop().expect("it has one");
+            let helps = |to: usize| self.next_cost(to) < self.last_cost(from) && self.allows(at, Some(from), to);
+            if let Some(to) = self.emptiest(helps) {
+                self.shift(at, from, to);
+                moved = true;
+            }
+        }
+    }
+
+    /// Swaps heavy groups of overloaded nodes for light ones. Returns whether anything moved.
+    fn even_loads(&mut self) -> bool {
+        let mut moved = false;
+        for (from, kind) in (0..self.nodes.len()).flat_map(|node| [(node, 0), (node, 1)]) {
+            while self.load(from, kind) > TOLERANCE
+                && let Some((heavy, to, light)) = self.best_swap(from, kind)
+            {
+                self.shift(heavy, from, to);
+                self.shift(light, to, from);
+                moved = true;
+            }
+        }
+        moved
+    }
+
+    /// The best swap with the least loaded node that has one.
+    fn best_swap(&self, from: usize, kind: usize) -> Option<(usize, usize, usize)> {
+        let mut others: Vec<usize> = (0..self.nodes.len()).filter(|to| self.load(*to, kind) < 1.0).collect();
+        others.sort_by(|one, other| self.load(*one, kind).total_cmp(&self.load(*other, kind)));
+        others.into_iter().find_map(|to| {
+            let (mut heavy, mut light) = (self.movable(from), self.movable(to));
+            heavy.retain(|at| self.allows(*at, Some(from), to));
+            light.retain(|at| self.allows(*at, Some(to), from));
+            light.sort_by(|one, other| self.groups[*one].weight[kind].total_cmp(&self.groups[*other].weight[kind]));
+            light.truncate(LIGHTEST);
+            let gain = |&(heavy, _, light): &(usize, usize, usize)| -> f64 {
+                let of_kind = |kind: usize| {
+                    let shifted = self.groups[heavy].weight[kind] - self.groups[light].weight[kind];
+                    let gap = self.load(from, kind) - self.load(to, kind);
+                    shifted * (2.0 * gap - shifted / self.sizes[from] - shifted / self.sizes[to])
+                };
+                of_kind(0) + of_kind(1)
+            };
+            let swaps = heavy.iter().flat_map(|heavy| light.iter().map(|light| (*heavy, to, *light)));
+            swaps.max_by(|one, other| gain(one).total_cmp(&gain(other))).filter(|best| gain(best) > GAIN_MIN)
+        })
+    }
+
+    fn even_leaders(&mut self) {
+        let mut leads = vec![0_usize; self.nodes.len()];
+        self.groups.iter().for_each(|group| leads[group.on[0]] += 1);
+        let mut changed = true;
+        while std::mem::take(&mut changed) {
+            for Planned { on, .. } in self.groups.iter_mut().filter(|group| !group.fixed) {
+                let may_lead = (1..on.len()).filter(|at| self.nodes[on[*at]].is_eligible());
+                let cost = |at: &usize| self.nodes[on[*at]].cost(leads[on[*at]]);
+                let best = may_lead.min_by_key(cost);
+                if let Some(best) = best.filter(|best| cost(best) < self.nodes[on[0]].cost(leads[on[0]] - 1)) {
+                    leads[on[0]] -= 1;
+                    leads[on[best]] += 1;
+                    on.swap(0, best);
+                    changed = true;
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

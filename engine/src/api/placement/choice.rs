@@ -1,0 +1,124 @@
+//! Chooses the nodes for one group, or says why there are none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod_core::Quorums;
+use synod_core::replica::VOTERS_MAX;
+
+use super::{NodeLayout, Replicas};
+use crate::api::limits::ZONE_BYTES_MAX;
+use crate::api::outcome::NodeId;
+
+/// How many groups each node holds, and how many it should lead.
+#[derive(Default, Debug)]
+pub(crate) struct Counts(BTreeMap<NodeId, (usize, usize)>);
+
+impl Counts {
+    /// Counts a group with these nodes.
+    pub(crate) fn add(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        for (at, node) in nodes.into_iter().enumerate() {
+            let (replicas, leaders) = self.0.entry(node).or_default();
+            *replicas += 1;
+            *leaders += usize::from(at == 0);
+        }
+    }
+
+    /// What one more of each would cost a node.
+    fn costs(&self, of: &NodeLayout) -> (u64, u64) {
+        let (replicas, leaders) = self.0.get(&of.node).copied().unwrap_or_default();
+        (of.cost(replicas), of.cost(leaders))
+    }
+}
+
+/// Fails unless a zone can have this name.
+pub(crate) fn check_zone(zone: &str) -> Result<(), String> {
+    if (1..=ZONE_BYTES_MAX).contains(&zone.len())
+        && zone.trim() == zone
+        && !zone.contains(|c: char| c == ',' || c.is_control())
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "a `zone` has 1 to {ZONE_BYTES_MAX} bytes, with no comma, no control character and no space at either end"
+    ))
+}
+
+/// Fails if there would be fewer copies than voters that choose.
+pub(crate) fn check_quorum(copies: usize, phase_2: usize) -> Result<(), String> {
+    if copies < phase_2 {
+        return Err(format!("{phase_2} voters choose an entry, so the group needs at least {phase_2} copies"));
+    }
+    Ok(())
+}
+
+/// The nodes for a group that is on the nodes `now`, and in which `phase_2` choose. The first should lead.
+pub(crate) fn choose(
+    nodes: &[NodeLayout],
+    counts: &Counts,
+    (now, phase_2): (&[NodeId], u16),
+    replicas: &Replicas,
+) -> Result<Vec<NodeId>, String> {
+    let copies = replicas.copies();
+    if !(1..=VOTERS_MAX).contains(&copies) {
+        return Err(format!("a group has 1 to {VOTERS_MAX} copies, not {copies}"));
+    }
+    check_quorum(copies, phase_2.into())?;
+    let mut free: Vec<&NodeLayout> = nodes.iter().filter(|of| of.is_eligible()).collect();
+    free.sort_by_key(|of| (!now.contains(&of.node), counts.costs(of)));
+    let mut chosen = Vec::new();
+    match replicas {
+        Replicas::Nodes(named) => return check_named(nodes, (now, phase_2), named).map(|()| named.clone()),
+        Replicas::Copies(_) => {
+            while let Some(next) = free.first().copied().filter(|_| chosen.len() < copies) {
+                chosen.push(next);
+                free.retain(|other| !other.shares_zone(next));
+            }
+            if chosen.len() < copies {
+                let what = if nodes.iter().any(|of| of.zone.is_some()) { "zones" } else { "nodes" };
+                let (most, possible) = (chosen.len(), possible(nodes));
+                return Err(format!("{copies} copies need {copies} {what}, and only {most} can take one: {possible}"));
+            }
+        }
+        Replicas::Zones(zones) => {
+            for zone in zones {
+                check_zone(zone)?;
+                let at = free.iter().position(|of| of.zone.as_ref() == Some(zone));
+                let at = at.ok_or_else(|| format!("zone {zone:?} has too few nodes for that: {}", possible(nodes)))?;
+                chosen.push(free.remove(at));
+            }
+        }
+    }
+    chosen.sort_by_key(|of| counts.costs(of).1);
+    Ok(chosen.iter().map(|of| of.node).collect())
+}
+
+fn check_named(nodes: &[NodeLayout], (now, phase_2): (&[NodeId], u16), named: &[NodeId]) -> Result<(), String> {
+    let mut witnesses = 0;
+    for (at, node) in named.iter().enumerate() {
+        let found = nodes.iter().find(|of| of.node == *node);
+        let found = found.ok_or_else(|| format!("there is no node {node}: {}", possible(nodes)))?;
+        if named[..at].contains(node) {
+            return Err(format!("node {node} is named twice, and can hold only one copy"));
+        }
+        if let Some(obstacle) = found.obstacle().filter(|_| !now.contains(node)) {
+            return Err(format!("node {node} {obstacle}: {}", possible(nodes)));
+        }
+        witnesses += usize::from(found.witness);
+    }
+    if witnesses >= Quorums::of(named.len(), phase_2).phase_2 {
+        return Err("witnesses alone could choose an entry, and they keep none: name more other nodes".into());
+    }
+    Ok(())
+}
+
+/// The nodes and zones that take replicas, in words.
+fn possible(nodes: &[NodeLayout]) -> String {
+    let free = || nodes.iter().filter(|of| of.is_eligible());
+    let numbers: Vec<String> = free().map(|of| of.node.to_string()).collect();
+    let zones: BTreeSet<String> = free().filter_map(|of| Some(format!("{:?}", of.zone.as_ref()?))).collect();
+    match (numbers.join(", "), Vec::from_iter(zones).join(", ")) {
+        (numbers, _) if numbers.is_empty() => "no node takes replicas now".into(),
+        (numbers, zones) if zones.is_empty() => format!("replicas can go to nodes {numbers}"),
+        (numbers, zones) => format!("replicas can go to nodes {numbers}, in zones {zones}"),
+    }
+}

@@ -1,0 +1,59 @@
+//! The running balancer: `balance_seconds`.
+//!
+//! Nodes that know the same layout make the same plan, and each orders the moves of the directories that it leads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::handle::Handle;
+use super::{Node, spawn};
+use crate::api::groups::directory_group;
+use crate::api::outcome::Rejection;
+use crate::api::placement::{Order, PlacementError, plan};
+
+/// No move is begun while this many are under way.
+const MOVES_MAX: usize = 4;
+const ORDER_TIME: Duration = Duration::from_secs(5);
+
+impl Node {
+    pub(super) fn start_balancer(&mut self) {
+        let (shared, handle) = (Arc::clone(&self.shared), self.handle());
+        let pause = Duration::from_secs(shared.config.balance_seconds);
+        if pause.is_zero() {
+            return;
+        }
+        self.threads.push(spawn("synod-balancer", move || {
+            while !shared.stopping.load(Ordering::Relaxed) {
+                std::thread::park_timeout(pause);
+                if let Err(error) = balance(&handle, shared.config.first_shards() as u64) {
+                    tracing::debug!(%error, "no balancing this time");
+                }
+            }
+        }));
+    }
+}
+
+fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
+    let leads = |number| handle.info(directory_group(number)).is_some_and(|info| info.epoch > 0);
+    let led: Vec<bool> = (0..directories).map(leads).collect();
+    if !led.contains(&true) {
+        return Ok(());
+    }
+    let mut layout = handle.layout()?;
+    // Only a person places a group for the first time.
+    layout.groups.retain(|of| of.policy.is_some());
+    // A move that waits for a node must not keep the others waiting.
+    let is_up = |node: &_| layout.node(*node).is_some_and(|of| of.up);
+    let moving = layout.groups.iter().filter(|of| of.moving && of.nodes.iter().all(is_up)).count();
+    let moves = plan(&layout, &BTreeMap::new(), None).moves.into_iter();
+    for step in moves.filter(|of| led[(of.group % directories) as usize]).take(MOVES_MAX.saturating_sub(moving)) {
+        match handle.place(Order::Move(step.clone()), ORDER_TIME).wait() {
+            Ok(_) => tracing::info!(group = step.group, nodes = ?step.nodes, "the balancer moves a group"),
+            Err(PlacementError::Rejected(rejection)) => return Err(rejection),
+            Err(error) => tracing::warn!(group = step.group, %error, "the balancer cannot move a group"),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,199 @@
+//! Groups that are on some of the nodes: `docs/internals/placement.md`.
+//!
+//! A directory's leader takes [`orders`]. Every node makes and deletes its [`replicas`] as its own copy of the directory says.
+//! A group's leader changes the [`voters`] until they match, and reports that. Nodes with nothing in common
+//! need no [`connections`]. This file has what they share, and the
+//! messages between them.
+
+mod connections;
+mod layout;
+mod orders;
+mod replicas;
+mod voters;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod_core::Slot;
+
+use super::Shard;
+use super::group::GroupKind;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::codec::wire::Malformed;
+use crate::codec::wire::placement::{PLACEMENT, PlacementMessage, Profile, append_greeting};
+use crate::state::compact;
+use crate::state::directory::GroupDirectory;
+use crate::state::placements::{Assignment, Stage};
+
+/// Stays in one frame, and of one peer.
+const STAYS_AT_ONCE: usize = 4096;
+const STAYS_MAX: usize = 1 << 20;
+
+/// What a replica knows about the nodes of its group.
+pub(crate) struct Placed {
+    pub(super) assignment: Assignment,
+    /// When to take the next step of a move.
+    due_ns: u64,
+    /// What was chosen when this leader began to wait for new voters.
+    goal: Option<Slot>,
+    /// The peers that have learned as much.
+    caught_up: Vec<usize>,
+    /// This leader, which is to leave, has tried to hand the group over.
+    handed_over: bool,
+    /// The leader that waits for this replica.
+    awaited_by: Option<usize>,
+}
+
+impl Placed {
+    /// Whether a new replica may do without entries that these peers lack. The leader may be about to delete the only copy.
+    pub(super) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
+        self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
+    }
+}
+
+/// What a shard has to do about placement.
+#[derive(Default)]
+pub(crate) struct Placing {
+    orders: orders::Orders,
+    /// Groups whose replica here may differ from what their directory says: to be looked at in this turn, and at the next tick.
+    changed: BTreeSet<GroupId>,
+    later: BTreeSet<GroupId>,
+    /// Replicas that go once this frame, which says so, is durable.
+    leaving: BTreeMap<u32, u64>,
+    /// Replicas whose groups are moving.
+    moving: BTreeSet<u32>,
+    /// A directory here has placements, so peers must understand them.
+    in_use: bool,
+    /// When to work out again which peers are needed.
+    connections_due_ns: u64,
+    /// For the driver: nodes to dial again, or no longer.
+    pub(crate) needed: Vec<(NodeId, bool)>,
+    /// Readers' places for the driver to set, or to drop.
+    pub(crate) readers: Vec<(GroupId, String, Option<u64>)>,
+}
+
+impl Placing {
+    pub(super) fn is_any(&self) -> bool {
+        self.orders.is_any() || !self.later.is_empty() || !self.moving.is_empty()
+    }
+}
+
+impl Shard {
+    /// The directory that decides about a group, and its place, if it is on this shard.
+    pub(super) fn directory_of(&self, id: GroupId) -> Option<(u32, &GroupDirectory)> {
+        let place = self.made.directory(self.shard_map.directory(id))?;
+        Some((place, &self.groups[place as usize].apply.directory))
+    }
+
+    /// Whether a peer has a replica of a group, as far as is known here. Others get no message about it.
+    pub(super) fn shares(&self, at: u32, peer: usize) -> bool {
+        let (group, node) = (&self.groups[at as usize], self.peers[peer].node);
+        group.placed.as_ref().is_none_or(|placed| {
+            placed.assignment.stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
+        })
+    }
+
+    /// The peers that have a replica of a group.
+    pub(super) fn sharers(&self, at: u32) -> Vec<usize> {
+        (0..self.peers.len()).filter(|peer| self.shares(at, *peer)).collect()
+    }
+
+    /// Called on ticks.
+    pub(super) fn step_placement(&mut self) {
+        self.placing.changed.append(&mut self.placing.later);
+        self.step_voters();
+        self.step_connections();
+    }
+
+    fn profile(&self) -> Profile {
+        let config = &self.made.maker.config;
+        Profile { zone: config.zone.clone(), capacity: config.capacity, groups_everywhere: config.groups_everywhere }
+    }
+
+    fn tell(&mut self, peer: usize, message: &PlacementMessage) {
+        self.push_frame(peer, PLACEMENT, &compact::encode(message));
+    }
+
+    fn tell_all(&mut self, message: &PlacementMessage) {
+        (0..self.peers.len()).for_each(|peer| self.tell(peer, message));
+    }
+
+    /// Tells all voters of a group's directory: a node without a vote there may not know which of them leads.
+    pub(super) fn tell_directory(&mut self, id: GroupId, message: PlacementMessage) {
+        let Some((place, _)) = self.directory_of(id) else { return };
+        let knows_voters = !self.groups[place as usize].replica.members().is_empty();
+        for peer in 0..self.peers.len() {
+            if !knows_voters || self.address(place, peer).learner_peer().is_none() {
+                self.tell(peer, &message);
+            }
+        }
+        self.hear_as_directory(message);
+    }
+
+    /// The first things to send over a new connection.
+    pub(super) fn greet(&mut self, peer: usize) {
+        let now_us = self.now_us();
+        self.peers[peer].profile = None;
+        self.peers[peer].stays.clear();
+        self.peers[peer].push_control(append_greeting, now_us);
+        let stays = self.groups.iter().filter(|group| group.stay > 0).map(|group| (group.names.uid, group.stay));
+        let stays: Vec<_> = stays.collect();
+        // Even an empty list keeps out a release that would skip the directory's commands.
+        for stays in stays.chunks(STAYS_AT_ONCE).chain(self.placing.in_use.then_some(&[][..])) {
+            self.tell(peer, &PlacementMessage::Stays(stays.to_vec()));
+        }
+        (self.peers[peer].needs, self.peers[peer].needed_ns) = (true, self.now_ns);
+        if !self.peers[peer].needed {
+            self.tell(peer, &PlacementMessage::Needs(false));
+        }
+    }
+
+    pub(super) fn on_greeting(&mut self, peer: usize) {
+        self.tell(peer, &PlacementMessage::Profile(self.profile()));
+    }
+
+    pub(super) fn on_placement(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
+        match PlacementMessage::decode(body)? {
+            PlacementMessage::Profile(profile) => self.peers[peer].profile = Some(profile),
+            PlacementMessage::Stays(_) if self.peers[peer].stays.len() > STAYS_MAX => {
+                return Err(Malformed("more stays than there can be"));
+            }
+            PlacementMessage::Stays(stays) => {
+                for (uid, stay) in stays {
+                    self.rename(peer, uid, |peer| {
+                        if stay == 0 {
+                            peer.stays.remove(&uid)
+                        } else {
+                            peer.stays.insert(uid, stay)
+                        };
+                    });
+                }
+            }
+            PlacementMessage::Needs(needs) => self.peers[peer].needs = needs,
+            PlacementMessage::Awaited { uid, readers } => self.on_awaited(peer, uid, readers),
+            PlacementMessage::Reached { uid, chosen } => self.on_reached(peer, uid, Slot(chosen)),
+            message @ (PlacementMessage::Settled { .. } | PlacementMessage::Wish(_)) => self.hear_as_directory(message),
+        }
+        Ok(())
+    }
+
+    /// Has all placed groups looked at: at the start, and when there are new peers.
+    pub(super) fn look_at_placed(&mut self) {
+        for at in 0..self.groups.len() as u32 {
+            if self.groups[at as usize].kind == GroupKind::Directory {
+                self.note_placements(at, true);
+            }
+        }
+    }
+
+    /// A directory has changed the placement of one group, or perhaps of `all`.
+    pub(super) fn note_placements(&mut self, directory: u32, all: bool) {
+        let Some(placements) = self.groups[directory as usize].apply.directory.placements() else { return };
+        self.placing.changed.insert(placements.last);
+        if all {
+            self.placing.changed.extend(placements.groups.keys());
+        }
+        if !std::mem::replace(&mut self.placing.in_use, true) {
+            self.tell_all(&PlacementMessage::Stays(Vec::new()));
+        }
+    }
+}

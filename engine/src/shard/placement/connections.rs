@@ -1,0 +1,87 @@
+//! Which peers a shard needs: those that have one of its groups, and those that it shares a directory's work with.
+//!
+//! Either end dials if it needs the other. A connection is closed once both have said for a while that they do not, so two
+//! nodes whose directories differ never close and dial in turn.
+
+use crate::codec::wire::placement::PlacementMessage;
+use crate::shard::group::{Group, GroupKind};
+use crate::shard::{Notice, Shard};
+use crate::state::placements::Stage;
+
+const LOOK_NS: u64 = 1_000_000_000;
+/// How long a connection stays without a use.
+const LINGER_NS: u64 = 5_000_000_000;
+
+impl Shard {
+    pub(super) fn step_connections(&mut self) {
+        if !self.placing.in_use || self.now_ns < self.placing.connections_due_ns {
+            return;
+        }
+        self.placing.connections_due_ns = self.now_ns + LOOK_NS;
+        let mut needed = vec![false; self.peers.len()];
+        if !self.groups.iter().all(|group| self.mark_needed(group, &mut needed)) {
+            needed.fill(true);
+        }
+        for (at, needed) in needed.into_iter().enumerate() {
+            self.need(at, needed);
+            let peer = &mut self.peers[at];
+            if peer.needed || peer.needs {
+                peer.needed_ns = self.now_ns;
+            } else if let Some(connection) = peer.connection.filter(|_| peer.needed_ns + LINGER_NS <= self.now_ns) {
+                self.notices.push(Notice::Close(connection));
+            }
+        }
+        for number in self.shard_map.directories(self.shard.0) {
+            self.note_directory_voters(self.made.directory(number).expect("it is one of this shard's"));
+        }
+    }
+
+    pub(super) fn need(&mut self, peer: usize, needed: bool) {
+        if std::mem::replace(&mut self.peers[peer].needed, needed) != needed {
+            self.placing.needed.push((self.peers[peer].node, needed));
+            self.tell(peer, &PlacementMessage::Needs(needed));
+        }
+    }
+
+    /// Marks the peers that a group needs. Returns false if it needs all.
+    fn mark_needed(&self, group: &Group, needed: &mut [bool]) -> bool {
+        let mut mark = |node| self.peer_on(node).into_iter().for_each(|peer| needed[peer] = true);
+        let voters = &group.replica.configuration().voters;
+        voters.iter().for_each(|voter| mark(voter.node));
+        match (group.kind, &group.placed) {
+            (GroupKind::Gone, _) => true,
+            (GroupKind::Directory, _) if group.replica.votes() => {
+                let known = |node| group.apply.directory.placements()?.nodes.get(&node);
+                // A drained node may be gone for good. If not, it dials.
+                let nodes = self.peers.iter().map(|peer| peer.node);
+                nodes.filter(|node| known(*node).is_none_or(|known| !known.drained)).for_each(mark);
+                true
+            }
+            (GroupKind::Directory, _) => !voters.is_empty(),
+            (_, None) => false,
+            (_, Some(placed)) => {
+                placed.assignment.holders().for_each(|holder| mark(holder.node));
+                placed.assignment.stage != Stage::Everywhere
+            }
+        }
+    }
+
+    /// A directory's learners ask its voters. Founders are in no log, so for nodes that join, their leader writes them there.
+    fn note_directory_voters(&mut self, at: u32) {
+        let configuration = self.groups[at as usize].replica.configuration();
+        let voters = configuration.voters.iter().filter_map(|voter| self.peer_on(voter.node));
+        // Whoever calls on this node may be a newer voter.
+        let callers = (0..self.peers.len()).filter(|peer| {
+            let peer = &self.peers[*peer];
+            peer.is_up() && peer.needs && !peer.needed
+        });
+        let is_any_up = voters.clone().any(|peer| self.peers[peer].is_up());
+        let sources = if is_any_up { voters.chain(callers).collect() } else { Vec::new() };
+        let same = configuration.resize(configuration.phase_2).filter(|next| next.version == 1 && self.works(at, next));
+        let group = &mut self.groups[at as usize];
+        group.replica.learn_only_from(sources);
+        if let Some(same) = same.filter(|_| group.replica.leads() && group.change.is_none() && group.open.is_empty()) {
+            self.reconfigure(at, same);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! What a shard says about where groups are.
+
+use crate::api::limits::GROUPS_TOLD_MAX;
+use crate::api::outcome::{GroupId, NodeId, Rejection};
+use crate::api::placement::{GroupLayout, Layout, NodeLayout};
+use crate::shard::Shard;
+use crate::state::directory::GroupDirectory;
+use crate::state::placements::{Assignment, Stage};
+
+/// How often nodes may be named in one answer, which must fit into a frame.
+const NAMED_MAX: usize = 1 << 16;
+/// For how long clients are sent to the same node, if this one cannot tell which are up.
+const TURN_NS: u64 = 70_000_000;
+
+impl Shard {
+    /// Whether nothing says that a node is away.
+    pub(in crate::shard) fn is_up(&self, node: NodeId) -> bool {
+        node == self.node || self.peer_on(node).is_some_and(|peer| self.peers[peer].is_up() || !self.peers[peer].needed)
+    }
+
+    /// All nodes, by number.
+    pub(in crate::shard) fn node_layouts(&self, place: u32) -> Vec<NodeLayout> {
+        let group = &self.groups[place as usize];
+        // Only a directory's voters are connected to all nodes.
+        let (directory, decides) = (&group.apply.directory, group.replica.votes());
+        let own = (self.node, Some(self.profile()), true, self.writer.starved().is_some());
+        let peers = self.peers.iter().map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
+        let nodes = peers.chain([own]).map(|(node, profile, up, full)| {
+            let known = directory.placements().and_then(|all| all.nodes.get(&node));
+            let drained = known.is_some_and(|known| known.drained);
+            NodeLayout {
+                node,
+                up: up && profile.is_some() || !up && !drained && !decides && self.is_up(node),
+                capacity: profile.as_ref().map_or(0, |profile| profile.capacity),
+                zone: profile.map_or_else(|| known?.zone.clone(), |profile| profile.zone),
+                witness: self.made.maker.config.is_witness(node),
+                full,
+                drained,
+            }
+        });
+        let mut nodes: Vec<NodeLayout> = nodes.collect();
+        nodes.sort_unstable_by_key(|of| of.node);
+        nodes
+    }
+
+    pub(super) fn group_layout(&self, directory: &GroupDirectory, group: GroupId) -> GroupLayout {
+        let assignment = directory.assignment(group);
+        let voters = || {
+            let at = self.group_at(group).filter(|_| !directory.is_ending(group));
+            at.map(|at| self.membership(at).voters).unwrap_or_default()
+        };
+        let leaving = |of: &Assignment| match of.stage {
+            Stage::Everywhere => self.made.maker.config.nodes().into_iter().filter(|node| !of.wants(*node)).collect(),
+            Stage::Settled | Stage::Moving => of.leaving.iter().map(|of| of.node).collect(),
+        };
+        GroupLayout {
+            group,
+            version: directory.version_of(group),
+            policy: assignment.map(|of| of.policy),
+            nodes: assignment.map_or_else(voters, |of| of.nodes()),
+            leaving: assignment.map(leaving).unwrap_or_default(),
+            moving: assignment.is_some_and(|of| of.stage != Stage::Settled),
+        }
+    }
+
+    /// The nodes, and at most `count` groups from the number `from` on, of the directory that `key` leads to.
+    pub(crate) fn layout(&self, key: GroupId, from: GroupId, count: usize) -> Layout {
+        let (place, directory) = self.directory_of(key).expect("it was sent to the directory's shard");
+        let (map, number) = (self.shard_map, self.shard_map.directory(key));
+        let configured = (from.max(1)..=map.groups).filter(|id| map.directory(*id) == number);
+        let ids = configured.chain(directory.names_from(from)).take(count.min(GROUPS_TOLD_MAX));
+        let mut named = 0;
+        let fits = |of: &GroupLayout| {
+            named += of.nodes.len() + of.leaving.len();
+            named <= NAMED_MAX
+        };
+        let groups = ids.map(|id| self.group_layout(directory, id)).take_while(fits).collect();
+        Layout { directories: map.first_shards, nodes: self.node_layouts(place), groups }
+    }
+
+    /// Where to go with a placed group that is not here: to a node that has it, and that leads it if all is well.
+    pub(in crate::shard) fn elsewhere(&self, id: GroupId) -> Option<Rejection> {
+        let assignment = self.directory_of(id)?.1.assignment(id).filter(|of| !of.wanted.is_empty())?;
+        let others = assignment.holders().filter(|of| of.node != self.node && self.is_up(of.node));
+        // A node that the group is still moving to may know nothing yet.
+        let mut others: Vec<_> = others.collect();
+        others.sort_by_key(|of| assignment.stage != Stage::Settled && of.stay == assignment.version);
+        // A node without a connection to this one may be down, so each is named in turn.
+        let is_seen = |node| self.peer_on(node).is_some_and(|peer| self.peers[peer].is_up());
+        let in_turn = || others.get((self.now_ns / TURN_NS) as usize % others.len().max(1));
+        Some(Rejection::NotLeader {
+            leader: others.iter().find(|of| is_seen(of.node)).or_else(in_turn).map(|of| of.node),
+        })
+    }
+}

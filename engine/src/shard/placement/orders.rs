@@ -1,0 +1,301 @@
+//! A directory's leader checks orders about placement, chooses nodes, and proposes the commands.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use crate::api::groups::{DIRECTORY_NUMBERS, GroupError};
+use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
+use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
+use crate::api::placement::choice::{Counts, choose};
+use crate::api::placement::{Move, NodeLayout, Order, PlacementError, PlacementOutcome, Policy, Replicas};
+use crate::codec::wire::placement::PlacementMessage;
+use crate::shard::Shard;
+use crate::shard::request::Callback;
+use crate::state::directory::{self, GroupDirectory};
+use crate::state::placements::{Command, Stage};
+
+/// A directory that takes no more groups has this much room for moves. Orders under way fit into the rest of a frame.
+const MOVES_BYTES_MAX: usize = 176 << 10;
+/// How long an order that came from a group's leader keeps others for that group out.
+const HEARD_NS: u64 = 5_000_000_000;
+
+/// A command that is proposed.
+struct Pending {
+    directory: u32,
+    command: Command,
+    told: Arc<OnceLock<Outcome>>,
+    until_ns: u64,
+    reply: Callback<PlacementOutcome>,
+}
+
+impl Pending {
+    fn group(&self) -> Option<GroupId> {
+        match self.command {
+            Command::Make { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } => Some(id),
+            _ => None,
+        }
+    }
+}
+
+/// How full a directory and the nodes are. A large directory is not counted again for each order.
+#[derive(Default)]
+struct Census {
+    /// The slot of the directory from which it is out of date.
+    until: u64,
+    bytes: usize,
+    counts: Counts,
+}
+
+#[derive(Default)]
+pub(super) struct Orders {
+    pending: Vec<Pending>,
+    /// By the place of the directory.
+    censuses: BTreeMap<u32, Census>,
+}
+
+impl Orders {
+    pub(super) fn is_any(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    fn is_for(&self, id: GroupId) -> bool {
+        self.pending.iter().any(|of| of.group() == Some(id))
+    }
+}
+
+impl Shard {
+    /// Proposes a command in a directory or a group; `reply` gets the outcome of its last piece.
+    pub(in crate::shard) fn propose_command(
+        &mut self,
+        at: u32,
+        command: &Command,
+        reply: impl FnOnce(Outcome) + Send + 'static,
+    ) -> Result<(), Rejection> {
+        let pieces = command.pieces();
+        let (last, others) = pieces.split_last().expect("a command has bytes");
+        others.iter().try_for_each(|piece| self.propose_order(at, directory::Order::Piece(*piece), drop))?;
+        self.propose_order(at, directory::Order::Piece(*last), reply)
+    }
+
+    /// Carries out an order, if this node leads the directory that decides.
+    pub(crate) fn place(&mut self, order: &Order, until_ns: u64, reply: Callback<PlacementOutcome>) {
+        match self.command_for(order, None) {
+            Ok((directory, command)) => self.submit(directory, command, until_ns, reply),
+            Err(error) => reply(Err(error)),
+        }
+    }
+
+    /// A group's leader has something to say to the directory's. It repeats that until it sees the effect.
+    pub(super) fn hear_as_directory(&mut self, message: PlacementMessage) {
+        let heard = match message {
+            PlacementMessage::Wish(wish) => self.command_for(&Order::Move(wish), Some(Policy::Pinned)).ok(),
+            PlacementMessage::Settled { id, version } => self.leading(id).ok().and_then(|place| {
+                let assignment = self.groups[place as usize].apply.directory.assignment(id)?;
+                let is_news = assignment.stage != Stage::Settled && !self.placing.orders.is_for(id);
+                is_news.then_some((place, Command::Settle { id, version }))
+            }),
+            _ => None,
+        };
+        if let Some((directory, command)) = heard {
+            self.submit(directory, command, self.now_ns + HEARD_NS, Box::new(drop));
+        }
+    }
+
+    fn submit(&mut self, directory: u32, command: Command, until_ns: u64, reply: Callback<PlacementOutcome>) {
+        let told = Arc::new(OnceLock::new());
+        let tell = Arc::clone(&told);
+        match self.propose_command(directory, &command, move |outcome| tell.set(outcome).expect("it is told once")) {
+            Ok(()) => self.placing.orders.pending.push(Pending { directory, command, told, until_ns, reply }),
+            Err(rejection) => reply(Err(rejection.into())),
+        }
+    }
+
+    /// The place of the directory that `key` leads to, if it takes an order here.
+    fn leading(&self, key: GroupId) -> Result<u32, Rejection> {
+        let (place, _) = self.directory_of(key).ok_or(Rejection::UnknownGroup)?;
+        self.admit_command(place)?;
+        if self.placing.orders.pending.len() >= GROUP_ORDERS_MAX {
+            return Err(Overload::Group.rejection());
+        }
+        Ok(place)
+    }
+
+    fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(u32, Command), PlacementError> {
+        let place = self.leading(order.key())?;
+        self.take_census(place);
+        let nodes = self.node_layouts(place);
+        let command = self.check_order(place, &nodes, order, policy).map_err(PlacementError::Refused)?;
+        if let Command::Make { nodes: chosen, .. } | Command::Set { nodes: chosen, .. } = &command {
+            for node in nodes.into_iter().filter(|of| of.up && chosen.contains(&of.node)) {
+                self.register(place, node);
+            }
+            self.placing.orders.censuses.entry(place).or_default().counts.add(chosen.iter().copied());
+        }
+        Ok((place, command))
+    }
+
+    /// Tells the directory a node's log and zone, unless it knows them or is about to.
+    fn register(&mut self, place: u32, NodeLayout { node, zone, .. }: NodeLayout) {
+        let directory = &self.groups[place as usize];
+        let peer = self.peers.iter().find(|peer| peer.node == node);
+        let replica = peer.map_or(&self.made.maker.names, |peer| &peer.names).of(directory.names.home);
+        let known = directory.apply.directory.placements().and_then(|all| all.nodes.get(&node));
+        let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));
+        let command = Command::Node { node, replica, zone };
+        let pending = &self.placing.orders.pending;
+        if !is_known && !pending.iter().any(|of| (of.directory, &of.command) == (place, &command)) {
+            self.submit(place, command, self.now_ns + HEARD_NS, Box::new(drop));
+        }
+    }
+
+    fn take_census(&mut self, place: u32) {
+        let (state, Orders { pending, censuses }) = (&self.groups[place as usize].apply, &mut self.placing.orders);
+        let census = censuses.entry(place).or_default();
+        if state.slot.0 < census.until {
+            return;
+        }
+        let bytes = 8 * state.directory.numbers().count();
+        *census = Census { until: state.slot.0 + (bytes >> 12) as u64, bytes, counts: Counts::default() };
+        for assignment in state.directory.placements().iter().flat_map(|all| all.groups.values()) {
+            census.counts.add(assignment.wanted.iter().map(|of| of.node));
+        }
+        for of in pending.iter().filter(|of| of.directory == place) {
+            if let Command::Make { id, nodes, .. } = &of.command
+                && state.directory.find(*id).is_none()
+            {
+                census.counts.add(nodes.iter().copied());
+            }
+        }
+    }
+
+    fn check_order(
+        &self,
+        place: u32,
+        nodes: &[NodeLayout],
+        order: &Order,
+        policy: Option<Policy>,
+    ) -> Result<Command, String> {
+        let (id, directory) = (order.key(), &self.groups[place as usize].apply.directory);
+        self.check_releases(directory, order)?;
+        let replicas = match order {
+            &Order::Drain { node, drained, .. } if nodes.iter().any(|of| of.node == node) => {
+                return Ok(Command::Drain { node, drained });
+            }
+            Order::Drain { node, .. } => {
+                return Err(format!("there is no node {node}: see `synod status --placement`"));
+            }
+            Order::Create { replicas, .. } | Order::Place { replicas, .. } => replicas,
+            Order::Move(Move { nodes, .. }) => &Replicas::Nodes(nodes.clone()),
+        };
+        let census = &self.placing.orders.censuses[&place];
+        self.check_group(directory, census, id, matches!(order, Order::Create { .. }))?;
+        // Each directory counts only its own groups, so each begins with other nodes.
+        let mut nodes = nodes.to_vec();
+        let first = 3 * self.shard_map.directory(id) as usize % nodes.len();
+        nodes.rotate_left(first);
+        if let Order::Create { phase_2, .. } = *order {
+            let nodes = choose(&nodes, &census.counts, (&[], phase_2), replicas)?;
+            return Ok(Command::Make { id, phase_2, policy: replicas.policy(), nodes });
+        }
+        let now = self.group_layout(directory, id);
+        let (policy, replaces) = match order {
+            Order::Move(Move { version, .. }) if *version != now.version => return Err(overtaken(id)),
+            Order::Place { force, .. } => (replicas.policy(), *force),
+            _ => {
+                let drains = nodes.iter().any(|of| of.drained && now.nodes.contains(&of.node));
+                (policy.or(now.policy).unwrap_or(Policy::Free), drains)
+            }
+        };
+        if now.moving && !replaces {
+            return Err(format!("group {id} is moving already: wait for that, or replace the move (`--force`)"));
+        }
+        // Only a node that has the group knows its quorums.
+        let phase_2 = self.group_at(id).map_or(0, |at| self.groups[at as usize].replica.configuration().phase_2);
+        let holders: Vec<NodeId> =
+            directory.assignment(id).map_or(now.nodes, |of| of.holders().map(|of| of.node).collect());
+        let nodes = choose(&nodes, &census.counts, (&holders, phase_2), replicas)?;
+        Ok(Command::Set { id, version: now.version, policy, nodes })
+    }
+
+    fn check_group(
+        &self,
+        directory: &GroupDirectory,
+        census: &Census,
+        id: GroupId,
+        is_new: bool,
+    ) -> Result<(), String> {
+        let (is_configured, is_made) = (id <= self.shard_map.groups, directory.find(id).is_some());
+        let errors = [
+            (id == 0 || id >= DIRECTORY_NUMBERS, GroupError::BadNumber(id)),
+            (is_new && is_configured, GroupError::Configured(id)),
+            (is_new && is_made, GroupError::Exists(id)),
+            (self.placing.orders.is_for(id), GroupError::Busy),
+            (!is_new && !is_configured && !is_made || directory.is_ending(id), GroupError::UnknownGroup(id)),
+        ];
+        if let Some((_, error)) = errors.into_iter().find(|(holds, _)| *holds) {
+            return Err(error.to_string());
+        }
+        if !self.shard_map.is_with_directory(id) {
+            let first = self.shard_map.first_shards;
+            return Err(format!(
+                "group {id} of the config can be placed only while `shards` divides {first}, its first value"
+            ));
+        }
+        if census.bytes >= DIRECTORY_BYTES_MAX + directory.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
+            return Err(format!("directory {} is full: drop some of its groups", self.shard_map.directory(id)));
+        }
+        Ok(())
+    }
+
+    /// Before a directory's first placement, every node must have said that it can follow.
+    fn check_releases(&self, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
+        let needs_all =
+            |node| format!("node {node} needs all groups (`groups_everywhere`, or `synod kv`): none can be placed");
+        if self.profile().groups_everywhere {
+            return Err(needs_all(self.node));
+        }
+        let gives_up = matches!(order, Order::Drain { node, drained: true, .. } if !self.is_up(*node));
+        for peer in &self.peers {
+            let node = peer.node;
+            match &peer.profile {
+                Some(profile) if profile.groups_everywhere => return Err(needs_all(node)),
+                None if directory.placements().is_none() && peer.is_up() => {
+                    return Err(format!(
+                        "node {node} runs an older release: upgrade all nodes before you place groups"
+                    ));
+                }
+                None if directory.placements().is_none() && !gives_up => {
+                    return Err(format!(
+                        "node {node} cannot be reached, and may run an older release: start it, or if it is gone for \
+                         good, say so with `synod balance --drain {node}`"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers the orders whose outcome is known, or whose time is up.
+    pub(in crate::shard) fn answer_placement_orders(&mut self) {
+        let (now_ns, stopping) = (self.now_ns, self.stopping);
+        let is_over = |of: &mut Pending| of.told.get().is_some() || of.until_ns <= now_ns || stopping;
+        for of in self.placing.orders.pending.extract_if(.., is_over) {
+            let directory = &self.groups[of.directory as usize].apply.directory;
+            let outcome = match (of.told.get(), of.group()) {
+                (Some(Ok(at)), Some(id)) if directory.version_of(id) != at.slot => {
+                    Err(PlacementError::Refused(overtaken(id)))
+                }
+                (Some(Ok(at)), _) => Ok(at.slot),
+                (Some(Err(ProposeError::Rejected(rejection))), _) => Err((*rejection).into()),
+                (Some(Err(ProposeError::Superseded)), _) => Err(Rejection::NotLeader { leader: None }.into()),
+                _ => Err(PlacementError::Unknown),
+            };
+            (of.reply)(outcome);
+        }
+    }
+}
+
+fn overtaken(id: GroupId) -> String {
+    format!("another order has changed group {id} in the meantime: look again")
+}

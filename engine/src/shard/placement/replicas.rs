@@ -1,0 +1,152 @@
+//! Makes and deletes this node's replicas of placed groups, as its directories say.
+//!
+//! Invariant: the log says what the directory has applied before the first record of a new replica, and says it durably before
+//! an old one is deleted. A start goes by that, so it finds a replica with all its votes or not at all.
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Record, Slot};
+
+use super::Placed;
+use crate::api::membership::MembershipError;
+use crate::api::outcome::{GroupId, Rejection, TransferError};
+use crate::api::reads::ReadError;
+use crate::codec::persist::{record_header, stay_header};
+use crate::codec::wire::placement::PlacementMessage;
+use crate::shard::Shard;
+use crate::shard::elections::early_tries;
+use crate::shard::events::Event;
+use crate::shard::group::{GroupKind, GroupNames};
+use crate::state::placements::{Assignment, Stage};
+
+impl Shard {
+    /// Called once a turn.
+    pub(in crate::shard) fn follow_assignments(&mut self) {
+        while let Some(id) = self.placing.changed.pop_first() {
+            if !self.follow_assignment(id) {
+                self.placing.later.insert(id);
+            }
+        }
+    }
+
+    /// Returns false if something is left for later.
+    fn follow_assignment(&mut self, id: GroupId) -> bool {
+        let Some((place, directory)) = self.directory_of(id).filter(|_| self.shard_map.is_with_directory(id)) else {
+            return true;
+        };
+        let Some(assignment) = directory.assignment(id).cloned() else { return true };
+        let made = directory.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
+        // It comes home first.
+        if self.moves.is_moving(id) || self.placement.away(id).is_some() {
+            return false;
+        }
+        let stay = assignment.stay_of(self.node);
+        if let Some(at) = self.group_at(id) {
+            let group = &self.groups[at as usize];
+            if group.kind != GroupKind::of(made) {
+                return false;
+            }
+            if stay == Some(group.stay) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
+                self.assign(at, assignment);
+                return true;
+            }
+            if !self.started || !self.may_evict(place, at) {
+                return false;
+            }
+            self.evict(at);
+        }
+        let Some(stay) = stay else { return true };
+        if self.started {
+            self.begin_stay(place, (id, made), stay, assignment);
+        }
+        self.started
+    }
+
+    /// Writes down how far a directory is applied, and returns the frame. The orders themselves are in the log before that.
+    pub(in crate::shard) fn record_directory(&mut self, place: u32) -> u64 {
+        let directory = &self.groups[place as usize];
+        self.frames.push(&record_header(directory.names.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
+    }
+
+    fn begin_stay(&mut self, directory: u32, (id, made): (GroupId, Slot), stay: u64, assignment: Assignment) {
+        self.record_directory(directory);
+        if stay > 0 {
+            let uid = self.made.maker.config.uid_of_group(id, made);
+            self.frames.push(&stay_header(uid, stay), &[]);
+            self.tell_all(&PlacementMessage::Stays(vec![(uid, stay)]));
+        }
+        let Some(at) = self.add_group(id, made, stay) else { return };
+        self.push_summary(at);
+        self.assign(at, assignment);
+        self.begin_group(at);
+    }
+
+    /// Tells a replica which nodes its group has.
+    fn assign(&mut self, at: u32, assignment: Assignment) {
+        let (group, config) = (&mut self.groups[at as usize], &self.made.maker.config);
+        let first = assignment.wanted.iter().map(|of| of.node).find(|node| !config.is_witness(*node));
+        group.preferred = config.preferred_leader.filter(|node| assignment.wants(*node)).or(first).unwrap_or(0);
+        if group.placed.is_none() {
+            group.early_tries = early_tries(group.preferred == self.node && group.stay == 0);
+        }
+        if assignment.stage != Stage::Settled {
+            self.placing.moving.insert(at);
+        }
+        let ends = assignment.wanted.is_empty();
+        if group.placed.as_ref().is_none_or(|placed| placed.assignment != assignment) {
+            let placed = Placed {
+                assignment,
+                due_ns: 0,
+                goal: None,
+                caught_up: Vec::new(),
+                handed_over: false,
+                awaited_by: None,
+            };
+            group.placed = Some(Box::new(placed));
+        }
+        if ends && !std::mem::replace(&mut group.ending, true) {
+            self.reject_open(at, Rejection::GroupDropped);
+        }
+        let sources = self.sharers(at);
+        sources.iter().for_each(|peer| self.need(*peer, true));
+        self.groups[at as usize].replica.learn_only_from(sources);
+        if self.groups[at as usize].replica.leads() {
+            self.note_stray(at);
+        }
+    }
+
+    fn may_evict(&mut self, directory: u32, at: u32) -> bool {
+        let frame = self.placing.leaving.get(&at).copied().unwrap_or_else(|| self.record_directory(directory));
+        self.placing.leaving.insert(at, frame);
+        // A machine that came back later would delete the data of the next stay.
+        self.frames.waits(frame).is_none() && !self.groups[at as usize].checkpoints.is_under_way()
+    }
+
+    fn evict(&mut self, at: u32) {
+        let GroupNames { id, .. } = self.groups[at as usize].names;
+        self.end_own_removal(at);
+        let readers: Vec<_> = self.readers(at).map(|(name, _)| (id, name.to_owned(), None)).collect();
+        self.placing.readers.extend(readers);
+        let group = &mut self.groups[at as usize];
+        // A log that was started again goes through the directory's past. Its machine keeps what it has for the present.
+        if let Some(machine) = group.machine.as_mut().filter(|_| group.apply.next_index > 1) {
+            machine.dropped();
+        }
+        match group.kind {
+            GroupKind::Made(slot) => self.made.leave_node(at, group, slot),
+            _ => self.by_id[(id / self.shard.1 as u64) as usize] = None,
+        }
+        let is_dropped = self.directory_of(id).is_some_and(|(_, directory)| directory.is_ending(id));
+        tracing::info!(group = id, is_dropped, "a group has left this node");
+        self.retire(at, TransferError::UnknownGroup(id), MembershipError::Unknown, &ReadError::UnknownGroup(id));
+        self.tell_event(if is_dropped { Event::GroupDropped { group: id } } else { Event::GroupLeft { group: id } });
+    }
+
+    /// A replica is deleted.
+    pub(in crate::shard) fn forget_placement(&mut self, at: u32) {
+        self.placing.leaving.remove(&at);
+        let group = &self.groups[at as usize];
+        if group.stay > 0 {
+            self.tell_all(&PlacementMessage::Stays(vec![(group.names.uid, 0)]));
+        }
+    }
+}

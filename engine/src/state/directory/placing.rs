@@ -1,0 +1,136 @@
+//! A directory that places groups on nodes: what its commands do, and the bytes of its state.
+
+use std::collections::BTreeMap;
+
+use synod_core::Slot;
+use synod_core::planted::{Bug, is};
+use synod_wal::frame::FRAME_BYTES_MAX;
+
+use super::{Birth, GroupDirectory, Made};
+use crate::api::outcome::{GroupId, NodeId};
+use crate::state::compact;
+use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, are_voters};
+
+/// The version of the bytes of placements.
+pub(crate) const VERSION: u64 = 1;
+/// Stands where the first release expects a count, which it therefore refuses.
+pub(super) const COMPACT: u64 = 1 << 63 | VERSION;
+
+/// Numbers above this are written once, in a table: the halves of the same few replica ids stand in every group.
+const SMALL_MAX: u64 = 1 << 32;
+
+impl GroupDirectory {
+    pub(crate) fn placements(&self) -> Option<&Placements> {
+        self.placements.as_deref()
+    }
+
+    /// The nodes of a group; `None` if it is on all.
+    pub(crate) fn assignment(&self, id: GroupId) -> Option<&Assignment> {
+        self.placements()?.groups.get(&id)
+    }
+
+    /// The slot of the last order that said which nodes hold a group.
+    pub(crate) fn version_of(&self, id: GroupId) -> u64 {
+        self.assignment(id).map_or_else(|| self.find(id).map_or(0, |(slot, _)| slot.0), |of| of.version)
+    }
+
+    /// Whether a group is being dropped, or is one of the config and was.
+    pub(crate) fn is_ending(&self, id: GroupId) -> bool {
+        self.find(id).is_some_and(|(_, made)| made.ending) || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
+    }
+
+    /// In a group's own state: see [`Command::Follow`].
+    pub(crate) fn followed(&self) -> u64 {
+        self.placements().map_or(0, |all| all.followed)
+    }
+
+    fn all(&mut self) -> &mut Placements {
+        self.placements.get_or_insert_default()
+    }
+
+    pub(super) fn carry_out(&mut self, slot: Slot, command: Command) {
+        if let Command::Make { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } = command {
+            self.all().last = id;
+        }
+        match command {
+            Command::Node { node, replica, zone } => {
+                let known = self.all().nodes.entry(node).or_default();
+                (known.replica, known.zone) = (replica, zone);
+            }
+            Command::Drain { node, drained } => self.all().nodes.entry(node).or_default().drained = drained,
+            Command::Make { id, phase_2, policy, nodes } => {
+                let Some(birth) = self.birth(&nodes, phase_2).filter(|_| self.version_of(id) == 0) else { return };
+                self.insert(slot, Made { id, ending: false, birth, placed: None });
+                let wanted = nodes.into_iter().map(|node| Holder { node, stay: 0 }).collect();
+                let first = Assignment { version: slot.0, policy, stage: Stage::Settled, wanted, leaving: Vec::new() };
+                self.all().groups.insert(id, first);
+            }
+            Command::Set { id, version, policy, nodes } => {
+                if self.version_of(id) == version && !self.is_ending(id) && are_voters(&nodes) {
+                    let (stage, wanted, leaving) = (Stage::Everywhere, Vec::new(), Vec::new());
+                    let of =
+                        self.all().groups.entry(id).or_insert(Assignment { version, policy, stage, wanted, leaving });
+                    of.policy = policy;
+                    of.set(slot.0, &nodes);
+                }
+            }
+            Command::Settle { id, version } => {
+                let is_newest = |of: &&mut Assignment| of.version == version || is(Bug::OldReportsSettle);
+                let Some(of) = self.all().groups.get_mut(&id).filter(is_newest) else { return };
+                (of.stage, of.leaving) = (Stage::Settled, Vec::new());
+                if of.wanted.is_empty()
+                    && let Some((made, _)) = self.find(id)
+                {
+                    self.remove(made);
+                }
+            }
+            Command::Follow { version } => self.all().followed = version,
+            Command::Reset => {
+                let all = self.placements.get_or_insert_default();
+                all.groups.retain(|id, of| of.wanted.is_empty() && !self.slots.contains_key(id));
+                all.groups.values_mut().for_each(|of| (of.stage, of.leaving) = (Stage::Settled, Vec::new()));
+                (all.nodes, all.followed) = (BTreeMap::new(), 0);
+            }
+        }
+    }
+
+    fn birth(&self, nodes: &[NodeId], phase_2: u16) -> Option<Birth> {
+        let known = &self.placements()?.nodes;
+        let voter = |node: &NodeId| Some((*node, known.get(node).filter(|of| of.replica != 0)?.replica));
+        let birth = Birth { phase_2, voters: nodes.iter().map(voter).collect::<Option<_>>()? };
+        birth.genesis()?.with_phase_2(phase_2).map(|_| birth)
+    }
+
+    /// The state as numbers, if it has placements: [`COMPACT`], a length in bytes, and these bytes, padded with zeros.
+    pub(super) fn compact_numbers(&self) -> Option<Vec<u64>> {
+        let placements = self.placements()?;
+        let (mut large, mut places) = (Vec::new(), BTreeMap::new());
+        let mut place_of = |number: u64| {
+            *places.entry(number).or_insert_with(|| {
+                large.push(number);
+                large.len() as u64 - 1
+            })
+        };
+        let short = |number| if number <= SMALL_MAX { 2 * number } else { 2 * place_of(number) + 1 };
+        let plain: Vec<u64> = self.plain_numbers().map(short).collect();
+        let mut bytes = compact::encode(&(large, plain, placements));
+        let head = [COMPACT, bytes.len() as u64];
+        bytes.resize(bytes.len().next_multiple_of(8), 0);
+        Some(head.into_iter().chain(bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes)).collect())
+    }
+
+    pub(super) fn take_compact(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+        let length = usize::try_from(numbers.next()?).ok().filter(|length| *length <= FRAME_BYTES_MAX)?;
+        let words: Vec<u64> = numbers.take(length.div_ceil(8)).collect();
+        let bytes: Vec<u8> = words.iter().flat_map(|word| word.to_le_bytes()).collect();
+        let (large, plain, placements): (Vec<u64>, Vec<u64>, Placements) = compact::decode(bytes.get(..length)?)?;
+        let whole = |short: u64| if short & 1 == 0 { Some(short / 2) } else { large.get(short as usize / 2).copied() };
+        let mut plain = plain.into_iter().map_while(whole);
+        let mut directory = Self::take_plain(slot, plain.next()?, &mut plain)?;
+        directory.placements = placements.is_possible(slot.0).then(|| Box::new(placements));
+        (directory.compact_numbers()?[2..] == words).then_some(directory)
+    }
+}
+
+#[cfg(test)]
+mod tests;

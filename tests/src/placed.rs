@@ -1,0 +1,215 @@
+//! Clusters of simulated [`Shards`] whose groups are on some of the nodes, and move.
+//!
+//! A message takes one step, and so does a write: a crash can fall between any two. After each step the `judge` looks at all
+//! nodes. [`run`] draws a cluster, orders and faults from a seed; `schedules` has what takes exact timing.
+
+mod capacity;
+mod judge;
+mod random;
+mod schedules;
+
+use std::sync::Arc;
+
+use synod::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome, Replicas};
+use synod::simulation::{DIRECTORIES, SimShard, directory_uid};
+use synod::{Config, GroupId, NodeId};
+use synod_core::ReplicaId;
+
+use crate::shards::{MS, Setup, Shards, answer, member};
+use crate::sim::machine::{Kind, Machine};
+pub use capacity::{Cost, cost};
+use judge::Judge;
+pub use random::{Counts, run};
+pub(crate) use schedules::SCHEDULES;
+
+const STEP_MS: u64 = 5;
+/// How long anything may take once nothing goes wrong.
+const PATIENCE_MS: u64 = 60_000;
+
+/// Three founders and the nodes that joined them. Node n is in zone n modulo 3.
+struct World {
+    shards: Shards,
+    judge: Judge,
+    steps: u64,
+    /// Nodes whose disks finish nothing.
+    hanging: Vec<usize>,
+}
+
+impl World {
+    fn new(nodes: usize, seed: u64, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
+        let (mut shards, judge) = (Shards::new(Setup { seed, ..Setup::default() }), Judge::default());
+        for _ in 3..nodes {
+            let at = shards.join();
+            shards.nodes[at].config.members.retain(|of| of.node <= 3 || of.node == at as u64 + 1);
+        }
+        for node in &mut shards.nodes {
+            node.config.preferred_leader = None;
+            node.config.zone = Some(format!("zone {}", node.config.node % 3));
+            configure(&mut node.config);
+            node.replica = ReplicaId(node.replica).of_kind(node.config.witnesses.contains(&node.config.node)).0;
+        }
+        let first = &mut shards.nodes[0];
+        (4..=nodes as u64).for_each(|node| {
+            drop(first.known.introduce(&first.config, member(node), first.config.witnesses.contains(&node)))
+        });
+        if has_machines {
+            let delivered = Arc::clone(&judge.delivered);
+            shards.machines = Some(Arc::new(move |group| {
+                let (kind, held, delivered) = (Kind::InMemory, Arc::default(), Arc::clone(&delivered));
+                Ok(Some(Box::new(Machine { kind, group, held, delivered, asked: 0 })))
+            }));
+        }
+        (0..nodes).for_each(|at| shards.start(at));
+        let mut world = Self { shards, judge, steps: 0, hanging: Vec::new() };
+        world.wait("a directory", |world| world.layout().is_some_and(|all| all.nodes.iter().all(|of| of.up)));
+        world
+    }
+
+    fn step(&mut self) {
+        self.steps += 1;
+        let shards = &mut self.shards;
+        (0..STEP_MS).for_each(|_| shards.pass_ms());
+        let running: Vec<usize> =
+            (0..shards.nodes.len()).filter(|at| shards.nodes[*at].is_up() && !shards.nodes[*at].paused).collect();
+        for &at in &running {
+            shards.nodes[at].stalled = true;
+            shards.tick(at);
+            if !self.hanging.contains(&at) {
+                shards.release_disk(at);
+            }
+            for from in shards.connected(at) {
+                if !shards.held.contains(&(from, at)) && !shards.wire(from, at).is_empty() {
+                    shards.feed(from, at);
+                }
+            }
+        }
+        for at in running {
+            shards.step(at);
+            assert_eq!(shards.nodes[at].ended, None, "node {} ends", at + 1);
+        }
+        if self.steps.is_multiple_of(10) {
+            shards.dial();
+        }
+        self.judge.look(shards);
+    }
+
+    fn run(&mut self, ms: u64) {
+        (0..ms / STEP_MS).for_each(|_| self.step());
+    }
+
+    fn wait(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
+        for _ in 0..PATIENCE_MS / STEP_MS {
+            if is_done(self) {
+                return;
+            }
+            self.step();
+        }
+        let groups = self.layout().unwrap_or_default().groups.into_iter().filter(|of| !self.is_settled(of)).take(2);
+        let describe = |of: GroupLayout| {
+            let replicas = self.running().filter_map(|(at, shard)| {
+                let info = shard.info(of.group)?;
+                Some((
+                    at + 1,
+                    info.leader,
+                    info.applied_slot,
+                    info.configuration,
+                    shard.voters(of.group),
+                    shard.machine_state(of.group),
+                ))
+            });
+            format!("{of:?}; node, leader, slot, version, voters, machine: {:?}", replicas.collect::<Vec<_>>())
+        };
+        panic!("waited in vain for {what}: {:?}", groups.map(describe).collect::<Vec<_>>());
+    }
+
+    /// From now on a node hears of its groups, but not of the directory.
+    fn lag(&mut self, at: usize) {
+        self.shards.nodes[at].misses = Some(directory_uid(&self.shards.nodes[at].config, 0));
+    }
+
+    /// Records are lost only with their connections, so those break.
+    fn end_lag(&mut self, at: usize) {
+        if self.shards.nodes[at].misses.take().is_some() {
+            self.shards.connected(at).into_iter().for_each(|other| self.shards.lose(at, other));
+        }
+    }
+
+    fn running(&self) -> impl Iterator<Item = (usize, &SimShard)> {
+        self.shards
+            .nodes
+            .iter()
+            .enumerate()
+            .filter(|(_, of)| !of.paused)
+            .filter_map(|(at, of)| Some((at, of.shard.as_ref()?)))
+    }
+
+    fn leader(&self, group: GroupId) -> Option<usize> {
+        let epochs = self.running().filter_map(|(at, shard)| Some((shard.info(group)?.epoch, at)));
+        epochs.max().filter(|(epoch, _)| *epoch > 0).map(|(_, at)| at)
+    }
+
+    /// As the directory's leader knows it.
+    fn layout(&self) -> Option<Layout> {
+        self.shards.nodes[self.leader(DIRECTORIES)?].shard.as_ref().map(SimShard::layout)
+    }
+
+    fn holders(&self, group: GroupId) -> Vec<NodeId> {
+        self.running().filter(|(_, shard)| shard.uid(group).is_some()).map(|(at, _)| at as u64 + 1).collect()
+    }
+
+    /// Whether a group is led, and exactly its nodes have it, vote, and have applied the same.
+    fn is_settled(&self, of: &GroupLayout) -> bool {
+        let infos: Vec<_> =
+            self.running().filter_map(|(at, shard)| Some((at as u64 + 1, shard.info(of.group)?))).collect();
+        let leader = infos.iter().find(|(_, info)| info.epoch > 0).map(|(_, info)| (info.applied_slot, info.chain));
+        let agree = infos.iter().all(|(_, info)| Some((info.applied_slot, info.chain)) == leader);
+        let vote = infos.len() == of.nodes.len() && infos.iter().all(|(node, info)| info.votes && of.is_on(*node));
+        !of.moving && agree && (vote || of.policy.is_none())
+    }
+
+    fn settle(&mut self) {
+        self.wait("all groups on their nodes", |world| {
+            world.steps.is_multiple_of(10)
+                && world.layout().is_some_and(|all| all.groups.iter().all(|of| world.is_settled(of)))
+        });
+    }
+
+    /// Gives orders to the directory's leader, until each is taken or refused.
+    fn order_all(&mut self, orders: &[Order]) -> Vec<PlacementOutcome> {
+        let (mut outcomes, mut open) = (vec![None; orders.len()], Vec::new());
+        let mut left: Vec<usize> = (0..orders.len()).rev().collect();
+        while !left.is_empty() {
+            self.wait("a leader of the directory", |world| world.leader(DIRECTORIES).is_some());
+            let leader = self.leader(DIRECTORIES).expect("it was waited for");
+            for at in left.drain(left.len().saturating_sub(32)..).rev() {
+                let (told, tell) = answer();
+                self.shards.shard(leader).order(&orders[at], 10_000 * MS, tell);
+                open.push((at, told));
+            }
+            self.step();
+            self.wait("answers", |_| open.iter().all(|(_, told)| told.lock().unwrap().is_some()));
+            for (at, told) in open.drain(..).rev() {
+                match told.lock().unwrap().take() {
+                    Some(Err(PlacementError::Rejected(_))) => left.push(at),
+                    outcome => outcomes[at] = outcome,
+                }
+            }
+        }
+        outcomes.into_iter().flatten().collect()
+    }
+
+    fn order(&mut self, order: Order) -> PlacementOutcome {
+        self.order_all(&[order]).remove(0)
+    }
+
+    fn place(&mut self, group: GroupId, nodes: &[NodeId]) {
+        self.order(Order::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true }).expect("it can be");
+    }
+
+    /// Proposes an entry to every node that believes that it leads, and reads there.
+    fn load(&mut self, group: GroupId, bytes: usize) {
+        let leaders: Vec<usize> =
+            self.running().filter(|(_, shard)| shard.epoch(group).is_some()).map(|(at, _)| at).collect();
+        leaders.into_iter().for_each(|at| self.judge.ask(&mut self.shards, (at, group), bytes));
+    }
+}

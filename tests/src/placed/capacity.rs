@@ -1,0 +1,54 @@
+//! What a node has to do when the cluster grows, and its groups and load grow with it.
+
+use synod::placement::{Order, Replicas};
+
+use super::{STEP_MS, World};
+
+/// The work of one simulated second, on the node that has most of it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Cost {
+    /// Entries committed in the whole cluster.
+    pub commits: u64,
+    /// Bytes written to the log.
+    pub written: u64,
+    /// Bytes sent.
+    pub sent: u64,
+    /// Connections of the node in the middle; the directory's voters have one to every node.
+    pub connections: usize,
+}
+
+/// The cost of `groups` groups of three copies, of which each gets `entries` entries of 128 bytes every 5 ms.
+pub fn cost(nodes: usize, groups: u64, entries: usize) -> Cost {
+    let mut world = World::new(nodes, 1, false, |_| ());
+    world.place(1, &[1, 2, 3]);
+    let create = |group| Order::Create { group, replicas: Replicas::Copies(3), phase_2: 0 };
+    let outcomes = world.order_all(&(2..=groups).map(create).collect::<Vec<_>>());
+    assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|of| of.is_err()));
+    world.settle();
+    // Leaders go home, and connections without a use end.
+    world.run(12_000);
+    let leaders: Vec<_> = (1..=groups).map(|group| (group, world.leader(group).expect("it has settled"))).collect();
+    let committed = |world: &mut World| -> u64 {
+        leaders.iter().filter_map(|(group, at)| Some(world.shards.shard(*at).info(*group)?.next_index)).sum()
+    };
+    let load = |world: &mut World, ms: u64| {
+        for _ in 0..ms / STEP_MS {
+            for (group, at) in leaders.iter().flat_map(|of| std::iter::repeat_n(of, entries)) {
+                world.shards.submit(*group, *at, &[7; 128]);
+            }
+            world.step();
+        }
+    };
+    load(&mut world, 200);
+    let before = committed(&mut world);
+    world.shards.nodes.iter_mut().for_each(|node| (node.written, node.sent) = (0, 0));
+    load(&mut world, 1000);
+    let mut connections: Vec<usize> = (0..nodes).map(|at| world.shards.connected(at).len()).collect();
+    connections.sort_unstable();
+    Cost {
+        commits: committed(&mut world) - before,
+        written: world.shards.nodes.iter().map(|of| of.written).max().unwrap_or(0),
+        sent: world.shards.nodes.iter().map(|of| of.sent).max().unwrap_or(0),
+        connections: connections[nodes / 2],
+    }
+}

@@ -1,0 +1,130 @@
+//! What must hold while groups move. It goes by what nodes hold and answer, never by what a directory says.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod::{Consistency, GroupId, NodeId, Outcome, ReadError, ReadPoint};
+
+use crate::shards::{MS, Shards, Told, answer};
+use crate::sim::machine::{Delivered, Given, hash_behind};
+
+/// A replica that was seen with a vote.
+struct Voter {
+    at: usize,
+    log: u128,
+    stay: u64,
+    /// Its node has deleted it.
+    gone: bool,
+}
+
+/// What is known of one group.
+#[derive(Default)]
+struct History {
+    voters: BTreeMap<u128, Voter>,
+    configurations: BTreeMap<u64, Vec<(NodeId, u128)>>,
+    chains: BTreeMap<u64, u32>,
+    /// The hash of each entry that was acknowledged or applied, by index.
+    entries: BTreeMap<u64, u64>,
+    acknowledged: u64,
+}
+
+impl History {
+    fn note_entry(&mut self, group: GroupId, index: u64, hash: u64) {
+        assert_eq!(*self.entries.entry(index).or_insert(hash), hash, "group {group} has two entries at index {index}");
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Judge {
+    pub(super) delivered: Delivered,
+    /// Groups that were told to end.
+    pub(super) dropped: BTreeSet<GroupId>,
+    pub(super) committed: u64,
+    pub(super) deleted: u64,
+    groups: BTreeMap<GroupId, History>,
+    proposed: u64,
+    proposals: Vec<(GroupId, u64, Told<Outcome>)>,
+    /// Each with the last index that was acknowledged before it.
+    reads: Vec<(GroupId, u64, Told<ReadAnswer>)>,
+}
+
+type ReadAnswer = Result<ReadPoint, ReadError>;
+
+impl Judge {
+    pub(super) fn watch(&mut self, group: GroupId) {
+        self.groups.entry(group).or_default();
+    }
+
+    pub(super) fn acknowledged(&self, group: GroupId) -> u64 {
+        self.groups[&group].acknowledged
+    }
+
+    /// Proposes an entry that no other equals, and reads.
+    pub(super) fn ask(&mut self, shards: &mut Shards, (at, group): (usize, GroupId), bytes: usize) {
+        self.proposed += 1;
+        let mut entry = self.proposed.to_le_bytes().to_vec();
+        entry.resize(bytes.max(8), 7);
+        self.proposals.push((group, hash_behind(0, 0, &entry), shards.submit(group, at, &entry)));
+        let (told, tell) = answer();
+        shards.shard(at).read_index(group, Consistency::Linearizable, 1000 * MS, tell);
+        self.reads.push((group, self.acknowledged(group), told));
+    }
+
+    pub(super) fn look(&mut self, shards: &Shards) {
+        self.take_answers();
+        for (&group, history) in &mut self.groups {
+            for (at, node) in shards.nodes.iter().enumerate() {
+                let Some(shard) = &node.shard else { continue };
+                let held = shard.voters(group);
+                for voter in
+                    history.voters.values_mut().filter(|of| (of.at, of.log, of.gone) == (at, node.replica, false))
+                {
+                    voter.gone = held.as_ref().is_none_or(|(_, stay)| *stay != voter.stay);
+                    self.deleted += u64::from(voter.gone);
+                }
+                let (Some((voters, stay)), Some(info)) = (held, shard.info(group)) else { continue };
+                let chain = *history.chains.entry(info.applied_slot).or_insert(info.chain);
+                assert_eq!(chain, info.chain, "group {group} has two histories up to slot {}", info.applied_slot);
+                // Until one of its records is durable, a power cut may take a new replica away.
+                if info.votes && shard.has_durable_record(group) && !self.dropped.contains(&group) {
+                    let (_, replica) = voters.iter().find(|(of, _)| *of == at as u64 + 1).expect("it votes");
+                    let voter =
+                        history.voters.entry(*replica).or_insert(Voter { at, log: node.replica, stay, gone: false });
+                    assert!(!voter.gone, "node {} votes in group {group} as a replica that it has deleted", at + 1);
+                }
+                if info.configuration > 0 || !voters.is_empty() {
+                    let known = history.configurations.entry(info.configuration).or_insert_with(|| voters.clone());
+                    assert_eq!(*known, voters, "group {group} has two configurations of one version");
+                }
+            }
+            for (node, replica) in history.configurations.values().next_back().into_iter().flatten() {
+                let is_gone = history.voters.get(replica).is_some_and(|of| of.gone);
+                assert!(!is_gone, "node {node} has deleted a replica that votes in group {group}");
+            }
+        }
+    }
+
+    fn take_answers(&mut self) {
+        for given in self.delivered.lock().unwrap().drain(..) {
+            if let Given::Entry(group, index, entry) = given {
+                self.groups.entry(group).or_default().note_entry(group, index, hash_behind(0, 0, &entry));
+            }
+        }
+        self.proposals.retain(|(group, hash, told)| {
+            let outcome = *told.lock().unwrap();
+            if let Some(Ok(committed)) = outcome {
+                let history = self.groups.entry(*group).or_default();
+                history.note_entry(*group, committed.first_index, *hash);
+                history.acknowledged = history.acknowledged.max(committed.first_index);
+                self.committed += 1;
+            }
+            outcome.is_none()
+        });
+        self.reads.retain(|(group, least, told)| {
+            let answer = told.lock().unwrap().take();
+            if let Some(Ok(point)) = &answer {
+                assert!(point.index >= *least, "a read of group {group} ends at {}, before {least}", point.index);
+            }
+            answer.is_none()
+        });
+    }
+}

@@ -1,0 +1,198 @@
+//! A cluster of 3 to 12 nodes under load, with the orders and faults that a seed draws.
+
+use std::collections::BTreeMap;
+
+use synod::placement::{Order, Replicas, plan};
+use synod::simulation::DIRECTORIES;
+use synod::{GroupId, MembershipChange, NodeId, directory_group};
+
+use super::World;
+use crate::disk::{Dice, SimDisk};
+use crate::shards::MS;
+
+/// The first two are in the config.
+const GROUPS: u64 = 6;
+const STEPS: u64 = 3000;
+const ORDER_NS: u64 = 3000 * MS;
+
+/// How often each thing has happened.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+struct Run {
+    world: World,
+    dice: Dice,
+    counts: Counts,
+}
+
+/// Runs a seed.
+///
+/// # Panics
+/// When a promise is broken, or the groups do not settle once the faults are over.
+pub fn run(seed: u64) -> Counts {
+    let mut dice = Dice::new(seed);
+    let (nodes, has_machines, trims) = (3 + dice.below(10), dice.below(2) == 0, dice.below(3) == 0);
+    let has_witness = nodes > 6 && dice.below(4) == 0;
+    let world = World::new(nodes, seed, has_machines, |config| {
+        (config.groups, config.checkpoint_entries) = (2, 40);
+        config.retain_mib = if trims { 2 } else { 1024 };
+        config.witnesses.extend(has_witness.then_some(nodes as u64));
+    });
+    let (faults_every, bytes) = (30 + dice.below(300), if trims { 16 << 10 } else { 8 });
+    let mut run = Run { world, dice, counts: Counts::new() };
+    (1..=GROUPS).for_each(|group| run.world.judge.watch(group));
+    for _ in 0..STEPS {
+        if run.dice.below(25) == 0 {
+            run.order();
+        }
+        if run.dice.below(faults_every) == 0 {
+            run.fault();
+        }
+        if run.dice.below(150) == 0 {
+            run.heal();
+        }
+        if run.dice.below(3) == 0 {
+            let group = run.group();
+            run.world.load(group, bytes);
+        }
+        run.world.step();
+    }
+    run.heal();
+    run.world.run(ORDER_NS / MS);
+    run.world.settle();
+    run.lose_a_node();
+    run.check_end();
+    run.counts
+        .extend([("entries committed", run.world.judge.committed), ("voters moved away", run.world.judge.deleted)]);
+    run.counts
+}
+
+impl Run {
+    fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    fn group(&mut self) -> GroupId {
+        1 + self.dice.below(GROUPS as usize) as u64
+    }
+
+    fn node(&mut self) -> NodeId {
+        1 + self.dice.below(self.world.shards.nodes.len()) as u64
+    }
+
+    fn replicas(&mut self) -> Replicas {
+        let copies = [1, 2, 3, 3, 3, 3, 5][self.dice.below(7)];
+        match self.dice.below(4) {
+            0 => Replicas::Copies(copies),
+            1 => Replicas::Zones((0..copies).map(|_| format!("zone {}", self.dice.below(3))).collect()),
+            _ => Replicas::Nodes((0..copies).map(|_| self.node()).collect()),
+        }
+    }
+
+    fn order(&mut self) {
+        let (Some(leader), Some(layout)) = (self.world.leader(DIRECTORIES), self.world.layout()) else { return };
+        let (group, node, replicas) = (self.group(), self.node(), self.replicas());
+        let orders = match self.dice.below(60) {
+            _ if self.world.judge.dropped.contains(&group) => return,
+            _ if layout.group(group).is_none() => vec![Order::Create { group, replicas, phase_2: 0 }],
+            0 => {
+                self.world.judge.dropped.insert(group);
+                return self.world.shards.shard(leader).change_groups(group, None, ORDER_NS, Box::new(drop));
+            }
+            1..6 => vec![Order::Drain { directory: 0, node, drained: self.dice.below(3) == 0 }],
+            6..12 => plan(&layout, &BTreeMap::new(), None).moves.into_iter().map(Order::Move).collect(),
+            12..20 => return self.change_voters(group, group),
+            20..24 => return self.change_voters(DIRECTORIES, directory_group(0)),
+            force => vec![Order::Place { group, replicas, force: force % 2 == 0 }],
+        };
+        for order in orders {
+            self.count("orders");
+            self.world.shards.shard(leader).order(&order, ORDER_NS, drop);
+        }
+    }
+
+    fn change_voters(&mut self, group: GroupId, name: GroupId) {
+        let (Some(leader), new) = (self.world.leader(group), self.node()) else { return };
+        let shard = self.world.shards.shard(leader);
+        let (Some(info), Some((voters, _))) = (shard.info(group), shard.voters(group)) else { return };
+        let change = MembershipChange::Replace(voters[self.dice.below(voters.len())].0, new);
+        shard.change_membership(name, info.configuration, change, ORDER_NS, Box::new(drop));
+    }
+
+    fn cut_power(&mut self, at: usize) {
+        if self.world.shards.nodes[at].is_up() {
+            self.world.shards.cut_power(at, &mut self.dice);
+        }
+    }
+
+    fn fault(&mut self) {
+        let (at, other, group) = (self.node() as usize - 1, self.node() as usize - 1, self.group());
+        let nodes = self.world.shards.nodes.len();
+        let (what, victims) = match self.dice.below(9) {
+            0 => ("power cuts", vec![at]),
+            1 => ("zones lost", (at % 3..nodes).step_by(3).collect()),
+            2 => ("directory leaders lost", Vec::from_iter(self.world.leader(DIRECTORIES))),
+            3 => ("group leaders lost", Vec::from_iter(self.world.leader(group))),
+            kind => return self.disturb(kind, at, other),
+        };
+        self.count(what);
+        victims.into_iter().for_each(|at| self.cut_power(at));
+    }
+
+    fn disturb(&mut self, kind: usize, at: usize, other: usize) {
+        self.count(["cut links", "nodes cut off", "pauses", "hanging disks", "lagging directories"][kind - 4]);
+        let shards = &mut self.world.shards;
+        match kind {
+            4 => shards.held.push((at, other)),
+            5 => shards.cut_off(at),
+            6 => shards.nodes[at].paused = shards.nodes[at].is_up(),
+            7 => self.world.hanging.push(at),
+            _ => self.world.lag(at),
+        }
+    }
+
+    fn heal(&mut self) {
+        self.world.hanging.clear();
+        self.world.shards.held.clear();
+        for at in 0..self.world.shards.nodes.len() {
+            self.world.shards.nodes[at].paused = false;
+            self.world.end_lag(at);
+            if !self.world.shards.nodes[at].is_up() {
+                self.world.shards.start(at);
+            }
+        }
+    }
+
+    /// A node that no group depends on comes back with an empty disk.
+    fn lose_a_node(&mut self) {
+        let (node, layout) = (self.node(), self.world.layout().expect("it has settled"));
+        let has_witness = layout.nodes.iter().any(|of| of.witness);
+        if has_witness || layout.groups.iter().any(|of| of.nodes.contains(&node) && of.nodes.len() < 3) {
+            return;
+        }
+        self.count("disks lost");
+        self.world.run(1000);
+        self.cut_power(node as usize - 1);
+        let lost = &mut self.world.shards.nodes[node as usize - 1];
+        (lost.disk, lost.replica) = (SimDisk::new(1 << 20), lost.replica + 1000);
+        self.heal();
+    }
+
+    /// Every group that was not dropped commits after all that it has acknowledged, on all its nodes.
+    fn check_end(&mut self) {
+        self.world.settle();
+        let layout = self.world.layout().expect("it has settled");
+        for group in 1..=GROUPS {
+            let before = self.world.judge.acknowledged(group);
+            if layout.group(group).is_none_or(|of| of.is_dropped()) {
+                assert!(before == 0 || self.world.judge.dropped.contains(&group), "group {group} is lost");
+                self.world.wait("the end of a group", |world| world.holders(group).is_empty());
+                continue;
+            }
+            self.world.wait("a commit", |world| {
+                world.load(group, 8);
+                world.judge.acknowledged(group) > before
+            });
+        }
+        self.world.settle();
+    }
+}

@@ -1,0 +1,252 @@
+//! `synod balance`: plans the moves that make the nodes even, or empty one, and carries them out.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use synod::client::Client;
+use synod::placement::{Layout, Load, Move, NodeLayout, Order, plan};
+use synod::{GroupId, MembershipChange, NodeId, directory_group};
+
+use crate::error::ToolError;
+use crate::placement::{PAUSE, list, moved, still_moving};
+use crate::target::ClusterFile;
+use crate::terminal::{Progress, say};
+use crate::waiting::{Waiting, Whom};
+
+const EXAMPLES: &str = "\
+Examples:
+  synod balance --cluster demo/cluster.toml --dry-run
+  synod balance --cluster demo/cluster.toml
+  synod balance --cluster demo/cluster.toml --copies 3
+  synod balance --cluster demo/cluster.toml --drain 4
+
+The command gives all nodes as many replicas and as many leaders, as far as zones allow. Where a node has a tenth more \
+log or commits than the mean, it swaps heavy groups for light ones. Groups stay in use meanwhile. You can stop the \
+command and run it again: the cluster finishes the moves that have begun.
+
+A group that is still on all nodes keeps as many copies as it has voters, and the other nodes delete it. A group that \
+was placed with --zones stays in them. One placed with --nodes moves only if its node is drained.
+
+--drain takes all replicas and votes off a node, dead or alive, and it gets no new ones until --undrain. If that is not \
+possible for every group, nothing is changed.
+
+To have this done by itself, by the numbers of replicas and leaders alone, set `balance_seconds` in the nodes' configs.";
+
+/// How long a node that is up may take to answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// For how long commits are counted.
+const SAMPLE: Duration = Duration::from_secs(1);
+
+/// Spread the groups evenly over the nodes, or empty a node
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    #[command(flatten)]
+    cluster: ClusterFile,
+    /// Only show the moves
+    #[arg(long)]
+    dry_run: bool,
+    /// Give each group so many copies, unless its nodes or zones were chosen
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=15))]
+    copies: Option<u8>,
+    /// Empty these nodes
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
+    drain: Vec<NodeId>,
+    /// Let these nodes have replicas again
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
+    undrain: Vec<NodeId>,
+    /// How many groups move at a time
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=128))]
+    at_once: u8,
+    /// Begin moves so that they copy at most this much log on average
+    #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
+    mib_per_second: u32,
+    /// Give up when no move has ended for so many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 600)]
+    timeout: u32,
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    let cluster = args.cluster.read()?;
+    let mut client = cluster.client();
+    let mut waiting = Waiting::new(&cluster, Whom::Leader(directory_group(0)), "to say where the groups are");
+    let mut layout = look(&mut client, args)?;
+    waiting.note(true, false);
+    let loads = measure(&mut client, &layout);
+    let mut moves = planned(&layout, &loads, args)?;
+    if args.dry_run {
+        moves.iter().for_each(|step| show(&layout, step));
+        say(format_args!("groups that would move: {}\n", moves.len()));
+        return Ok(());
+    }
+    for directory in 0..layout.directories {
+        for (node, drained) in args.marks() {
+            client.place(&Order::Drain { directory, node, drained })?;
+        }
+        drain_directory(&mut client, &layout, directory)?;
+    }
+    let mut count = 0;
+    // Groups that were moving at first are not in the first plan. Loads change, so only that one goes by them.
+    while !moves.is_empty() || under_way(&layout).next().is_some() {
+        count += carry_out(&mut client, (&layout, &loads), moves.into(), args)?;
+        layout = look(&mut client, args)?;
+        moves = planned(&layout, &BTreeMap::new(), args)?;
+    }
+    say(format_args!("groups that have moved: {count}\n"));
+    args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
+    Ok(())
+}
+
+impl Args {
+    /// The nodes to drain, and those to open again.
+    fn marks(&self) -> impl Iterator<Item = (NodeId, bool)> {
+        self.undrain.iter().map(|node| (*node, false)).chain(self.drain.iter().map(|node| (*node, true)))
+    }
+}
+
+/// The layout, with the nodes drained as the flags say.
+fn look(client: &mut Client, args: &Args) -> Result<Layout, ToolError> {
+    let (leader, _) = client.leader(directory_group(0))?;
+    let mut layout = client.layout(leader, PATIENCE)?;
+    for (node, drained) in args.marks() {
+        let known = list(&layout.nodes.iter().map(|of| of.node).collect::<Vec<_>>());
+        let unknown = || ToolError::Failed(format!("there is no node {node}: the cluster's nodes are {known}"));
+        layout.nodes.iter_mut().find(|of| of.node == node).ok_or_else(unknown)?.drained = drained;
+    }
+    for of in layout.groups.iter_mut().filter(|of| of.policy.is_none() && of.nodes.is_empty()) {
+        of.nodes = client.membership(of.group)?.voters;
+    }
+    Ok(layout)
+}
+
+fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
+    let mut sample = || {
+        let mut logs = BTreeMap::<GroupId, (u64, u64)>::new();
+        for node in layout.nodes.iter().filter(|of| of.up) {
+            for log in client.logs(node.node, PATIENCE).unwrap_or_default() {
+                let (next_index, bytes) = logs.entry(log.group).or_default();
+                (*next_index, *bytes) = (log.next_index.max(*next_index), log.bytes.max(*bytes));
+            }
+        }
+        (logs, Instant::now())
+    };
+    let (before, start) = sample();
+    std::thread::sleep(SAMPLE);
+    let (after, end) = sample();
+    let load = |(group, (next_index, bytes)): (GroupId, (u64, u64))| {
+        let entries = before.get(&group).map_or(0, |(earlier, _)| next_index.saturating_sub(*earlier));
+        (group, Load { bytes, commits: (entries as f64 / (end - start).as_secs_f64()) as u64 })
+    };
+    after.into_iter().map(load).collect()
+}
+
+fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Result<Vec<Move>, ToolError> {
+    let plan = plan(layout, loads, args.copies.map(usize::from));
+    match &plan.obstacles[..] {
+        [] => Ok(plan.moves),
+        [(group, why)] => Err(ToolError::Failed(format!("group {group} cannot move: {why}"))),
+        [(group, why), more @ ..] => {
+            Err(ToolError::Failed(format!("group {group} and {} more cannot move: {why}", more.len())))
+        }
+    }
+}
+
+/// The groups that are moving, with their versions. Those that wait for a node count only if a drain waits for them.
+fn under_way(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
+    let any =
+        |nodes: &[NodeId], is: fn(&NodeLayout) -> bool| nodes.iter().filter_map(|node| layout.node(*node)).any(is);
+    let moving = layout.groups.iter().filter(|of| of.moving && !of.is_dropped());
+    moving
+        .filter(move |of| !any(&of.nodes, |of| !of.up) || any(&of.leaving, |of| of.drained))
+        .map(|of| (of.group, of.version))
+}
+
+fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
+    let from = layout.group(*group).filter(|of| of.policy.is_some()).map_or("all".into(), |of| list(&of.nodes));
+    say(format_args!("group {group}: {from} -> {}\n", list(nodes)));
+}
+
+/// Orders the moves, a few at a time, and waits for them. Returns how many it has ordered.
+fn carry_out(
+    client: &mut Client,
+    (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
+    mut moves: VecDeque<Move>,
+    args: &Args,
+) -> Result<usize, ToolError> {
+    let mut moving: BTreeMap<GroupId, u64> = under_way(layout).collect();
+    moving.retain(|group, _| moves.iter().all(|step| step.group != *group));
+    let mut waiting = Waiting::new(client.connector(), Whom::All, "to finish a move");
+    let (mut ordered, mut free, mut got_on, mut progress) = (0, Instant::now(), Instant::now(), Progress::new());
+    while !moves.is_empty() || !moving.is_empty() {
+        while moving.len() < args.at_once.into()
+            && free <= Instant::now()
+            && let Some(step) = moves.pop_front()
+        {
+            let Some(version) = order(client, &step)? else {
+                // Somebody else has moved it, so the plan is out of date.
+                moves.clear();
+                break;
+            };
+            progress = Progress::new();
+            show(layout, &step);
+            let new = step.nodes.iter().filter(|node| layout.group(step.group).is_some_and(|of| !of.is_on(**node)));
+            let mib =
+                (new.count() as u64 * loads.get(&step.group).map_or(0, |load| load.bytes)) as f64 / f64::from(1 << 20);
+            (ordered, got_on) = (ordered + 1, Instant::now());
+            free = got_on + Duration::from_secs_f64(mib / f64::from(args.mib_per_second));
+            moving.insert(step.group, version);
+        }
+        std::thread::sleep(PAUSE);
+        let before = moving.len();
+        moving.retain(|group, version| {
+            moved(client, *group, *version).is_none() && !matches!(client.locate(*group), Ok(None))
+        });
+        if moving.len() < before {
+            got_on = Instant::now();
+        }
+        waiting.note(moving.len() < before, !moving.is_empty());
+        progress.update(|| format!("{} moving, {} to go", moving.len(), moves.len()));
+        if let Some(group) = moving.keys().next().filter(|_| got_on.elapsed().as_secs() >= args.timeout.into()) {
+            return Err(still_moving(*group));
+        }
+    }
+    Ok(ordered)
+}
+
+/// Gives the group's new version; `None` if it no longer has the one that the move starts from.
+fn order(client: &mut Client, step: &Move) -> Result<Option<u64>, ToolError> {
+    let order = Order::Move(step.clone());
+    // The version makes it safe to repeat, as after a change of leaders.
+    let placed = client.place(&order).or_else(|_| {
+        std::thread::sleep(SAMPLE);
+        client.place(&order)
+    });
+    match placed {
+        Err(_) if client.locate(step.group)?.is_none_or(|now| now.version != step.version) => Ok(None),
+        placed => Ok(Some(placed?)),
+    }
+}
+
+/// Gives the votes that drained nodes have in a directory to others, in zones without a voter if there are any.
+fn drain_directory(client: &mut Client, layout: &Layout, number: u64) -> Result<(), ToolError> {
+    let directory = directory_group(number);
+    let _waiting = Waiting::new(client.connector(), Whom::Leader(directory), "to change who votes");
+    let mut failures = 0;
+    loop {
+        let now = client.membership(directory)?;
+        let voters = || now.voters.iter().filter_map(|node| layout.node(*node));
+        let Some(old) = voters().filter(|of| of.drained).min_by_key(|of| of.up) else { return Ok(()) };
+        let may_vote =
+            |of: &&NodeLayout| of.obstacle().is_none() && of.witness == old.witness && !now.voters.contains(&of.node);
+        let neighbours = |of: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(of)).count();
+        let heir = layout.nodes.iter().filter(may_vote).min_by_key(neighbours);
+        let change =
+            heir.map_or(MembershipChange::Remove(old.node), |heir| MembershipChange::Replace(old.node, heir.node));
+        match client.change_membership(directory, now.version, change) {
+            Ok(next) => say(format_args!("directory {number}: {} -> {}\n", list(&now.voters), list(&next.voters))),
+            // The leader or the version may have changed in between.
+            Err(_) if failures < 2 => failures += 1,
+            Err(error) => return Err(ToolError::Failed(format!("directory {number}: {error}"))),
+        }
+    }
+}

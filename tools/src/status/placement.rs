@@ -1,0 +1,61 @@
+//! `synod status --placement`: the groups of each node.
+
+use std::cmp::Reverse;
+
+use synod::GroupId;
+use synod::placement::GroupLayout;
+
+use crate::placement::list;
+use crate::survey::Survey;
+
+/// How many of a node's groups are named.
+const NAMED_MAX: usize = 12;
+
+/// The placed groups that lack copies, the worst first, and then those that are moving.
+fn unsettled(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
+    let all = survey.layout.groups.iter().map(|of| (survey.copies_lacking(of.group), of));
+    let mut unsettled: Vec<_> = all.filter(|(lacking, of)| *lacking > 0 || of.moving).collect();
+    unsettled.sort_by_key(|(lacking, _)| Reverse(*lacking));
+    unsettled
+}
+
+pub(super) fn problem(survey: &Survey) -> Option<String> {
+    let lacking: Vec<_> =
+        unsettled(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, of)| of.group).collect();
+    let cure = "start their nodes, or give a lost one up with `synod balance --drain NODE`";
+    (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {cure}", named(&lacking)))
+}
+
+fn named(groups: &[GroupId]) -> String {
+    let (first, more) = groups.split_at(groups.len().min(NAMED_MAX));
+    if more.is_empty() { list(first) } else { format!("{} and {} more", list(first), more.len()) }
+}
+
+pub(super) fn table(survey: &Survey) -> String {
+    let mut out = String::new();
+    for (lacking, GroupLayout { group, nodes, moving, .. }) in unsettled(survey) {
+        let is = if *moving { "is moving to" } else { "belongs on" };
+        out += &format!(
+            "group {group} has {} of {} copies, and {is} nodes {}\n",
+            nodes.len() - lacking,
+            nodes.len(),
+            list(nodes)
+        );
+    }
+    let row = |[node, zone, state, replicas, leads, groups]: [&str; 6]| {
+        format!("{node:>5}  {zone:<12} {state:<8} {replicas:>8} {leads:>6}  {groups}\n")
+    };
+    out += &row(["node", "zone", "state", "replicas", "leads", "groups"]);
+    for (node, answer) in &survey.nodes {
+        let layout = survey.layout.node(*node);
+        let (state, groups): (_, Vec<GroupId>) = match answer {
+            Ok(up) => ("up", up.groups.iter().map(|of| of.group).collect()),
+            Err(_) => ("down", survey.layout.groups.iter().filter(|of| of.is_on(*node)).map(|of| of.group).collect()),
+        };
+        let state = if layout.is_some_and(|of| of.drained) { "drained" } else { state };
+        let leads = groups.iter().filter(|group| survey.leader(**group) == Some(*node)).count();
+        let zone = layout.and_then(|of| of.zone.as_deref()).unwrap_or("-");
+        out += &row([&node.to_string(), zone, state, &groups.len().to_string(), &leads.to_string(), &named(&groups)]);
+    }
+    out
+}
