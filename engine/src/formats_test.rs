@@ -101,7 +101,7 @@ fn placement_has_the_bytes_of_its_first_version() {
         pieces.map(|piece| format!("{:x?}\n", piece.header())).collect(),
         format!("{:x?}\n", state.numbers().collect::<Vec<_>>()),
         lines(&[
-            PlacementMessage::Profile(Profile { zone, capacity: 50, groups_everywhere: true }),
+            PlacementMessage::Profile(Profile { zone, capacity: 50, groups_max: 99, groups_everywhere: true }),
             PlacementMessage::Stays(vec![(9, 6)]),
             PlacementMessage::Awaited { uid: 9, readers: vec![("r".into(), 2)] },
             PlacementMessage::Reached { uid: 9, chosen: 2 },

@@ -37,7 +37,11 @@ struct World {
 
 impl World {
     fn new(nodes: usize, seed: u64, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
-        let (mut shards, judge) = (Shards::new(Setup { seed, ..Setup::default() }), Judge::default());
+        Self::with(Setup { seed, ..Setup::default() }, nodes, has_machines, configure)
+    }
+
+    fn with(setup: Setup, nodes: usize, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
+        let (mut shards, judge) = (Shards::new(setup), Judge::default());
         for _ in 3..nodes {
             let at = shards.join();
             shards.nodes[at].config.members.retain(|of| of.node <= 3 || of.node == at as u64 + 1);

@@ -52,6 +52,7 @@ tests! {
     the_successor_of_an_only_voter_leads_above_it,
     a_log_is_given_up_only_for_what_a_restart_finds,
     a_larger_node_gets_more_new_groups,
+    a_node_gets_no_more_groups_than_its_segments_hold,
     a_move_survives_a_power_cut_at_any_step,
     what_cannot_be_placed_is_refused_with_what_can,
     a_group_that_stays_after_all_follows_nobody_who_is_gone,

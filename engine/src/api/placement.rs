@@ -201,7 +201,11 @@ impl NodeLayout {
 
     /// Why it gets no new replica, if so.
     pub fn obstacle(&self) -> Option<&'static str> {
-        let obstacles = [(self.drained, "is drained"), (!self.up, "cannot be reached"), (self.full, "has a full disk")];
+        let obstacles = [
+            (self.drained, "is drained"),
+            (!self.up, "cannot be reached"),
+            (self.full, "has a full disk, or all the groups that its `segment_mib` allows"),
+        ];
         obstacles.into_iter().find_map(|(holds, text)| holds.then_some(text))
     }
 

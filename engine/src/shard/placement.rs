@@ -77,6 +77,9 @@ impl Placing {
     }
 }
 
+/// Every segment begins with a summary of each group. If those filled it, the log would write nothing else.
+const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
+
 impl Shard {
     /// The directory that decides about a group, and its place, if it is on this shard.
     pub(super) fn directory_of(&self, id: GroupId) -> Option<(u32, &GroupDirectory)> {
@@ -106,7 +109,14 @@ impl Shard {
 
     fn profile(&self) -> Profile {
         let config = &self.made.maker.config;
-        Profile { zone: config.zone.clone(), capacity: config.capacity, groups_everywhere: config.groups_everywhere }
+        let directories = (self.shard_map.first_shards as u64).div_ceil(self.shard.1 as u64);
+        let groups_max = config.segment_mib * GROUPS_PER_SEGMENT_MIB / directories;
+        Profile {
+            zone: config.zone.clone(),
+            capacity: config.capacity,
+            groups_max,
+            groups_everywhere: config.groups_everywhere,
+        }
     }
 
     fn tell(&mut self, peer: usize, message: &PlacementMessage) {

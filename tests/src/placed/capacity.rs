@@ -3,6 +3,7 @@
 use synod::placement::{Order, Replicas};
 
 use super::{STEP_MS, World};
+use crate::shards::Setup;
 
 /// The work of one simulated second, on the node that has most of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,7 +20,8 @@ pub struct Cost {
 
 /// The cost of `groups` groups of three copies, of which each gets `entries` entries of 128 bytes every 5 ms.
 pub fn cost(nodes: usize, groups: u64, entries: usize) -> Cost {
-    let mut world = World::new(nodes, 1, false, |_| ());
+    let setup = Setup { segment_bytes: 4 << 20, ..Setup::default() };
+    let mut world = World::with(setup, nodes, false, |config| config.segment_mib = 4);
     world.place(1, &[1, 2, 3]);
     let create = |group| Order::Create { group, replicas: Replicas::Copies(3), phase_2: 0 };
     let outcomes = world.order_all(&(2..=groups).map(create).collect::<Vec<_>>());

@@ -19,6 +19,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_log_is_given_up_only_for_what_a_restart_finds shows AppliedCountsAsDurable,
     a_move_survives_a_power_cut_at_any_step,
     a_larger_node_gets_more_new_groups,
+    a_node_gets_no_more_groups_than_its_segments_hold,
     what_cannot_be_placed_is_refused_with_what_can,
 };
 
@@ -177,6 +178,14 @@ fn a_larger_node_gets_more_new_groups() {
     }
     world.settle();
     assert_eq!([1, 2, 3].map(|node| (2..14).filter(|group| world.holders(*group) == [node]).count()), [2, 4, 6]);
+}
+
+fn a_node_gets_no_more_groups_than_its_segments_hold() {
+    let mut world = World::new(3, 1, false, |config| config.segment_mib = 1);
+    let create = |group| Order::Create { group, replicas: Replicas::Nodes(vec![2]), phase_2: 0 };
+    let outcomes = world.order_all(&(2..1100).map(create).collect::<Vec<_>>());
+    assert_eq!(outcomes.iter().flatten().count(), 1024);
+    assert!(world.order(create(2000)).unwrap_err().to_string().contains("`segment_mib`"));
 }
 
 fn what_cannot_be_placed_is_refused_with_what_can() {

@@ -23,6 +23,10 @@ impl Counts {
         }
     }
 
+    pub(crate) fn replicas(&self, node: NodeId) -> usize {
+        self.0.get(&node).map_or(0, |(replicas, _)| *replicas)
+    }
+
     /// What one more of each would cost a node.
     fn costs(&self, of: &NodeLayout) -> (u64, u64) {
         let (replicas, leaders) = self.0.get(&of.node).copied().unwrap_or_default();

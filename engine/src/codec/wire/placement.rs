@@ -23,6 +23,8 @@ pub(crate) fn append_greeting(out: &mut Vec<u8>) {
 pub(crate) struct Profile {
     pub(crate) zone: Option<String>,
     pub(crate) capacity: u16,
+    /// How many groups of one directory it has room for.
+    pub(crate) groups_max: u64,
     pub(crate) groups_everywhere: bool,
 }
 

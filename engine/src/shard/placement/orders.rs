@@ -123,7 +123,8 @@ impl Shard {
     fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(u32, Command), PlacementError> {
         let place = self.leading(order.key())?;
         self.take_census(place);
-        let nodes = self.node_layouts(place);
+        let mut nodes = self.node_layouts(place);
+        self.mark_crowded(place, &mut nodes);
         let command = self.check_order(place, &nodes, order, policy).map_err(PlacementError::Refused)?;
         if let Command::Make { nodes: chosen, .. } | Command::Set { nodes: chosen, .. } = &command {
             for node in nodes.into_iter().filter(|of| of.up && chosen.contains(&of.node)) {
@@ -132,6 +133,17 @@ impl Shard {
             self.placing.orders.censuses.entry(place).or_default().counts.add(chosen.iter().copied());
         }
         Ok((place, command))
+    }
+
+    /// A node is full too if its segments have no room for another group.
+    fn mark_crowded(&self, place: u32, nodes: &mut [NodeLayout]) {
+        let counts = &self.placing.orders.censuses[&place].counts;
+        let peers = self.peers.iter().filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
+        for (node, groups_max) in peers.chain([(self.node, self.profile().groups_max)]) {
+            if let Ok(at) = nodes.binary_search_by_key(&node, |of| of.node) {
+                nodes[at].full |= counts.replicas(node) as u64 >= groups_max;
+            }
+        }
     }
 
     /// Tells the directory a node's log and zone, unless it knows them or is about to.
