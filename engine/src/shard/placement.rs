@@ -109,7 +109,7 @@ impl Shard {
 
     fn profile(&self) -> Profile {
         let config = &self.made.maker.config;
-        let directories = (self.shard_map.first_shards as u64).div_ceil(self.shard.1 as u64);
+        let directories = self.shard_map.first_shards.div_ceil(self.shard.1 as u64);
         let groups_max = config.segment_mib * GROUPS_PER_SEGMENT_MIB / directories;
         Profile {
             zone: config.zone.clone(),
