@@ -140,12 +140,16 @@ impl Followers {
     }
 }
 
-/// Processor time of this process and of those that have ended, in seconds.
-fn cpu_seconds() -> f64 {
-    // Fields 14 to 17, counted from the state after the name: own and children's time, in hundredths of a second.
-    let text = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(4);
-    fields.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>() / 100.0
+/// Processor time of this process and its followers, in seconds.
+fn cpu_seconds(followers: &Followers) -> io::Result<f64> {
+    let mut hundredths = 0.0;
+    for process in followers.processes.iter().map(Child::id).chain([std::process::id()]) {
+        // Fields 14 and 15, counted from the state after the name.
+        let text = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
+        let fields = text.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
+        hundredths += fields.filter_map(|field| field.parse::<f64>().ok()).sum::<f64>();
+    }
+    Ok(hundredths / 100.0)
 }
 
 fn main() -> io::Result<()> {
@@ -158,7 +162,7 @@ fn main() -> io::Result<()> {
     let mut followers = Followers::start(&args.dir)?;
     let every = args.rate.map(|rate| Duration::from_nanos(1_000_000_000 / rate.max(1)));
     let mut latencies = LatencyHistogram::new();
-    let (before, begin) = (cpu_seconds(), Instant::now());
+    let (before, begin) = (cpu_seconds(&followers)?, Instant::now());
     let (mut due, mut rounds) = (begin, 0_u64);
     while due < begin + Duration::from_secs(args.seconds) {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -183,8 +187,8 @@ fn main() -> io::Result<()> {
         }
     }
     let seconds = begin.elapsed().as_secs_f64();
+    let cpu_us = 1e6 * (cpu_seconds(&followers)? - before);
     followers.stop()?;
-    let cpu_us = 1e6 * (cpu_seconds() - before);
     let [p50, p99] = [0.5, 0.99].map(|quantile| latencies.quantile_us(quantile).unwrap_or_default());
     let (entries, rounds) = (latencies.count() as f64, rounds as f64);
     println!(

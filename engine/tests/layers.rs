@@ -35,8 +35,8 @@ const LAYERS: [(&str, &[&str]); 3] = [
     (
         "../wal/src",
         &[
-            "marks", "planted", "codec", "buf", "segment", "record", "frame", "ops", "index", "recover", "writer",
-            "disk",
+            "marks", "planted", "codec", "checksum", "buf", "segment", "record", "frame", "ops", "index", "recover",
+            "writer", "disk",
         ],
     ),
 ];

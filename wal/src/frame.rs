@@ -11,12 +11,12 @@ use std::{
     rc::Rc,
 };
 
-use crc32c::{crc32c, crc32c_append};
 use thiserror::Error;
 
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
+    checksum::{crc32c, crc32c_append},
     codec::{is_zero, put, round_up, u16_at, u32_at, u64_at},
     planted::{Bug, is},
     record::{

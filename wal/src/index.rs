@@ -7,7 +7,7 @@
 //! - what a segment holds (`segment_slots`) is an upper bound: a slot that was replaced later still counts;
 //! - a group is listed under a segment exactly when the group's own entry has a highest slot there.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use rustc_hash::FxHashMap;
 
@@ -99,14 +99,15 @@ impl Index {
 
     /// Bytes of memory that the places take.
     pub fn memory_bytes(&self) -> usize {
-        self.chunks * size_of::<Chunk>()
+        self.chunks * size_of::<(u64, Places)>()
     }
 
     /// Forgets a group. Its records no longer count in [`segment_slots`](Self::segment_slots).
     pub fn remove(&mut self, uid: u128) {
-        let Some(slots) = self.groups.remove(&uid) else { return };
+        let Some(mut slots) = self.groups.remove(&uid) else { return };
+        slots.close();
         self.chunks -= slots.chunks.len();
-        for (generation, _) in slots.segments {
+        for generation in slots.segments.into_keys() {
             let uids = self.segments.get_mut(&generation).expect("the group is noted there");
             uids.retain(|of| *of != uid);
         }
@@ -132,48 +133,68 @@ impl Index {
     }
 }
 
-/// A group's places.
+/// A group's places. What the next slot needs lies in the struct itself: with thousands of groups, each pointer costs a
+/// cache miss.
 #[derive(Debug, Default)]
 struct Slots {
     /// Slots below are trimmed.
     trimmed_end: u64,
-    /// By slot number divided by [`CHUNK_SLOTS`].
-    chunks: BTreeMap<u64, Box<Chunk>>,
-    /// (generation, the highest slot stored there), in order.
-    segments: VecDeque<(u64, u64)>,
+    /// By slot number divided by [`CHUNK_SLOTS`]: the chunk that was written last, and the others.
+    open: Option<(u64, Chunk)>,
+    chunks: BTreeMap<u64, Chunk>,
+    /// By generation, the highest slot stored there: of the segment that was written last, and of the others.
+    segment: Option<(u64, u64)>,
+    segments: BTreeMap<u64, u64>,
 }
 
 /// Consecutive slots.
 #[derive(Debug)]
 struct Chunk {
-    held: u32,
-    places: [Packed; CHUNK_SLOTS as usize],
+    /// A bit for each place that is not vacant.
+    held: u64,
+    places: Box<Places>,
 }
+
+type Places = [Packed; CHUNK_SLOTS as usize];
 
 impl Chunk {
     fn set(&mut self, index: usize, place: Packed) {
-        self.held += u32::from(!place.is_vacant());
-        self.held -= u32::from(!self.places[index].is_vacant());
+        self.held = self.held & !(1 << index) | u64::from(!place.is_vacant()) << index;
         self.places[index] = place;
     }
 }
 
 impl Slots {
     fn get(&self, slot: u64) -> Option<Place> {
-        self.chunks.get(&(slot / CHUNK_SLOTS))?.places[(slot % CHUNK_SLOTS) as usize].place()
+        let chunk = match &self.open {
+            Some((key, chunk)) if *key == slot / CHUNK_SLOTS => chunk,
+            _ => self.chunks.get(&(slot / CHUNK_SLOTS))?,
+        };
+        chunk.places[(slot % CHUNK_SLOTS) as usize].place()
     }
 
     /// Returns how many chunks were added.
     fn insert(&mut self, slot: u64, place: Packed) -> usize {
-        let before = self.chunks.len();
-        let vacant = || Box::new(Chunk { held: 0, places: [Packed::VACANT; CHUNK_SLOTS as usize] });
-        let chunk = self.chunks.entry(slot / CHUNK_SLOTS).or_insert_with(vacant);
+        let (key, mut added) = (slot / CHUNK_SLOTS, 0);
+        self.chunks.extend(self.open.take_if(|(open, _)| *open != key));
+        let vacant = || {
+            added = 1;
+            Chunk { held: 0, places: Box::new([Packed::VACANT; CHUNK_SLOTS as usize]) }
+        };
+        let (_, chunk) = self.open.get_or_insert_with(|| (key, self.chunks.remove(&key).unwrap_or_else(vacant)));
         chunk.set((slot % CHUNK_SLOTS) as usize, place);
-        self.chunks.len() - before
+        added
+    }
+
+    /// Puts what was written last with the others.
+    fn close(&mut self) {
+        self.chunks.extend(self.open.take());
+        self.segments.extend(self.segment.take());
     }
 
     /// Returns how many chunks were freed.
     fn trim(&mut self, up_to: u64) -> usize {
+        self.close();
         let before = self.chunks.len();
         self.trimmed_end = self.trimmed_end.max(up_to.saturating_add(1));
         let last = self.trimmed_end / CHUNK_SLOTS;
@@ -193,24 +214,23 @@ impl Slots {
 
     /// Notes that a slot is stored in a segment. Returns whether it is the group's first one there.
     fn note_segment(&mut self, generation: u64, slot: u64) -> bool {
-        // Nearly always the last.
-        let at = self.segments.iter().rposition(|(of, _)| *of <= generation);
-        if let Some((_, highest)) = at.map(|at| &mut self.segments[at]).filter(|(of, _)| *of == generation) {
-            *highest = slot.max(*highest);
-            return false;
-        }
-        self.segments.insert(at.map_or(0, |at| at + 1), (generation, slot));
-        true
+        self.segments.extend(self.segment.take_if(|(of, _)| *of != generation));
+        let before = self.segment.map(|(_, highest)| highest).or_else(|| self.segments.remove(&generation));
+        self.segment = Some((generation, slot.max(before.unwrap_or(0))));
+        before.is_none()
     }
 
     fn highest_in(&self, generation: u64) -> Option<u64> {
-        self.segments.iter().find(|(of, _)| *of == generation).map(|(_, highest)| *highest)
+        match self.segment {
+            Some((of, highest)) if of == generation => Some(highest),
+            _ => self.segments.get(&generation).copied(),
+        }
     }
 
     /// Returns how many chunks were freed.
     fn forget(&mut self, generation: u64) -> usize {
-        let highest = self.highest_in(generation).expect("the segment lists the group");
-        self.segments.retain(|(of, _)| *of != generation);
+        self.close();
+        let highest = self.segments.remove(&generation).expect("the segment lists the group");
         let before = self.chunks.len();
         let mut empty = Vec::new();
         for (key, chunk) in self.chunks.range_mut(..=highest / CHUNK_SLOTS) {

@@ -31,11 +31,12 @@
 //! If the last two frames are lost after they were acknowledged, that looks like a torn tail here; peers detect it (see
 //! `docs/internals/wal_format.md`).
 
-// Unsafe is allowed only where memory is allocated or handed to the kernel.
+// Unsafe is allowed only where memory is allocated or handed to the kernel, and for the processor's checksums.
 #![deny(unsafe_code)]
 
 #[allow(unsafe_code)]
 pub mod buf;
+mod checksum;
 mod codec;
 pub mod disk;
 pub mod frame;

@@ -8,9 +8,9 @@
 
 use std::ops::Range;
 
-use crc32c::{crc32c, crc32c_append};
 use thiserror::Error;
 
+use crate::checksum::{crc32c, crc32c_append};
 use crate::codec::{is_zero, put, round_up, u16_at, u32_at, u64_at, u128_at};
 
 /// Bytes of a record header.

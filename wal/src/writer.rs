@@ -29,6 +29,9 @@ use crate::{
 
 /// At most this many frames are in flight.
 pub const FRAMES_IN_FLIGHT_MAX: usize = 2;
+/// A frame of up to this size takes a disk hardly longer than one page.
+pub(crate) const LONE_BYTES_MAX: usize = 60 << 10;
+
 /// Released files are kept for reuse, up to two or this many bytes more than the spare ones; the rest are deleted. Segments
 /// often go several at a time, and a new file costs as much writing as a full one.
 const SURPLUS_BYTES: u64 = 128 << 20;
@@ -242,7 +245,7 @@ impl Writer {
 
     /// Seals `frame` and submits it; an empty one is a mark that only states what is durable. Returns (sequence,
     /// generation, offset of the frame in the segment's file). `alone` means that the caller waits only for this frame:
-    /// if it is one page and the only one in flight, the disk may write it on the caller's thread.
+    /// if it is small and the only one in flight, the disk may write it on the caller's thread.
     ///
     /// # Panics
     /// If the log is poisoned or not open, two frames are in flight, or the frame is larger than
@@ -276,7 +279,7 @@ impl Writer {
             mark(Mark::SecondFrame);
         }
         let ticket = self.ticket();
-        let alone = alone && self.in_flight.is_empty() && bytes <= PAGE_BYTES;
+        let alone = alone && self.in_flight.is_empty() && bytes <= LONE_BYTES_MAX;
         self.in_flight.push_back(InFlight { ticket, sequence, durable: false });
         ops.push(DiskOp::Write { ticket, generation, offset, data: WriteData::Frame(frame), alone });
         (sequence, generation, offset)

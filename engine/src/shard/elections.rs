@@ -107,12 +107,9 @@ impl Group {
 impl Shard {
     pub(super) fn arm_timer(&mut self, at: u32, rearm: bool) {
         let group = &self.groups[at as usize];
-        let (wanted, (armed, deadline), election) = (group.replica.timer(), group.timer, group.election);
+        let (wanted, armed, election) = (group.replica.timer(), group.timer.0, group.election);
         if wanted == armed && !rearm {
             return;
-        }
-        if let Some(deadline) = deadline {
-            self.elections.timers.remove(&(deadline, at));
         }
         let deadline = match wanted {
             Timer::Off => None,
@@ -134,7 +131,17 @@ impl Shard {
             Timer::Learn => Some(self.now_ns + LEARN_NS),
         };
         self.groups[at as usize].timer = (wanted, deadline);
-        if let Some(deadline) = deadline {
+        self.queue_timer(at);
+    }
+
+    /// Has a group looked at by its deadline. An earlier look stays: a leader sets and clears its timer for every slot.
+    fn queue_timer(&mut self, at: u32) {
+        let group = &mut self.groups[at as usize];
+        let Some(deadline) = group.timer.1 else { return };
+        if group.timer_queued.is_none_or(|queued| deadline < queued) {
+            if let Some(queued) = group.timer_queued.replace(deadline) {
+                self.elections.timers.remove(&(queued, at));
+            }
             self.elections.timers.insert((deadline, at));
         }
     }
@@ -157,7 +164,12 @@ impl Shard {
             && deadline <= self.now_ns
         {
             self.elections.timers.pop_first();
-            self.groups[at as usize].timer.1 = None;
+            let group = &mut self.groups[at as usize];
+            group.timer_queued = None;
+            if group.timer.1.take_if(|due| *due == deadline).is_none() {
+                self.queue_timer(at);
+                continue;
+            }
             self.end_election(at);
             let election = self.groups[at as usize].timer.0 == Timer::Election;
             // A node that prefers the group begins as soon as votes may leave: it has right of way.
@@ -241,7 +253,8 @@ impl Shard {
     /// A group is gone from this shard, or stands still.
     pub(super) fn forget_election(&mut self, at: u32) {
         self.end_election(at);
-        if let Some(deadline) = self.groups[at as usize].timer.1.take() {
+        self.groups[at as usize].timer.1 = None;
+        if let Some(deadline) = self.groups[at as usize].timer_queued.take() {
             self.elections.timers.remove(&(deadline, at));
         }
     }

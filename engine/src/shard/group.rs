@@ -199,6 +199,8 @@ pub(crate) struct Group {
     /// The frame with the group's last record.
     pub(crate) last_frame: u64,
     pub(crate) timer: (Timer, Option<u64>),
+    /// Its place among the shard's timers: at its deadline or before.
+    pub(crate) timer_queued: Option<u64>,
     pub(crate) election: Election,
     /// How its replica asks for what it lacks.
     pub(crate) asking: Asking,
@@ -344,6 +346,7 @@ impl Group {
             stray: _,
             // Who leads it, and what its replica requests on its own.
             timer: _,
+            timer_queued: _,
             election: _,
             elections: _,
             early_tries: _,
@@ -398,6 +401,7 @@ impl Group {
             durable: RecordSeq(0),
             last_frame: 0,
             timer: (Timer::Off, None),
+            timer_queued: None,
             election: Election::None,
             early_tries: 0,
             asking: Asking::default(),

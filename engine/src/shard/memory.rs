@@ -59,6 +59,11 @@ impl Memory {
 
 /// Log frames whose values a witness keeps in memory.
 const WITNESS_FRAMES_MAX: usize = 256;
+/// What the cache holds of values that nobody seems to want. Memory that is used again soon stays in the processor's caches,
+/// and each new huge page holds up a commit while the system clears it.
+const UNWANTED_BYTES_MAX: usize = 4 << 20;
+/// How long after a read of the log the whole cache is used.
+const WANTED_NS: u64 = 10_000_000_000;
 
 impl Shard {
     /// Whether proposals are refused for lack of memory.
@@ -83,9 +88,11 @@ impl Shard {
     pub(super) fn release_cache(&mut self) {
         // A witness's values are not in buffers, so the bytes in use do not show them.
         let frames_max = if self.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
-        while (self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max)
-            && let Some(oldest) = self.cached.front()
-        {
+        while let Some(oldest) = self.cached.front() {
+            let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
+            if !is_full && !self.is_unwanted(oldest) {
+                return;
+            }
             // The parts of a large entry stay until it has been put together, while there is room.
             let applied = |(at, slot): &(u32, Slot)| *slot <= self.groups[*at as usize].spare();
             // Values in frames that are not durable yet stay, and so do those that are not applied.
@@ -97,6 +104,22 @@ impl Shard {
             let oldest = self.cached.pop_front().expect("it is the front");
             self.release_values(&oldest);
         }
+    }
+
+    /// Somebody reads the log, so others may soon.
+    pub(super) fn want_cache(&mut self) {
+        self.reads.cache_wanted_until_ns = self.now_ns + WANTED_NS;
+    }
+
+    /// Whether the oldest frame's values may leave a cache that has room: nobody reads, and no voter waits for them from here.
+    fn is_unwanted(&self, held: &[(u32, Slot)]) -> bool {
+        let is_everywhere = |(at, slot): &(u32, Slot)| {
+            let replica = &self.groups[*at as usize].replica;
+            !replica.leads() || *slot <= replica.low()
+        };
+        self.frames.bytes_in_use() > UNWANTED_BYTES_MAX.min(self.memory.cache_bytes / 2)
+            && self.now_ns >= self.reads.cache_wanted_until_ns
+            && held.iter().all(is_everywhere)
     }
 
     /// When memory is nearly full: lets applied values go even if older frames hold values that are not chosen.

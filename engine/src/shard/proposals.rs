@@ -23,6 +23,8 @@ use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
 use crate::state::placements::Piece;
 
+/// With thousands of busy groups, followers work on one frame while the leader fills the next.
+const SLOTS_PER_FRAME_MAX: usize = 1024;
 /// How many refused handles a shard remembers.
 pub(super) const CLOSED_HANDLES_MAX: usize = 4096;
 
@@ -241,7 +243,11 @@ impl Shard {
         let mut dirty = std::mem::take(&mut self.proposals.dirty);
         let mut again = Vec::new();
         let mut parts = 0;
+        let slots_max = self.proposals.slots + SLOTS_PER_FRAME_MAX;
         dirty.retain(|at| {
+            if self.proposals.slots >= slots_max {
+                return true;
+            }
             let part_waits = parts >= PARTS_PER_FRAME_MAX || self.part_waits(*at);
             let group = &mut self.groups[*at as usize];
             let Some(batch) = group.open.front() else {

@@ -35,6 +35,8 @@ pub(crate) struct ReadRequest {
 /// Reads that are not answered yet.
 #[derive(Default)]
 pub(crate) struct Reads {
+    /// Until when the cache keeps all that it can.
+    pub(super) cache_wanted_until_ns: u64,
     /// By the number of the request to the disk.
     pub(super) under_way: HashMap<u64, Purpose>,
     /// The number of the last such request.

@@ -20,6 +20,9 @@ use crate::state::payload::{Payload, Place};
 impl Shard {
     /// Sends about `bytes` of chosen values from `from` on: from memory, or from the log if they have left memory.
     pub(super) fn serve_learn(&mut self, at: u32, peer: u16, from: Slot, bytes: usize) {
+        if from <= self.groups[at as usize].replica.log().chosen() {
+            self.want_cache();
+        }
         let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
         self.note_learner(at, peer as usize, from);
         let group = &self.groups[at as usize];
@@ -140,6 +143,7 @@ impl Shard {
     }
 
     fn read_at(&mut self, at: u32, request: ReadRequest) {
+        self.want_cache();
         let group = &mut self.groups[at as usize];
         let next_index = group.apply.next_index;
         group.unread.next = group.unread.next.max(request.from_index.min(next_index));

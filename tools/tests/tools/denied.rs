@@ -56,7 +56,7 @@ fn a_node_without_io_uring_says_so() {
         let dir = temporary();
         let config = node(dir.path(), disk);
         let serve = ["serve", "--config", arg(&config)];
-        for (errno, advice) in [(Errno::PERM, "kernel.io_uring_disabled"), (Errno::NOSYS, "Linux 5.17")] {
+        for (errno, advice) in [(Errno::PERM, "kernel.io_uring_disabled"), (Errno::NOSYS, "Linux 5.15")] {
             let finished = start_without_io_uring(&serve, errno).finish_refused();
             finished.check_failure(&["shard 0", "io_uring cannot be used", advice, "seccomp"]);
             // Blocking disk I/O would not help: the runtime needs io_uring in any case.

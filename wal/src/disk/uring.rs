@@ -23,7 +23,6 @@ use io_uring::{IoUring, opcode, squeue, types};
 use rustix::io::{Errno, ReadWriteFlags, pwritev2};
 
 use crate::{
-    PAGE_BYTES,
     disk::{
         Disk, DiskConfig, SyncMode,
         files::SegmentFiles,
@@ -31,6 +30,7 @@ use crate::{
         signal::Signal,
     },
     ops::{DiskDone, DiskError, DiskOp, WriteData},
+    writer::LONE_BYTES_MAX,
 };
 
 /// Entries of the ring: far more than the writer's two frames and a header need.
@@ -50,11 +50,13 @@ const AVERAGE_OVER: u32 = 16;
 /// A disk on io_uring.
 pub struct UringDisk {
     ring: IoUring,
+    /// Those of a write that a sync follows. Before Linux 5.17, the kernel cannot be told to keep its success to itself.
+    link_flags: squeue::Flags,
     pending: Vec<Pending>,
     /// Writes that were carried out within `submit`, or failed before the ring took them.
     answered: Vec<DiskDone>,
-    /// How long a write of one page takes, averaged over the last ones.
-    page_write: Duration,
+    /// How long a small write takes, averaged over the last ones.
+    small_write: Duration,
     /// While it is less than this, a write that is alone blocks.
     at_once_max: Duration,
     /// The newest segment that was written to.
@@ -87,10 +89,8 @@ impl UringDisk {
     /// A message that says what to do.
     pub fn probe() -> Result<(), String> {
         let ring = IoUring::new(2).map_err(|error| explain(&error))?;
-        if !ring.params().is_feature_skip_cqe_on_success() {
-            return Err(
-                "this kernel's io_uring is too old: Linux 5.17 or newer is needed, or use the blocking disk".into()
-            );
+        if !ring.params().is_feature_native_workers() {
+            return Err("this kernel's io_uring is too old: Linux 5.15 or newer is needed".into());
         }
         Ok(())
     }
@@ -108,11 +108,14 @@ impl UringDisk {
         let signal = Signal::new().map_err(failed)?;
         ring.submitter().register_eventfd(signal.as_fd().as_raw_fd()).map_err(failed)?;
         let helper = Helper::start(files.clone(), signal.clone()).map_err(failed)?;
+        let mut link_flags = squeue::Flags::IO_LINK;
+        link_flags.set(squeue::Flags::SKIP_SUCCESS, ring.params().is_feature_skip_cqe_on_success());
         Ok(Self {
             ring,
+            link_flags,
             pending: Vec::with_capacity(WRITES_MAX),
             answered: Vec::new(),
-            page_write: Duration::ZERO,
+            small_write: Duration::ZERO,
             at_once_max: AT_ONCE_MAX,
             open: None,
             files,
@@ -134,7 +137,7 @@ impl UringDisk {
 
     /// Whether a write is carried out by a blocking call.
     fn blocks(&self, alone: bool) -> bool {
-        self.given_up.is_some() || alone && self.page_write < self.at_once_max
+        self.given_up.is_some() || alone && self.small_write < self.at_once_max
     }
 
     /// Whether the directory is in memory, so that nothing survives the machine, whatever the sync mode.
@@ -217,9 +220,9 @@ impl UringDisk {
         Ok(())
     }
 
-    /// Takes the duration of a write of one page into the average.
+    /// Takes the duration of a small write into the average.
     fn took(&mut self, time: Duration) {
-        self.page_write = (self.page_write * (AVERAGE_OVER - 1) + time) / AVERAGE_OVER;
+        self.small_write = (self.small_write * (AVERAGE_OVER - 1) + time) / AVERAGE_OVER;
     }
 
     /// Queues the entries of the last pending write.
@@ -231,9 +234,9 @@ impl UringDisk {
         let write = opcode::Write::new(fd, bytes.as_ptr(), bytes.len() as u32).offset(pending.offset).build();
         let pushed = match self.sync {
             SyncMode::Durable => {
-                let flags = squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS;
                 let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build();
-                let pair = [write.flags(flags).user_data(pending.ticket), sync.user_data(pending.ticket | SYNC)];
+                let pair =
+                    [write.flags(self.link_flags).user_data(pending.ticket), sync.user_data(pending.ticket | SYNC)];
                 // SAFETY: the buffer and the file live in `pending`, unmoved on the heap, until the completion is reaped or
                 // for ever; a sealed frame or page is not changed meanwhile.
                 unsafe { self.ring.submission().push_multiple(&pair) }
@@ -266,23 +269,27 @@ impl UringDisk {
             let Some(at) = self.pending.iter().position(|pending| pending.ticket == entry.user_data() & !SYNC) else {
                 continue;
             };
+            let of_sync = entry.user_data() & SYNC != 0;
+            let is_whole = entry.result() == self.pending[at].data.bytes().len() as i32;
+            if self.sync == SyncMode::Durable && !of_sync && is_whole {
+                continue;
+            }
             let pending = self.pending.swap_remove(at);
-            if pending.data.bytes().len() == PAGE_BYTES {
+            if pending.data.bytes().len() <= LONE_BYTES_MAX {
                 self.took(pending.since.elapsed());
             }
-            let result = self.outcome(&pending, entry.result(), entry.user_data() & SYNC != 0);
+            let result = self.outcome(&pending, entry.result(), of_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
         }
     }
 
     /// What became of a write of which the ring has told this, or, with `of_sync`, of its sync.
     fn outcome(&self, pending: &Pending, told: i32, of_sync: bool) -> Result<(), DiskError> {
-        let expected = match self.sync {
-            // The success of the write itself is not told: a result here is the fdatasync's, or a failed write's.
-            SyncMode::Durable => 0,
-            SyncMode::Os => pending.data.bytes().len() as i32,
+        let is_done = match self.sync {
+            SyncMode::Durable => of_sync && told == 0,
+            SyncMode::Os => told == pending.data.bytes().len() as i32,
         };
-        if told == expected {
+        if is_done {
             return Ok(());
         }
         let error =
@@ -396,7 +403,7 @@ fn explain(error: &io::Error) -> String {
              calls in its seccomp profile"
         }
         io::ErrorKind::Unsupported => {
-            "the kernel or a container's seccomp profile does not offer it: use Linux 5.17 or newer, and allow the io_uring_* \
+            "the kernel or a container's seccomp profile does not offer it: use Linux 5.15 or newer, and allow the io_uring_* \
              system calls"
         }
         io::ErrorKind::OutOfMemory => {
@@ -412,7 +419,7 @@ mod tests {
     use std::os::unix::fs::{FileExt, MetadataExt};
 
     use super::*;
-    use crate::segment::segment_name;
+    use crate::{PAGE_BYTES, segment::segment_name};
 
     fn carry_out(disk: &mut UringDisk, op: DiskOp) {
         disk.submit(op);
@@ -442,10 +449,24 @@ mod tests {
             let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
             let mut disk = set.into_iter().fold(UringDisk::new(config).unwrap(), UringDisk::blocking_alone);
             carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
-            disk.page_write = speed;
+            disk.small_write = speed;
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
             disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
             assert_eq!(disk.pending.is_empty(), blocks, "{set:?} at {speed:?}");
+        }
+    }
+
+    #[test]
+    fn a_kernel_that_tells_of_every_write_is_heard_out_until_the_sync() {
+        let directory = tempfile::tempdir().unwrap();
+        let segment_bytes = 8 * PAGE_BYTES as u64;
+        let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
+        let mut disk = UringDisk::new(config).unwrap();
+        disk.link_flags = squeue::Flags::IO_LINK;
+        carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+        for ticket in 1..=3 {
+            carry_out(&mut disk, DiskOp::Write { ticket, generation: 1, offset: 0, data: page(1), alone: false });
+            assert!(disk.pending.is_empty() && disk.ring.completion().is_empty());
         }
     }
 

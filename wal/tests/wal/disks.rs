@@ -169,6 +169,7 @@ fn the_empty_end_of_the_newest_segment_is_room_for_the_next_one() {
     with_each_disk(|open, directory| {
         let mut log = RealLog::open(open, directory, SyncMode::Durable);
         log.append_all(&bodies(2));
+        log.wait_until(|writer| writer.spares_ready() > 0);
         let newest = log.writer.open_generation().unwrap();
         drop(log);
         let file = directory.join(segment_name(newest));

@@ -1,0 +1,40 @@
+//! CRC32C of records. Most are short, and the library spends a call on every eight bytes of those.
+
+/// The checksum of some bytes.
+pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
+    crc32c_append(0, bytes)
+}
+
+/// The checksum of what `crc` covers, followed by `bytes`.
+#[allow(unsafe_code)]
+pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+    // From this length on, the library works on three parts at once.
+    #[cfg(target_arch = "x86_64")]
+    if bytes.len() < 768 && is_x86_feature_detected!("sse4.2") {
+        // SAFETY: the processor has the instructions.
+        return unsafe { append_short(crc, bytes) };
+    }
+    crc32c::crc32c_append(crc, bytes)
+}
+
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "sse4.2")]
+fn append_short(crc: u32, bytes: &[u8]) -> u32 {
+    use std::arch::x86_64::{_mm_crc32_u8, _mm_crc32_u64};
+
+    let (words, rest) = bytes.as_chunks();
+    let crc = words.iter().fold(u64::from(!crc), |crc, word| _mm_crc32_u64(crc, u64::from_le_bytes(*word)));
+    !rest.iter().fold(crc as u32, |crc, byte| _mm_crc32_u8(crc, *byte))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn it_agrees_with_the_library_at_any_length_and_alignment() {
+        let bytes: Vec<u8> = (0..1000_u32).map(|at| (at * at / 7) as u8).collect();
+        for (from, to) in (0..8).flat_map(|from| (from..bytes.len()).map(move |to| (from, to))) {
+            let (crc, bytes) = (crc32c::crc32c(&bytes[..from]), &bytes[from..to]);
+            assert_eq!(super::crc32c_append(crc, bytes), crc32c::crc32c_append(crc, bytes));
+        }
+    }
+}
