@@ -15,6 +15,15 @@ struct Awaited {
     answer: Option<Vec<u8>>,
 }
 
+/// Where an index is. Usually there is no gap before it.
+fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
+    let guess = index.checked_sub(all.front()?.index)? as usize;
+    if all.get(guess).is_some_and(|awaited| awaited.index == index) {
+        return Some(guess);
+    }
+    all.binary_search_by_key(&index, |awaited| awaited.index).ok()
+}
+
 impl Answers {
     /// Someone waits for the answer to the entry at this index. Calls come in ascending order of index.
     pub(crate) fn expect(&mut self, index: u64) {
@@ -23,14 +32,13 @@ impl Answers {
 
     /// Stores the answer to an entry, if someone waits for it.
     pub(crate) fn give(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
-        let awaited = self.lock().binary_search_by_key(&index, |awaited| awaited.index);
-        if awaited.is_err() {
+        if find(&self.lock(), index).is_none() {
             return;
         }
         // Called without the lock, because it is the machine's code.
         let answer = answer();
         let mut all = self.lock();
-        if let Ok(at) = all.binary_search_by_key(&index, |awaited| awaited.index) {
+        if let Some(at) = find(&all, index) {
             all[at].answer = Some(answer);
         }
     }
@@ -38,7 +46,7 @@ impl Answers {
     /// Ends the wait for the entry at this index and returns its answer, if there is one.
     pub(crate) fn take(&mut self, index: u64) -> Option<Vec<u8>> {
         let mut all = self.lock();
-        let at = all.binary_search_by_key(&index, |awaited| awaited.index).ok()?;
+        let at = find(&all, index)?;
         all.remove(at)?.answer
     }
 

@@ -16,6 +16,7 @@ use crate::across::{self, Plan};
 use crate::command::{self, Command, Error};
 use crate::machine::Machine;
 use crate::others::Others;
+use crate::reads::Reads;
 use crate::reply::{Protocol, Reply};
 use crate::request::{Requests, Words};
 use crate::server::Shared;
@@ -64,7 +65,7 @@ pub(crate) struct Connection {
     watched: Vec<(Vec<u8>, u64)>,
     writes: Writes,
     others: Others,
-    reads: Vec<Words>,
+    reads: Reads,
     reads_from: GroupId,
     out: Vec<u8>,
 }
@@ -86,7 +87,7 @@ impl Connection {
             watched: Vec::new(),
             writes: Writes::new(Arc::clone(&shared)),
             others: Others::default(),
-            reads: Vec::new(),
+            reads: Reads::default(),
             reads_from: 0,
             out: Vec::new(),
             shared,
@@ -104,7 +105,10 @@ impl Connection {
             while !self.ends {
                 match requests.next() {
                     Ok(Some(words)) if words.is_empty() => {}
-                    Ok(Some(words)) => self.take(words).await,
+                    Ok(Some(mut words)) => {
+                        self.take(&mut words).await;
+                        requests.recycle(words);
+                    }
                     Ok(None) => break,
                     Err(text) => {
                         self.settle().await;
@@ -123,7 +127,14 @@ impl Connection {
     }
 
     async fn send(&mut self) -> io::Result<()> {
-        timeout(PATIENCE, self.stream.write_all(&self.out)).await??;
+        // Usually the socket takes it all, and no timer is needed.
+        let sent = match self.stream.try_write(&self.out) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
+            sent => sent?,
+        };
+        if sent < self.out.len() {
+            timeout(PATIENCE, self.stream.write_all(&self.out[sent..])).await??;
+        }
         self.out.clear();
         Ok(())
     }
@@ -132,7 +143,7 @@ impl Connection {
         reply.write(self.protocol, &mut self.out);
     }
 
-    async fn take(&mut self, words: Words) {
+    async fn take(&mut self, words: &mut Words) {
         let result = self.try_take(words).await;
         if let Err(error) = result {
             if let Some(transaction) = &mut self.transaction {
@@ -143,18 +154,18 @@ impl Connection {
         }
     }
 
-    async fn try_take(&mut self, mut words: Words) -> Result<(), Error> {
-        self.shared.scripts.resolve(&mut words)?;
+    async fn try_take(&mut self, words: &mut Words) -> Result<(), Error> {
+        self.shared.scripts.resolve(words)?;
         if command::is(&words[0], "exec") {
             self.settle().await;
             return self.execute_transaction().await;
         }
         if self.transaction.is_some() && !own::is_at_once(&words[0]) {
-            return self.queue(words);
+            return self.queue(std::mem::take(words));
         }
-        if let Some(run) = own::find(&words)? {
+        if let Some(run) = own::find(words)? {
             self.settle().await;
-            let slices = slices(&words);
+            let slices = slices(words);
             let reply = if own::waits(&words[0]) {
                 block_in_place(|| run(self, &slices[1..]))?
             } else {
@@ -163,21 +174,21 @@ impl Connection {
             self.reply(&reply);
             return Ok(());
         }
-        let sliced = slices(&words);
+        let sliced = slices(words);
         let command = Command::of(&sliced)?;
-        let keys = command.keys_of(&sliced);
-        let Some(first) = keys.first().copied().or_else(|| command.may_lack_keys().then_some(&b""[..])) else {
+        let mut keys = command.places_of(&sliced).map(|at| sliced[at]);
+        let Some(first) = keys.next().or_else(|| command.may_lack_keys().then_some(&b""[..])) else {
             self.settle().await;
-            let reply = block_in_place(|| self.everywhere(command, &words));
+            let reply = block_in_place(|| self.everywhere(command, words));
             self.reply(&reply);
             return Ok(());
         };
         let slot = slot_of(first);
-        let group = match self.common_group(keys.iter().copied()) {
+        let group = match self.common_group(slot, keys) {
             Ok(group) => group,
             Err(_) if self.shared.settings.forwards => {
                 let mut plan = Plan::default();
-                plan.add(&self.shared, &words, true)?;
+                plan.add(&self.shared, words, true)?;
                 self.settle().await;
                 self.execute_across(&plan, false).await;
                 return Ok(());
@@ -195,15 +206,15 @@ impl Connection {
                 self.settle().await;
             }
             self.reads_from = group;
-            self.reads.push(words);
+            self.reads.push(&sliced);
         }
         Ok(())
     }
 
-    /// The group that has all these keys.
-    fn common_group<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> Result<GroupId, Error> {
+    /// The group that has this slot and all these keys.
+    fn common_group<'k>(&self, slot: u16, keys: impl IntoIterator<Item = &'k [u8]>) -> Result<GroupId, Error> {
         let mut groups = keys.into_iter().map(|key| self.shared.group_of(slot_of(key)));
-        let first = groups.next().unwrap_or(1);
+        let first = self.shared.group_of(slot);
         if groups.all(|group| group == first) { Ok(first) } else { Err(Error::CROSS_SLOT) }
     }
 

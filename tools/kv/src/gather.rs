@@ -1,27 +1,45 @@
-//! Single reads of many clients go to a group together: that costs little more than for one of them.
+//! Commands of many clients go to a group together: that costs little more than for one of them.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use synod::{Consistency, GroupId, Handle, ReadError};
+use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError};
 use tokio::sync::oneshot::{Receiver, Sender, channel};
 use tokio::task::yield_now;
 
-use crate::connection::{OUT_BYTES_MAX, READ_PATIENCE, slices};
-use crate::machine::{LOCKED, Machine};
-use crate::reply::{Protocol, Reply};
-use crate::request::Words;
+use crate::connection::READ_PATIENCE;
+use crate::machine::Machine;
+use crate::reads::{self, Reads};
+use crate::reply::Protocol;
 
 /// The replies to reads, and those that were not executed: a key is locked, or the replies are long.
-pub(crate) type Read = Result<(Vec<u8>, Vec<Words>), ReadError>;
+pub(crate) type Read = Result<(Vec<u8>, Reads), ReadError>;
 
-/// Reads that are about to go to the groups.
+/// The answers to entries.
+pub(crate) type Written = Result<Vec<Option<Vec<u8>>>, ProposeError>;
+
+/// So many commands wait for no others: the shard can work on them while more are read.
+pub(crate) const ENOUGH: usize = 64;
+/// How many turns other clients get to add theirs.
+const TURNS_MAX: usize = 8;
+/// The most entries that go to a group together, and the most bytes, but for a single one.
+const BATCH_ENTRIES_MAX: usize = 1024;
+pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
+
+/// Commands that are about to go to the groups.
 pub(crate) struct Gather {
     handle: Handle,
     /// By the number of the group.
     groups: Vec<Mutex<Waiting>>,
 }
 
-type Waiting = Vec<(Vec<Words>, Protocol, Sender<Read>)>;
+#[derive(Default)]
+struct Waiting {
+    reads: Vec<(Reads, Protocol, Sender<Read>)>,
+    entries: Entries,
+    bytes: usize,
+    /// Whose the entries are, and how many.
+    writers: Vec<(Sender<Written>, usize)>,
+}
 
 impl Gather {
     pub(crate) fn new(handle: Handle, groups: u64) -> Self {
@@ -33,53 +51,75 @@ impl Gather {
     }
 
     /// Executes reads, with others or alone. They see everything that was answered before.
-    pub(crate) fn read(self: &Arc<Self>, group: GroupId, reads: Vec<Words>, protocol: Protocol) -> Receiver<Read> {
+    pub(crate) fn read(self: &Arc<Self>, group: GroupId, reads: Reads, protocol: Protocol) -> Receiver<Read> {
         let (tell, told) = channel();
         let mut waiting = self.waiting(group);
-        waiting.push((reads, protocol, tell));
-        if waiting.len() == 1 {
+        waiting.reads.push((reads, protocol, tell));
+        if waiting.reads.len() == 1 {
             tokio::spawn(Arc::clone(self).send_reads(group));
         }
         told
     }
 
+    /// Executes entries of so many bytes with those of others, unless there is no room for them.
+    pub(crate) fn write(
+        self: &Arc<Self>,
+        group: GroupId,
+        entries: &Entries,
+        bytes: usize,
+    ) -> Option<Receiver<Written>> {
+        let mut waiting = self.waiting(group);
+        if waiting.entries.len() + entries.len() > BATCH_ENTRIES_MAX || waiting.bytes + bytes > BATCH_BYTES_MAX {
+            return None;
+        }
+        entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the log takes longer batches"));
+        waiting.bytes += bytes;
+        let (tell, told) = channel();
+        waiting.writers.push((tell, entries.len()));
+        if waiting.writers.len() == 1 {
+            tokio::spawn(Arc::clone(self).send_writes(group));
+        }
+        Some(told)
+    }
+
+    /// Gives all clients that are ready their turn, and again while that brings more.
+    async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> usize) {
+        for _ in 0..TURNS_MAX {
+            let before = count(&self.waiting(group));
+            if before >= ENOUGH {
+                return;
+            }
+            yield_now().await;
+            if count(&self.waiting(group)) == before {
+                return;
+            }
+        }
+    }
+
+    async fn send_writes(self: Arc<Self>, group: GroupId) {
+        self.let_others_join(group, |waiting| waiting.entries.len()).await;
+        let (entries, writers) = {
+            let mut waiting = self.waiting(group);
+            waiting.bytes = 0;
+            (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
+        };
+        let mut answers = self.handle.execute_batch(group, entries).await.map(|done| done.answers.into_iter());
+        for (tell, count) in writers {
+            let _ = tell.send(answers.as_mut().map(|answers| answers.take(count).collect()).map_err(|error| *error));
+        }
+    }
+
     async fn send_reads(self: Arc<Self>, group: GroupId) {
-        // All clients that are ready have their turn first.
-        yield_now().await;
+        self.let_others_join(group, |waiting| waiting.reads.iter().map(|(reads, ..)| reads.len()).sum()).await;
         let (mut asked, mut tells) = (Vec::new(), Vec::new());
-        for (reads, protocol, tell) in std::mem::take(&mut *self.waiting(group)) {
+        for (reads, protocol, tell) in std::mem::take(&mut self.waiting(group).reads) {
             asked.push((reads, protocol));
             tells.push(tell);
         }
-        let read = move |machine: &Machine| {
-            let mut bytes = 0;
-            let mut one = |(reads, protocol)| execute(machine, reads, protocol, &mut bytes);
-            asked.into_iter().map(&mut one).collect::<Vec<_>>()
-        };
+        let read = move |machine: &Machine| reads::execute(machine, asked);
         match self.handle.query(group, Consistency::Linearizable, READ_PATIENCE, read).await {
             Ok(all) => tells.into_iter().zip(all).for_each(|(tell, told)| drop(tell.send(Ok(told)))),
             Err(error) => tells.into_iter().for_each(|tell| drop(tell.send(Err(error.clone())))),
         }
     }
-}
-
-/// Executes reads until their replies are long, or one finds a locked key. Returns the replies, and the rest. `bytes` are what
-/// others have taken; the first read is executed all the same.
-pub(crate) fn execute(
-    machine: &Machine,
-    mut reads: Vec<Words>,
-    protocol: Protocol,
-    bytes: &mut usize,
-) -> (Vec<u8>, Vec<Words>) {
-    let (mut out, mut done) = (Vec::new(), 0);
-    while done < reads.len() && (done == 0 || *bytes + out.len() <= OUT_BYTES_MAX) {
-        let reply = machine.read(&slices(&reads[done]));
-        if matches!(&reply, Reply::Error(text) if text == LOCKED) {
-            break;
-        }
-        reply.write(protocol, &mut out);
-        done += 1;
-    }
-    *bytes += out.len();
-    (out, reads.split_off(done))
 }

@@ -33,6 +33,7 @@ mod number;
 mod others;
 mod pattern;
 mod ranked;
+mod reads;
 mod receipts;
 mod reply;
 mod request;

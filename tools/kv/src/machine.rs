@@ -41,6 +41,9 @@ pub(crate) const LOCKED_ANSWER: &[u8] = &[0xff];
 /// The most bytes of replies to a transaction. Reads beyond it fail.
 const REPLIES_BYTES_MAX: usize = 64 << 20;
 
+/// How many commands' keys are fetched into the processor's cache at a time.
+pub(crate) const PREFETCHED: usize = 64;
+
 /// Whether an answer says that a key is locked.
 pub(crate) fn is_locked(answer: &[u8]) -> bool {
     answer == LOCKED_ANSWER
@@ -83,7 +86,7 @@ impl Machine {
     pub fn entry(words: &[&[u8]], protocol: Protocol) -> Vec<u8> {
         let flags = if protocol == Protocol::Three { FLAG_THREE } else { 0 };
         // With room for a receipt.
-        let bytes = ENTRY_HEAD + Receipt::BYTES + words.iter().map(|word| word.len() + 4).sum::<usize>();
+        let bytes = ENTRY_HEAD + Receipt::BYTES + joined_len(words);
         let mut entry = Vec::with_capacity(bytes);
         entry.extend_from_slice(&[ENTRY_VERSION, flags]);
         entry.extend_from_slice(&[0; 8]);
@@ -116,7 +119,8 @@ impl Machine {
     /// Gives an entry a number: repeated with it, it takes effect only once.
     pub(crate) fn number(entry: &mut Vec<u8>, receipt: Receipt) {
         entry[1] |= FLAG_NUMBERED;
-        entry.splice(ENTRY_HEAD..ENTRY_HEAD, receipt.encode());
+        entry.extend_from_slice(&receipt.encode());
+        entry[ENTRY_HEAD..].rotate_right(Receipt::BYTES);
     }
 
     pub(crate) fn is_numbered(entry: &[u8]) -> bool {
@@ -141,6 +145,11 @@ impl Machine {
             Run::Write(_) => Err(Error::new("ERR this command writes: it must go through the log")),
         };
         Command::of(words).and_then(read).unwrap_or_else(Reply::from)
+    }
+
+    /// Prepares for the first [`PREFETCHED`] of these commands, whose words are [joined](join). Most have a key after their name.
+    pub(crate) fn prefetch<'c>(&self, commands: impl Iterator<Item = &'c [u8]>) {
+        self.store.prefetch(commands.take(PREFETCHED).filter_map(|words| split(words).nth(1)));
     }
 
     /// When the next key expires, in milliseconds since 1970. Keys are gone once an entry has a later time.
@@ -372,15 +381,24 @@ pub(crate) fn join(words: &[&[u8]], out: &mut Vec<u8>) {
     }
 }
 
-pub(crate) fn unpack(mut packed: &[u8]) -> Option<Vec<&[u8]>> {
-    let mut words = Vec::new();
-    while !packed.is_empty() {
+/// The words that were joined, as far as they are whole.
+pub(crate) fn split(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
         let (len, after) = packed.split_first_chunk()?;
         let (word, after) = after.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-        words.push(word);
         packed = after;
-    }
-    Some(words)
+        Some(word)
+    })
+}
+
+/// The words that were joined, if all are whole.
+pub(crate) fn unpack(packed: &[u8]) -> Option<Vec<&[u8]>> {
+    let words: Vec<&[u8]> = split(packed).collect();
+    (joined_len(&words) == packed.len()).then_some(words)
+}
+
+pub(crate) fn joined_len(words: &[&[u8]]) -> usize {
+    words.iter().map(|word| word.len() + 4).sum()
 }
 
 fn receipt_of(entry: &[u8]) -> Option<Receipt> {
@@ -388,12 +406,16 @@ fn receipt_of(entry: &[u8]) -> Option<Receipt> {
     after.first_chunk().map(Receipt::decode)
 }
 
+fn joined_words(entry: &[u8]) -> Option<&[u8]> {
+    let receipt = if entry.get(1)? & FLAG_NUMBERED == 0 { 0 } else { Receipt::BYTES };
+    entry.get(ENTRY_HEAD + receipt..)
+}
+
 /// Flags, time and words of an entry.
 fn decode(entry: &[u8]) -> Option<(u8, u64, Vec<&[u8]>)> {
-    let (head, words) = entry.split_at_checked(ENTRY_HEAD)?;
+    let head = entry.get(..ENTRY_HEAD)?;
     let (&[version, flags], time) = head.split_first_chunk()?;
-    let before = if flags & FLAG_NUMBERED == 0 { 0 } else { Receipt::BYTES };
-    let words = unpack(words.get(before..)?)?;
+    let words = unpack(joined_words(entry)?)?;
     let time = u64::from_le_bytes(time.try_into().ok()?);
     (version == ENTRY_VERSION && !words.is_empty()).then_some((flags, time, words))
 }
@@ -404,7 +426,11 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
-        for (index, entry) in batch.iter() {
+        let mut ahead = batch.iter().map(|(_, entry)| joined_words(entry).unwrap_or_default());
+        for (number, (index, entry)) in batch.iter().enumerate() {
+            if number.is_multiple_of(PREFETCHED) {
+                self.prefetch(&mut ahead);
+            }
             // What is no command has no effect, on all nodes.
             if let Some(reply) = self.execute(index, entry) {
                 batch.answer(index, || reply);

@@ -71,7 +71,9 @@ impl Receipts {
         of.used = index;
         if receipt.settled > of.settled {
             of.settled = receipt.settled;
-            of.replies = of.replies.split_off(&receipt.settled);
+            while of.replies.first_key_value().is_some_and(|(number, _)| *number < receipt.settled) {
+                of.replies.pop_first();
+            }
         }
         match of.replies.get(&receipt.number) {
             Some(reply) => Seen::Before(reply.clone()),

@@ -24,6 +24,8 @@ pub(crate) struct Requests {
     /// The command that is being read, and how many words it lacks.
     words: Words,
     lacks: usize,
+    /// Words of the last command, last first, whose memory is used again.
+    spare: Words,
     bytes: usize,
     /// The length of the word that comes next.
     next: Option<usize>,
@@ -34,6 +36,14 @@ impl Requests {
         self.buffer.drain(..self.at);
         (self.at, self.looked) = (0, self.looked.saturating_sub(self.at));
         self.buffer.extend_from_slice(bytes);
+    }
+
+    /// Takes back the command that was just given, unless it has much memory.
+    pub(crate) fn recycle(&mut self, mut words: Words) {
+        if self.spare.len() + words.capacity() <= 16 && words.iter().all(|word| word.capacity() <= 1024) {
+            self.spare.extend(words.drain(..).rev());
+            self.words = words;
+        }
     }
 
     /// A line, without its end.
@@ -89,7 +99,9 @@ impl Requests {
             };
             self.next = Some(len);
             let Some(word) = self.buffer.get(self.at..self.at + len + 2) else { return Ok(None) };
-            self.words.push(word[..len].to_vec());
+            let mut own = self.spare.pop().unwrap_or_default();
+            word[..len].clone_into(&mut own);
+            self.words.push(own);
             self.at += len + 2;
             (self.next, self.lacks) = (None, self.lacks - 1);
         }

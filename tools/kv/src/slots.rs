@@ -4,10 +4,12 @@
 //! none of the values in it.
 
 use std::collections::VecDeque;
+use std::hint::black_box;
 use std::sync::Arc;
 
 use crate::store::Item;
 use crate::table::Table;
+use crate::value::Kind;
 
 /// How many slots there are.
 pub(crate) const SLOTS: u16 = 16_384;
@@ -62,7 +64,24 @@ impl Slots {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Item> {
-        self.tables.get(usize::from(slot_of(key).checked_sub(self.first)?))?.as_ref()?.get(key)
+        self.table(key)?.get(key)
+    }
+
+    fn table(&self, key: &[u8]) -> Option<&Table<Item>> {
+        self.tables.get(usize::from(slot_of(key).checked_sub(self.first)?))?.as_deref()
+    }
+
+    /// Brings keys into the processor's cache. A search mostly waits for memory, one pointer after the other; the waits
+    /// overlap if each step is taken for all keys before the next.
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let tables: Vec<_> = keys.filter_map(|key| Some((self.table(key)?, key))).collect();
+        black_box(tables.iter().map(|(table, _)| table.len()).max());
+        tables.iter().for_each(|(table, _)| table.prefetch());
+        let items: Vec<&Item> = tables.iter().filter_map(|(table, key)| table.get(key)).collect();
+        black_box(items.iter().map(|item| Arc::strong_count(&item.value)).max());
+        for text in items.iter().filter_map(|item| Vec::of(&item.value)) {
+            black_box((text.first().copied(), text.last().copied()));
+        }
     }
 
     /// Where a slot's table is, once there is room for it.

@@ -98,6 +98,11 @@ impl Store {
         item.deadline_ms.is_none_or(|deadline_ms| deadline_ms > self.now_ms)
     }
 
+    /// See [`Slots::prefetch`].
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.keys.prefetch(keys);
+    }
+
     pub(crate) fn item(&self, key: &[u8]) -> Option<&Item> {
         self.keys.get(key).filter(|item| self.is_live(item))
     }

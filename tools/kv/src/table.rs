@@ -8,6 +8,8 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use smallvec::SmallVec;
+
 /// What something takes up in memory, about, in bytes.
 pub(crate) trait Weight {
     fn weight(&self) -> usize;
@@ -37,7 +39,8 @@ const NAME_BYTES: usize = 40;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Name {
     place: u64,
-    name: Box<[u8]>,
+    /// Short ones lie in the tree itself, which saves each search a cache miss.
+    name: SmallVec<[u8; 24]>,
 }
 
 /// A name that is looked for without being copied.
@@ -110,6 +113,12 @@ impl<V> Table<V> {
         self.entries.get(&(place_of(name), name) as &dyn Named)
     }
 
+    /// Reads the ends of the tree, which is most of a small one.
+    pub(crate) fn prefetch(&self) {
+        let ends = [self.entries.first_key_value(), self.entries.last_key_value()];
+        std::hint::black_box(ends.map(|end| end.map(|(name, _)| name.place)));
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &V)> {
         self.entries.iter().map(|(name, value)| (&*name.name, value))
     }
@@ -149,7 +158,7 @@ impl<V: Weight> Table<V> {
             return Some(std::mem::replace(old, value));
         }
         self.bytes += NAME_BYTES + name.len();
-        self.entries.insert(Name { place, name: name.into() }, value);
+        self.entries.insert(Name { place, name: SmallVec::from_slice(name) }, value);
         None
     }
 

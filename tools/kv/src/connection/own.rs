@@ -81,7 +81,7 @@ const COMMANDS: &[(&str, isize, Run)] = &[
             return Ok(Reply::Error("ERR WATCH inside MULTI is not allowed".into()));
         }
         if !client.shared.settings.forwards {
-            client.common_group(args.iter().copied())?;
+            client.common_group(slot_of(args[0]), args.iter().copied())?;
         }
         for key in args {
             let (group, name) = (client.shared.group_of(slot_of(key)), key.to_vec());
@@ -115,7 +115,11 @@ pub(super) fn waits(name: &[u8]) -> bool {
 
 /// What to do for such a command.
 pub(super) fn find(words: &Words) -> Result<Option<Run>, Error> {
-    let Some((name, arity, run)) = COMMANDS.iter().find(|(name, ..)| is(&words[0], name)) else { return Ok(None) };
+    let asked = &words[0];
+    let Some((name, arity, run)) = COMMANDS.iter().find(|(name, ..)| name.len() == asked.len() && is(asked, name))
+    else {
+        return Ok(None);
+    };
     let (fits, count) = (words.len() == arity.unsigned_abs(), arity.unsigned_abs());
     if fits || *arity < 0 && words.len() > count { Ok(Some(*run)) } else { Err(Error::arguments(name)) }
 }

@@ -10,18 +10,15 @@ use tokio::time::sleep;
 
 use super::{Connection, LOCKED_PAUSE, OUT_BYTES_MAX, READ_PATIENCE};
 use crate::command::Error;
-use crate::gather;
+use crate::gather::{BATCH_BYTES_MAX, ENOUGH, Written};
 use crate::machine::{Machine, is_locked};
 use crate::others::unknown;
+use crate::reads;
 use crate::reply::Reply;
 use crate::server::Shared;
 
 /// The longest entry: a little less than the log takes.
 const ENTRY_BYTES_MAX: usize = 63 << 20;
-/// The most bytes of entries that go to a group together, but for a single one.
-const BATCH_BYTES_MAX: usize = 256 << 10;
-
-type Outcome = Result<ExecutedBatch, ProposeError>;
 
 /// Entries for one group.
 struct Batch {
@@ -37,7 +34,7 @@ pub(super) struct Writes {
     shared: Arc<Shared>,
     /// The numbers of all of them.
     numbers: Vec<u64>,
-    sent: Vec<(Batch, Pending<Outcome>)>,
+    sent: Vec<(Batch, Pending<Result<ExecutedBatch, ProposeError>>)>,
     /// To be sent with those that follow.
     open: Option<Batch>,
 }
@@ -91,11 +88,18 @@ impl Writes {
     }
 
     /// All of it, each with its outcome.
-    async fn settle(&mut self) -> Vec<(Batch, Outcome)> {
-        self.send();
+    async fn settle(&mut self) -> Vec<(Batch, Written)> {
+        // Only the last batch may wait for other clients: a later one would overtake it.
+        let gathered = self.open.as_ref().and_then(|of| self.shared.gather.write(of.group, &of.entries, of.bytes));
+        if gathered.is_none() {
+            self.send();
+        }
         let mut told = Vec::new();
         for (batch, outcome) in std::mem::take(&mut self.sent) {
-            told.push((batch, outcome.await));
+            told.push((batch, outcome.await.map(|done| done.answers)));
+        }
+        if let Some((batch, written)) = self.open.take().zip(gathered) {
+            told.push((batch, written.await.unwrap_or(Err(ProposeError::Unknown))));
         }
         told
     }
@@ -119,20 +123,18 @@ impl Connection {
 
     async fn answer_writes(&mut self) {
         let told = self.writes.settle().await;
-        let is_done = |outcome: &Outcome| {
-            outcome
-                .as_ref()
-                .is_ok_and(|done| done.answers.iter().all(|of| of.as_ref().is_some_and(|of| !is_locked(of))))
+        let is_done = |outcome: &Written| {
+            outcome.as_ref().is_ok_and(|answers| answers.iter().all(|of| of.as_ref().is_some_and(|of| !is_locked(of))))
         };
         if told.iter().all(|(_, outcome)| is_done(outcome)) {
-            let answers = told.into_iter().flat_map(|(_, outcome)| outcome.into_iter().flat_map(|done| done.answers));
+            let answers = told.into_iter().flat_map(|(_, outcome)| outcome.into_iter().flatten());
             answers.flatten().for_each(|answer| self.out.extend_from_slice(&answer));
             return;
         }
         // One by one.
         let (mut all, mut last) = (Vec::new(), Vec::new());
         for (Batch { group, slots, entries, .. }, outcome) in told {
-            let mut answers = outcome.map(|done| done.answers.into_iter());
+            let mut answers = outcome.map(Vec::into_iter);
             for (slot, entry) in slots.into_iter().zip(entries.iter()) {
                 let told = answers.as_mut().map(|answers| answers.next().flatten()).map_err(|error| *error);
                 all.push((slot, group, entry.to_vec(), told));
@@ -211,8 +213,8 @@ impl Connection {
         let mut since = Instant::now();
         while !reads.is_empty() {
             let count = reads.len();
-            let told = if self.takes_stale || count > 1 {
-                let read = move |machine: &Machine| gather::execute(machine, reads, protocol, &mut 0);
+            let told = if self.takes_stale || count >= ENOUGH {
+                let read = move |machine: &Machine| reads::execute(machine, vec![(reads, protocol)]).remove(0);
                 self.shared.handle.query(self.reads_from, self.consistency(), READ_PATIENCE, read).await
             } else {
                 let told = self.shared.gather.read(self.reads_from, reads, protocol).await;
@@ -227,7 +229,7 @@ impl Connection {
                     } else if since.elapsed() < READ_PATIENCE {
                         sleep(LOCKED_PAUSE).await;
                     } else {
-                        reads.remove(0);
+                        reads.skip(1);
                         self.reply(&Reply::Error("TRYAGAIN a transaction has locked the key".into()));
                     }
                     if self.out.len() > OUT_BYTES_MAX && self.send().await.is_err() {
