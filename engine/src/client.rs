@@ -658,9 +658,19 @@ impl Client {
                 Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it stays on the shard of its directory"
                 )),
+                _ if self.has_mixed_shards() => ClientError::Failed(
+                    "groups move between shards only while all nodes have the same number of them".into(),
+                ),
                 _ => error,
             }
         })
+    }
+
+    /// Whether the nodes that answer have different numbers of shards.
+    fn has_mixed_shards(&mut self) -> bool {
+        let members = self.cluster.members.clone();
+        let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
+        counts.next().is_some_and(|first| counts.any(|count| count != first))
     }
 
     /// Gives an order to the leader of the directory of a group's shard, whichever node that is.

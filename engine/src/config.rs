@@ -29,7 +29,7 @@ pub use tls::TlsConfig;
 /// An hour: the longest that `queue_ms_max` may let a proposal wait.
 const QUEUE_MS_MAX: u64 = 3_600_000;
 /// The most shards that a node can have.
-const SHARDS_MAX: usize = 1024;
+pub(crate) const SHARDS_MAX: usize = 1024;
 /// A year: the longest time that a session may be idle.
 const SESSION_IDLE_SECONDS_MAX: u64 = 365 * 24 * 3600;
 
@@ -133,7 +133,7 @@ pub struct Cluster {
     pub cluster: String,
     /// How many groups there are, numbered from 1.
     pub groups: u64,
-    /// How many shards each node has.
+    /// How many shards the largest node has. With another number, requests take a detour through a second shard.
     pub shards: usize,
     /// All nodes.
     pub members: Vec<Member>,
@@ -174,11 +174,11 @@ pub struct Config {
     /// while the cluster runs, with [`Handle::create_group`](crate::Handle::create_group).
     #[serde(default = "defaults::groups")]
     pub groups: u64,
-    /// How many shards (cores) this node uses; the same on all nodes. If the number differs from the directory's, the node
-    /// first copies its logs when it starts. Nodes with different numbers do not talk to each other.
+    /// How many shards (cores) this node uses. If the number differs from the directory's, the node
+    /// first copies its logs when it starts. Other nodes may have another number, once the first ones have all met.
     #[serde(default = "defaults::shards")]
     pub shards: usize,
-    /// How many shards the cluster began with, if `shards` has changed since. A directory stores it; it must only be set for
+    /// How many shards the cluster began with, if `shards` differs. A directory stores it; it must only be set for
     /// a new directory in an existing cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_shards: Option<usize>,

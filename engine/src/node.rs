@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge};
+use synod_transport::hello::{Extension, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge};
 use synod_transport::net::listen::{HandshakeLimits, Listener, ServingListener, reply};
 use synod_transport::net::socket::Socket;
 use synod_transport::net::transport::Transport;
@@ -57,6 +57,7 @@ mod leads;
 mod machine_restored;
 pub(crate) mod mailbox;
 mod monitor;
+mod pairs;
 mod peer_watch;
 pub(crate) mod runtime;
 mod telling;
@@ -64,6 +65,7 @@ mod telling;
 use fatal::Fatal;
 use handover::Handover;
 use introductions::members;
+use pairs::Pair;
 use telling::{Refusals, Teller};
 
 /// How often the node looks after its shards' threads and the machine's clock.
@@ -238,6 +240,11 @@ impl Node {
         let witness = config.is_witness(config.node);
         if made == Made::First {
             config.check_founders(&config.nodes())?;
+            if config.members.len() > 1 && config.first_shards() != config.shards {
+                let text = "the first nodes of a cluster begin with the same number of `shards`: leave `first_shards` out, \
+                            and change `shards` once they have all met";
+                return Err(ConfigError::Invalid(text.into()).into());
+            }
         }
         let meta = MetaV8::draw(cluster, config.node, shards, groups, (witness, made == Made::Replacement));
         reshard::check_rules(&meta, config.shards)?;
@@ -376,8 +383,8 @@ impl Node {
                 tracing::warn!(from, reason, "a connection is refused");
             }
         });
-        let welcome = move |hello: Hello, from: &str, stream| {
-            if shared.welcome(&hello, stream, &posts) && !from.is_empty() {
+        let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream| {
+            if shared.welcome(&hello, target, stream, &posts) && !from.is_empty() {
                 dialers.tell(hello.node, News::Says(from.to_owned()));
             }
         };
@@ -542,12 +549,13 @@ impl Shared {
     }
 
     /// What a shard learns about a peer, which has seen votes of one of this node's replicas up to a sequence of its log.
-    fn peer_hello(&self, shard: usize, said: PeerSaid<'_>) -> PeerHello {
+    fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerSaid<'_>) -> PeerHello {
         let PeerSaid { boot, log, rules, seen_log, seen } = said;
-        let names = Names::of_shard((shard, self.config.shards), log, rules);
-        let lost = self.directory.past_end(seen_log).filter(|end| seen > *end).map(|end| (end, seen));
+        let names = Names::of_shard((peer.shard, peer.shards), log, rules);
+        let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_anew(shard));
+        let lost = copied.filter(|end| seen > *end).map(|end| (end, seen));
         let seen = if seen_log == self.directory.log_id(shard) { seen } else { 0 };
-        PeerHello { boot, log, names, seen, lost }
+        PeerHello { shard: peer, boot, log, names, seen, lost }
     }
 
     fn members(&self) -> Vec<Member> {
@@ -556,16 +564,19 @@ impl Shared {
     }
 
     /// Answers a new connection and hands it to the shard that it is for. Returns whether it is a peer's.
-    fn welcome(&self, hello: &Hello, stream: Socket, posts: &[Post]) -> bool {
-        let shard = hello.shard as usize % posts.len();
-        let met = match self.judge(hello, shard) {
+    fn welcome(&self, hello: &Hello, target: Option<(u32, u32)>, stream: Socket, posts: &[Post]) -> bool {
+        let pair = Pair::asked(hello, target, posts.len());
+        let shard = pair.own;
+        let met = match self.judge(hello, target, pair) {
             Ok(met) => met,
             Err(refusal) => {
-                if self.note_refusal(&refusal.text) {
+                // This is how a dialer finds out the number of shards.
+                let is_question = refusal.status == HelloStatus::ShardCountDiffers && target.is_some();
+                if !is_question && self.note_refusal(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
                 // Best effort: the connection is closed in any case.
-                let _ = reply(&stream, &self.answer(shard, hello.node, 0, refusal));
+                let _ = reply(&stream, &self.answer(pair, hello.node, 0, refusal));
                 return false;
             }
         };
@@ -573,7 +584,7 @@ impl Shared {
         let status = if greet { HelloStatus::Greeted } else { HelloStatus::Ok };
         let text = if greet { "dial again and name the replica of this node".into() } else { String::new() };
         let founder = met.as_ref().map_or(0, |met| met.founder);
-        let answer = self.answer(shard, hello.node, founder, Refusal { status, text });
+        let answer = self.answer(pair, hello.node, founder, Refusal { status, text });
         let answered = reply(&stream, &answer);
         match met {
             Some(met) => {
@@ -587,7 +598,7 @@ impl Shared {
                         seen_log: hello.seen_replica,
                         seen: hello.wal_sequence_seen,
                     };
-                    let peer = self.peer_hello(shard, said);
+                    let peer = self.peer_hello(pair, said);
                     return posts[shard].send(Mail::Peer { node: hello.node, stream, peer }).is_ok();
                 }
             }
@@ -604,7 +615,7 @@ impl Shared {
     }
 
     /// Judges a hello. A peer that is accepted is remembered; a client is not.
-    fn judge(&self, hello: &Hello, shard: usize) -> Result<Option<Met>, Refusal> {
+    fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Met>, Refusal> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
         }
@@ -614,12 +625,22 @@ impl Shared {
             return judge(hello, &identity, None).map(|()| None);
         }
         self.refuse_copy(hello)?;
-        self.peers.meet(&self.me(shard), &hello.into(), |known| judge(hello, &identity, known)).map(Some)
+        // The numbers of shards are judged with the pair.
+        let identity = Identity { shard_count: hello.shard_count, ..identity };
+        let judge =
+            |known: Option<&_>| judge(hello, &identity, known).and_then(|()| pair.check(target, self.config.shards));
+        self.peers.meet(&self.me(pair.own), &hello.into(), judge).map(Some)
     }
 
-    fn answer(&self, shard: usize, node: NodeId, target_replica: u128, verdict: Refusal) -> HelloReply {
+    fn answer(
+        &self,
+        Pair { own: shard, peer }: Pair,
+        node: NodeId,
+        target_replica: u128,
+        verdict: Refusal,
+    ) -> HelloReply {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, node).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, (node, peer)).unwrap_or_default();
         HelloReply {
             status: verdict.status,
             node: self.config.node,

@@ -47,6 +47,7 @@ pub(crate) mod census;
 pub(crate) mod checkpoints;
 mod cleaning;
 pub(crate) mod clients;
+mod counterparts;
 pub(crate) mod elections;
 pub(crate) mod events;
 pub(crate) mod frames;
@@ -90,6 +91,7 @@ use catch_up_limit::{CatchUpLimit, Progress, Rate};
 use checkpoints::{CheckpointPolicy, Checkpoints};
 use cleaning::Cleaning;
 use clients::Clients;
+use counterparts::Nodes;
 use elections::Elections;
 use events::OnEvent;
 use frames::{Flying, Frames, Held};
@@ -175,7 +177,7 @@ pub(crate) struct Shard {
     by_id: Vec<Option<u32>>,
     pub(crate) made: MadeGroups,
     pub(crate) peers: Vec<Peer>,
-    by_node: FxHashMap<u64, usize>,
+    nodes: Nodes,
     pub(crate) lanes: Lanes,
     introduced: Introduced,
     pub(crate) writer: Writer,
@@ -251,9 +253,9 @@ impl Shard {
         let pool = BufPool::new(parts.memory.pool_bytes());
         let frame_bytes_max = parts.writer.frame_bytes_max();
         let own_log = OwnLog::ending_at(parts.writer.durable_through());
-        Self {
-            peers: parts.peers.iter().map(|node| Peer::new(*node, Granted::starting_at(parts.seed))).collect(),
-            by_node: parts.peers.iter().copied().zip(0..).collect(),
+        let mut shard = Self {
+            peers: Vec::new(),
+            nodes: Nodes::default(),
             lanes: Lanes::default(),
             introduced: Introduced::nobody(parts.node, &parts.peers),
             by_uid,
@@ -307,7 +309,9 @@ impl Shard {
             trim_orders: Vec::new(),
             drift: Drift::of_percent(parts.clock_drift_percent),
             promises_from_ns: 0,
-        }
+        };
+        parts.peers.iter().for_each(|node| shard.add_node(*node, Granted::starting_at(parts.seed)));
+        shard
     }
 
     /// Opens the log. Elections begin once it is open.
@@ -631,6 +635,7 @@ impl Shard {
             };
             let member = self.address(at, peer);
             match incoming {
+                _ if !self.is_counterpart(at, &self.peers[peer]) => {}
                 Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {}
                 Incoming::Vote(..) if !votes => {}
                 Incoming::Message(message) if self.withholds_message(at, peer, &message) => {}
@@ -911,10 +916,7 @@ impl Shard {
             } else if self.peers[at].full && self.peers[at].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
                 mark(Mark::OutboxDrained);
                 self.peers[at].full = false;
-                for group in 0..self.groups.len() as u32 {
-                    let member = self.address(group, at);
-                    self.act(group, &[], |r, out| r.connected(member, out));
-                }
+                (0..self.groups.len() as u32).for_each(|group| self.connect(group, at));
                 self.peers[at].flush(now_us, log_end);
             }
         }
@@ -924,10 +926,20 @@ impl Shard {
 
     /// Appends a summary of every group's votes, after all the records that it sums up.
     fn write_summaries(&mut self) {
+        let before = self.frames.bytes_filling();
         for at in 0..self.groups.len() as u32 {
             if !self.is_gone(at) {
                 self.push_summary(at);
             }
+        }
+        // Each segment would call for the next one, and the log would never write anything else.
+        let bytes = (self.frames.bytes_filling() - before) as u64;
+        if self.writer.segments().next_back().is_some_and(|open| bytes >= open.segment_bytes) {
+            self.fail(format!(
+                "each segment begins with the state of all groups and their sessions, which no longer fits into one: set \
+                 `segment_mib` to {} or more, or use more `shards`",
+                4 * bytes.div_ceil(MIB)
+            ));
         }
     }
 

@@ -23,7 +23,7 @@ use crate::api::membership::{MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
-use crate::api::shard_map::{Names, Placement};
+use crate::api::shard_map::{Names, Placement, ShardOf};
 pub use crate::checkpoint::files::Files;
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
@@ -373,20 +373,33 @@ impl SimShard {
         self.shard.on_disk(done).map_err(|error| error.to_string())
     }
 
-    /// A connection to a peer's shard is up.
+    /// A connection to the same shard of a node with as many is up.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
+        let ShardOf { shard, shards } = self.shard.own_shard();
+        self.shard_connected((node, shard, shards), connection, peer);
+    }
+
+    /// A connection is up to a node's shard, out of so many.
+    pub fn shard_connected(&mut self, (node, shard, shards): (NodeId, usize, usize), connection: u64, peer: SimPeer) {
         let SimPeer { boot, replica, seen } = peer;
+        let shard = ShardOf { shard, shards };
         self.shard.peer_connected(
             node,
             connection,
-            PeerHello { boot, log: replica, names: Names::all(replica), seen, lost: None },
+            PeerHello { shard, boot, log: replica, names: Names::all(replica), seen, lost: None },
         );
     }
 
     /// Up to which sequence votes of this replica were seen to rest on its log.
     pub fn seen(&self, node: NodeId, replica: u128) -> u64 {
+        let ShardOf { shard, shards } = self.shard.own_shard();
+        self.seen_of((node, shard, shards), replica)
+    }
+
+    /// Like [`seen`](Self::seen), for a node's shard out of so many.
+    pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
-            .of(self.shard.shard_number(), node)
+            .of(self.shard.shard_number(), (node, ShardOf { shard, shards }))
             .filter(|(of, _)| *of == replica)
             .map_or(0, |(_, sequence)| sequence)
     }
@@ -679,7 +692,7 @@ impl SimShard {
         if group >= DIRECTORIES {
             self.shard.made.directory(self.shard.shard_number() as u64)
         } else {
-            self.shard.group_at(group)
+            self.shard.electorate_at(group)
         }
     }
 
@@ -721,7 +734,7 @@ impl SimShard {
 
     /// Whether the shard would dial a node.
     pub fn needs(&self, node: NodeId) -> bool {
-        self.shard.peer_on(node).is_some_and(|peer| self.shard.peers[peer].needed)
+        self.shard.peers_on(node).any(|peer| peer.needed)
     }
 
     /// Whether a record that a group's replica has made since the start is durable.

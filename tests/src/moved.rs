@@ -48,18 +48,19 @@ struct Node {
 
 impl Node {
     /// Node `number` of `nodes`, not started yet.
-    fn new(number: u64, nodes: u64) -> Self {
+    fn new(number: u64, nodes: u64, shards: usize) -> Self {
         let address = |node: u64| format!("127.0.0.1:{}", 1000 + node).parse().expect("it is one");
         let members = (1..=nodes).map(|node| Member { node, address: address(node) });
         let mut config = Config::new(7, number, "", members.collect());
-        (config.shards, config.groups, config.cache_mib) = (SHARDS, 4, 1);
+        (config.shards, config.groups, config.cache_mib) = (shards, 4, 1);
+        config.first_shards = Some(SHARDS);
         (config.checkpoint_entries, config.hold_entries, config.retain_mib) = (5, 3, 0);
         Self {
             moves: SimMoves::new(&config),
             config,
             nodes,
-            disks: (0..SHARDS).map(|_| SimDisk::new(SEGMENT_BYTES)).collect(),
-            files: (0..SHARDS).map(|_| SimFiles::default()).collect(),
+            disks: (0..shards).map(|_| SimDisk::new(SEGMENT_BYTES)).collect(),
+            files: (0..shards).map(|_| SimFiles::default()).collect(),
             shards: Vec::new(),
             stores: Vec::new(),
             passes: VecDeque::new(),
@@ -76,7 +77,7 @@ impl Node {
 
     /// A cluster of one node, with a few entries.
     fn lone() -> Self {
-        let mut node = Self::new(1, 1);
+        let mut node = Self::new(1, 1, SHARDS);
         node.start();
         node.run_until("nobody leads", |node| node.leads());
         for _ in 0..12 {
@@ -96,7 +97,7 @@ impl Node {
         });
         let of = |shard| (1..=self.nodes).map(|node| (node, replica(node, shard))).collect();
         let founders: Vec<_> = (0..SHARDS).map(|shard| (shard, of(shard))).collect();
-        for shard in 0..SHARDS {
+        for shard in 0..self.config.shards {
             let place = SimPlace {
                 shard,
                 replica: replica(self.config.node, shard),
@@ -134,7 +135,7 @@ impl Node {
     /// One thing happens at one of the shards: its disk or its store finishes something, another shard sends it something,
     /// or time passes.
     fn step(&mut self) {
-        let at = self.steps / 4 % SHARDS;
+        let at = self.steps / 4 % self.config.shards;
         let sim = &mut self.shards[at];
         sim.set_now(self.now_ns);
         match self.steps % 4 {
@@ -301,9 +302,9 @@ impl Node {
     }
 }
 
-/// The replica that a shard of a node begins with.
+/// The replica that a shard of a node begins with. Further shards are copies of the first ones.
 fn replica(node: u64, shard: usize) -> u128 {
-    u128::from(10 * node) + shard as u128
+    u128::from(10 * node) + (shard % SHARDS) as u128
 }
 
 fn entry(number: u64) -> Vec<u8> {
@@ -352,7 +353,7 @@ fn a_group_moves_whole_or_not_at_all() {
 fn a_guest_ends_whole_or_not_at_all() {
     let create = |sim: &mut SimShard, reply: OnOrder| sim.change_groups(MADE, Some(0), 1000 * MS, reply);
     let ending = || {
-        let mut node = Node::new(1, 1);
+        let mut node = Node::new(1, 1, SHARDS);
         node.start();
         node.carry_out(MADE, create);
         node.carry_out(MADE, |sim, reply| sim.place_group(MADE, 0, 1000 * MS, reply));
@@ -406,13 +407,24 @@ fn conn(shard: usize, a: usize, b: usize) -> u64 {
 
 impl Cluster {
     fn started() -> Self {
-        let mut nodes: Vec<Node> = (1..=3).map(|number| Node::new(number, 3)).collect();
+        Self::with([SHARDS; 3])
+    }
+
+    /// With so many shards each: multiples of what the cluster began with.
+    fn with(shards: [usize; 3]) -> Self {
+        let mut nodes: Vec<Node> = (1..=3).map(|number| Node::new(number, 3, shards[number as usize - 1])).collect();
         nodes.iter_mut().for_each(Node::start);
+        Self::connect(nodes)
+    }
+
+    fn connect(mut nodes: Vec<Node>) -> Self {
+        let shards: Vec<usize> = nodes.iter().map(|node| node.config.shards).collect();
         let mut wires = BTreeMap::new();
         for (at, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
-            for shard in 0..SHARDS {
+            for shard in 0..shards[at].max(shards[to]) {
                 let peer = SimPeer { boot: nodes[to].boot, replica: replica(to as u64 + 1, shard), seen: 0 };
-                nodes[at].shards[shard].peer_connected(to as u64 + 1, conn(shard, at, to), peer);
+                let other = (to as u64 + 1, shard % shards[to], shards[to]);
+                nodes[at].shards[shard % shards[at]].shard_connected(other, conn(shard, at, to), peer);
                 wires.insert((at, to, shard), Decoder::new());
             }
         }
@@ -422,14 +434,15 @@ impl Cluster {
     /// Each node takes enough steps for everything to happen once at each shard; what they send arrives.
     fn step(&mut self) {
         for node in &mut self.nodes {
-            (0..4 * SHARDS).for_each(|_| node.step());
+            (0..4 * node.config.shards).for_each(|_| node.step());
         }
         for ((from, to, shard), decoder) in &mut self.wires {
             let connection = conn(*shard, *from, *to);
-            let bytes = self.nodes[*from].shards[*shard].take_output(connection, 1 << 20);
+            let [sender, receiver] = [from, to].map(|at| shard % self.nodes[*at].config.shards);
+            let bytes = self.nodes[*from].shards[sender].take_output(connection, 1 << 20);
             let mut bytes = if self.cut_off.is_some_and(|at| at == *from || at == *to) { &[][..] } else { &bytes[..] };
             let now_ns = self.nodes[*to].now_ns;
-            let target = &mut self.nodes[*to].shards[*shard];
+            let target = &mut self.nodes[*to].shards[receiver];
             target.set_now(now_ns);
             while !bytes.is_empty() {
                 bytes = &bytes[decoder.push(bytes)..];
@@ -497,8 +510,37 @@ fn a_group_that_stays_after_all_follows_nobody_who_is_gone() {
     cluster.run_until("nobody leads", |cluster| cluster.nodes[..2].iter_mut().any(Node::leads));
 }
 
+/// Node 3 has four shards, two of which are the replica that votes in the group. Node 1 needs the one that has it.
+fn one_shard_of_a_node_does_not_stand_for_another() {
+    let mut cluster = Cluster::with([2, 2, 4]);
+    cluster.cut_off = Some(1);
+    cluster.run_until("nothing is committed", |cluster| {
+        cluster.nodes.iter_mut().for_each(Node::propose);
+        cluster.nodes.iter().any(|node| node.acknowledged() > 3)
+    });
+}
+
+/// The group is moved while node 3, which has four shards, is away. It would never hear of the group again.
+fn a_guest_goes_home_to_meet_a_node_with_other_shards() {
+    let mut cluster = Cluster::with([2, 2, 4]);
+    let ends = || (0..2).flat_map(|at| (0..4).map(move |shard| (at, shard)));
+    ends().for_each(|(at, shard)| cluster.nodes[at].shards[shard % 2].disconnected(conn(shard, at, 2)));
+    cluster.run_until("no order is taken", |cluster| cluster.others_place(1));
+    cluster.run_until("nothing is committed there", |cluster| {
+        cluster.nodes.iter_mut().filter(|node| node.moves.shard(GROUP) == 1).for_each(Node::propose);
+        cluster.nodes.iter().any(|node| node.acknowledged() > 0)
+    });
+    let mut cluster = Cluster::connect(cluster.nodes);
+    cluster.run_until("node 3 gets nothing", |cluster| {
+        cluster.nodes[2].host().info(GROUP).is_some_and(|of| of.next_index > 1)
+    });
+    assert!(!cluster.others_place(1), "it may leave again");
+}
+
 /// All of them.
 pub(crate) const SCHEDULES: &[Schedule] = schedules! {
+    one_shard_of_a_node_does_not_stand_for_another shows AnyShardStandsForItsNode,
+    a_guest_goes_home_to_meet_a_node_with_other_shards shows GuestsStayApart,
     a_group_moves_whole_or_not_at_all shows GroupsMoveEarly,
     a_guest_ends_whole_or_not_at_all shows GuestsGoEarly,
     a_voter_that_moves_stays_bound shows MovedVotersAreFree,

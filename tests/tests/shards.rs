@@ -1,10 +1,11 @@
-//! Another number of shards: whole clusters are restarted with it, on real nodes.
+//! Another number of shards: nodes and whole clusters are restarted with it, on real nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod::{Config, Entries, Node, Options};
+use synod::repair::{Repair, RepairNote, RepairOptions};
+use synod::{Config, Consistency, Entries, Node, Options, new_cluster_id};
 use synod_sim::sums::{Sums, sum_with};
 use synod_sim::{Cluster, PATIENCE, orders, wait_until};
 
@@ -16,7 +17,11 @@ struct Written {
 
 impl Written {
     fn start(shards: usize) -> Self {
-        let cluster = Cluster::start(3, |c| (c.groups, c.shards, c.pin) = (4, shards, Some(false)));
+        Self::of(3, shards)
+    }
+
+    fn of(nodes: usize, shards: usize) -> Self {
+        let cluster = Cluster::start(nodes, |c| (c.groups, c.shards, c.pin) = (4, shards, Some(false)));
         let logs = (1..=4).map(|group| (group, Vec::new())).collect();
         Self { cluster, logs }
     }
@@ -108,28 +113,56 @@ fn a_cluster_goes_on_with_another_number_of_shards() {
 /// One node after the other: nodes with different numbers of shards make a quorum, and no vote is lost on the way.
 #[test]
 fn nodes_are_given_another_number_one_after_the_other() {
-    let mut all = Written::start(1);
-    all.write("all with one");
-    all.cluster.stop_node(1);
-    all.write("the first is stopped");
-    all.set_shards(&[1], 3);
-    all.cluster.start_node(1);
-    all.write("the first is on its own");
-    all.cluster.stop_node(2);
-    // Neither number of shards has a quorum now.
-    for node in [1, 3] {
-        assert!(all.cluster.node(node).propose(1, b"alone").wait().is_err());
+    let mut all = Written::start(2);
+    all.make(7);
+    for (group, shard) in [(2, 1), (7, 0)] {
+        orders::place(&all.cluster.handles(), group, shard).expect("it may be moved");
     }
+    all.write("all with two");
+    for (node, shards) in [(1, 3), (2, 1), (3, 4), (1, 4), (2, 4)] {
+        all.cluster.stop_node(node);
+        all.write(&format!("without node {node}"));
+        all.set_shards(&[node], shards);
+        all.cluster.start_node(node);
+        all.write(&format!("node {node} with {shards}"));
+        all.check();
+        for (handle, (group, log)) in
+            all.cluster.handles().iter().flat_map(|handle| all.logs.iter().map(move |of| (handle, of)))
+        {
+            let point = handle.read_index(*group, Consistency::Linearizable, PATIENCE).wait().unwrap();
+            assert_eq!(point.index, log.len() as u64);
+        }
+    }
+}
+
+/// The survivors have different numbers of shards, and the one that is repaired lacks the newest entries.
+#[test]
+fn a_repair_takes_from_a_node_with_another_number() {
+    let mut all = Written::of(4, 2);
+    all.make(7);
+    all.write("all");
+    for node in 1..=2 {
+        wait_until("the new group", || all.cluster.node(node).info(7).is_some());
+        wait_until("the founders", || {
+            (1..=2).all(|group| all.cluster.node(node).info(group).is_some_and(|of| of.votes))
+        });
+    }
+    (1..=2).for_each(|node| all.cluster.stop_node(node));
     all.set_shards(&[2], 3);
     all.cluster.start_node(2);
-    all.write("two with three, and one with one");
-    all.cluster.stop_node(3);
-    all.set_shards(&[3], 3);
-    all.cluster.start_node(3);
-    all.cluster.stop_node(2);
-    all.write("all with three");
-    all.cluster.start_node(2);
-    all.check();
+    all.write("without the first");
+    (2..=4).for_each(|node| all.cluster.stop_node(node));
+    let old = all.cluster.configs[0].clone();
+    let new =
+        Config { cluster: format!("{:032x}", new_cluster_id()), dir: all.cluster.dir().join("new"), ..old.clone() };
+    let options = RepairOptions { with: vec![all.cluster.configs[1].dir.clone()], ..RepairOptions::default() };
+    let note = RepairNote { seconds: 0, command: "test".into() };
+    Repair::examine(&old, &options).unwrap().carry_out(&new, &note).unwrap();
+    all.cluster.configs[0] = new;
+    all.cluster.start_node(1);
+    for (group, log) in &all.logs {
+        assert_eq!(all.cluster.log(1, *group, 2), *log, "group {group}");
+    }
 }
 
 /// A log that must not be used for votes is started anew, even when its groups come from several earlier logs; and a node
@@ -196,6 +229,8 @@ fn what_cannot_be_is_refused_by_name_and_changes_nothing() {
         Ok(_) => panic!("it should be refused"),
         Err(error) => error.to_string(),
     };
+    let founder = Config { first_shards: Some(4), dir: all.cluster.dir().join("new"), ..config.clone() };
+    assert!(Node::init(&founder).unwrap_err().to_string().contains("once they have all met"));
     let text = refused(Config { first_shards: Some(3), ..config.clone() });
     assert!(text.contains("`first_shards = 3`") && text.contains("began with 2"), "{text}");
     std::fs::write(config.dir.join("shard-1.suspect"), "it lost votes").unwrap();
@@ -315,18 +350,22 @@ fn votes_that_were_lost_before_the_copy_are_noticed() {
     all.check();
     all.cluster.stop_node(3);
     copy_all(&copy, &dir.join("shard-1"));
-    // Alone with one shard, it connects to nobody.
-    all.set_shards(&[3], 1);
-    all.cluster.start_node(3);
-    all.cluster.stop_node(3);
-    all.set_shards(&[3], 2);
-    let (tell, told) = std::sync::mpsc::channel();
-    let on_fatal = Arc::new(move |reason: &str| drop(tell.send(reason.to_owned())));
-    let options = Options { on_fatal: Some(on_fatal), ..Options::default() };
-    let node = Node::start(all.cluster.configs[2].clone(), options).unwrap();
-    let reason = told.recv_timeout(PATIENCE).expect("a peer says what it has seen");
-    assert!(reason.contains("shard 1") && reason.contains("this log was copied from one that ended with"), "{reason}");
-    node.shutdown();
+    // Two of the new shards have groups of that log. The node may end before the second has heard of it.
+    all.set_shards(&[3], 4);
+    let mut reasons = String::new();
+    while !(reasons.contains("shard 1") && reasons.contains("shard 3")) {
+        let (tell, told) = std::sync::mpsc::channel();
+        let on_fatal = Arc::new(move |reason: &str| drop(tell.send(reason.to_owned())));
+        let options = Options { on_fatal: Some(on_fatal), ..Options::default() };
+        let node = Node::start(all.cluster.configs[2].clone(), options).unwrap();
+        let reason = told.recv_timeout(PATIENCE).expect("a peer says what it has seen");
+        assert!(
+            reason.contains("this log was copied from one that ended with") && !reasons.contains(&reason),
+            "{reason}"
+        );
+        node.shutdown();
+        reasons.extend(told.try_iter().chain([reason]));
+    }
     all.write("meanwhile");
     // At the next start its replicas are new ones, and get their votes back; those of the other log never lost theirs.
     all.cluster.start_node(3);

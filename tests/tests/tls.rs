@@ -9,6 +9,7 @@ use synod::client::{Client, Connector};
 use synod::tls::{Access, DevAuthority, Principal};
 use synod::{ClusterConfig, Config, Entries, Keep, MembershipChange, TlsConfig};
 use synod_sim::{Cluster, PATIENCE, hello, http_get, wait_until};
+use synod_transport::hello::Extension;
 use synod_transport::net::listen::dial_tls;
 use synod_transport::tls::{Settings, Tls};
 use synod_transport::{Decoder, Role, Socket, encode_frame};
@@ -86,11 +87,11 @@ fn nobody_passes_for_another() {
             .unwrap()
     };
     let (two, admin) = (as_who(Principal::Node(2), Some(2)), as_who(Principal::Client(Access::Admin), None));
-    let dial = |tls, role, node| dial_tls(tls, address, &hello(role, id, node), "", PATIENCE);
+    let dial = |tls, role, node| dial_tls(tls, address, &hello(role, id, node), Extension::default(), PATIENCE);
     says(dial(&two, Role::Peer, 3), "node 3 shows the certificate of node/2");
     says(dial(&admin, Role::Peer, 3), "node 3 shows the certificate of client/admin");
     says(
-        dial_tls(&admin, config.members[1].address, &hello(Role::Client, id, 0), "", PATIENCE),
+        dial_tls(&admin, config.members[1].address, &hello(Role::Client, id, 0), Extension::default(), PATIENCE),
         "of node/2, not of node/1",
     );
     says(Client::new(config.cluster()).info(1, PATIENCE), "takes only TLS");
@@ -237,6 +238,9 @@ fn a_handshake_without_end_is_cut_off_for_its_length() {
         let _ = stream.write_all(&record.repeat(3));
         stream
     });
-    says(dial_tls(&tls.unwrap(), address, &hello(Role::Peer, id, 2), "", PATIENCE), "longer than 32 KiB");
+    says(
+        dial_tls(&tls.unwrap(), address, &hello(Role::Peer, id, 2), Extension::default(), PATIENCE),
+        "longer than 32 KiB",
+    );
     server.join().unwrap();
 }

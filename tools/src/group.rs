@@ -41,7 +41,7 @@ again for a new group, which has another uid.
 
 If it was never set, each node does what `keep` in its config says. `synod status` shows the setting.
 
-`move` relieves a busy shard: it puts a group on another one, on all nodes, until the number of shards is changed. \
+`move` relieves a busy shard: it puts a group on another one, on all nodes, until any node's number of shards differs. \
 Nodes that are down follow later. While a node copies the group's log, it takes no part in the group.
 
 `synod status` shows which shard has a group. Unless it was moved, that is the group's number modulo the number of \

@@ -55,6 +55,8 @@ const AT_RULES: usize = 150;
 const AT_FIRST_SHARDS: usize = 152;
 const AT_GROUPS: usize = 156;
 const AT_ADDRESS_LEN: usize = 160;
+const AT_TARGET_SHARD: usize = 164;
+const AT_TARGET_SHARD_COUNT: usize = 168;
 
 const REPLY_AT_STATUS: usize = 0;
 const REPLY_AT_TEXT_LEN: usize = 2;
@@ -182,6 +184,15 @@ pub struct Hello {
     pub wal_sequence_seen: u64,
 }
 
+/// What a peer says beside its [`Hello`]. The first release says none of it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Extension<'a> {
+    /// Where it can be reached; empty if it does not say.
+    pub address: &'a str,
+    /// The shard that it wants, and how many it takes the listener to have.
+    pub target: Option<(u32, u32)>,
+}
+
 impl Hello {
     /// The body of a frame of kind [`KIND_HELLO`](crate::KIND_HELLO).
     ///
@@ -215,14 +226,16 @@ impl Hello {
         bytes
     }
 
-    /// Like [`encode`](Self::encode), with the address at which the dialer says it can be reached. An address that is
-    /// too long is left out.
+    /// Like [`encode`](Self::encode), with an extension. An address that is too long is left out.
     ///
     /// # Panics
     /// Like [`encode`](Self::encode).
     #[must_use]
-    pub fn encode_from(&self, address: &str) -> Vec<u8> {
+    pub fn encode_with(&self, Extension { address, target }: Extension<'_>) -> Vec<u8> {
         let mut bytes = self.encode();
+        let (shard, shard_count) = target.unwrap_or_default();
+        put_u32(&mut bytes, AT_TARGET_SHARD, shard);
+        put_u32(&mut bytes, AT_TARGET_SHARD_COUNT, shard_count);
         if address.len() <= ADDRESS_BYTES_MAX {
             put_u16(&mut bytes, AT_ADDRESS_LEN, address.len() as u16);
             bytes.extend_from_slice(address.as_bytes());
@@ -230,13 +243,17 @@ impl Hello {
         bytes
     }
 
-    /// The address in the body of a legal hello; empty when there is none, as in earlier releases.
+    /// The extension in the body of a legal hello. What makes no sense there counts as not said.
     #[must_use]
-    pub fn address_in(bytes: &[u8]) -> &str {
+    pub fn extension_in(bytes: &[u8]) -> Extension<'_> {
         let at = HELLO_BYTES + usize::from(get_u16(bytes, AT_RULES)) * RULE_BYTES;
         let len = usize::from(get_u16(bytes, AT_ADDRESS_LEN));
         let address = bytes.get(at..at + len).filter(|_| len <= ADDRESS_BYTES_MAX);
-        address.and_then(|address| std::str::from_utf8(address).ok()).unwrap_or("")
+        let (shard, shard_count) = (get_u32(bytes, AT_TARGET_SHARD), get_u32(bytes, AT_TARGET_SHARD_COUNT));
+        Extension {
+            address: address.and_then(|address| std::str::from_utf8(address).ok()).unwrap_or(""),
+            target: (shard < shard_count).then_some((shard, shard_count)),
+        }
     }
 
     /// Reads a body.
@@ -304,7 +321,7 @@ pub enum HelloStatus {
     NewerVersion = 4,
     /// The dialer speaks only older versions.
     OlderVersion = 5,
-    /// The two have different numbers of shards.
+    /// The listener has another number of shards than the dialer expects.
     ShardCountDiffers = 6,
     /// The dialer's boot count went back.
     StaleBoot = 7,

@@ -183,6 +183,10 @@ bugs! {
     EpochsGoBack,
     /// A replica gives up its log for a checkpoint that it does not fetch, since its machine has applied as much.
     AppliedCountsAsDurable,
+    /// Any shard of a node with another number of them is taken for the one that has a group.
+    AnyShardStandsForItsNode,
+    /// A group stays on the shard that it was moved to, where nodes with another number of shards cannot reach it.
+    GuestsStayApart,
 }
 
 #[cfg(feature = "planted")]

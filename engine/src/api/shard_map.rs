@@ -56,6 +56,19 @@ impl ShardMap {
         self.shard(group) == self.shard_of(self.directory(group))
     }
 
+    /// Fails if a node cannot have this many shards once the group is placed. Only the directory's log says whether the node
+    /// has a replica, so the two must be in one log.
+    pub(crate) fn check_with_directory(&self, group: GroupId) -> Result<(), String> {
+        if self.is_with_directory(group) {
+            return Ok(());
+        }
+        Err(format!(
+            "group {group} of the config is placed on nodes, and must stay on the shard of its directory: choose a \
+             number of shards that divides {}",
+            self.first_shards
+        ))
+    }
+
     /// The shard of a home.
     pub(crate) fn shard_of(&self, home: u64) -> usize {
         (home % self.shards) as usize
@@ -65,6 +78,32 @@ impl ShardMap {
     pub(crate) fn directories(&self, shard: usize) -> impl Iterator<Item = u64> + use<> {
         let shards = self.shards;
         (0..self.first_shards).filter(move |directory| directory % shards == shard as u64)
+    }
+}
+
+/// One of a node's shards.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct ShardOf {
+    pub(crate) shard: usize,
+    /// How many the node has.
+    pub(crate) shards: usize,
+}
+
+impl ShardOf {
+    /// Whether some home is on both.
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        let step = self.step(other.shards);
+        self.shard % step == other.shard % step
+    }
+
+    /// The shards of a node with `shards` that overlap this one, in order.
+    pub(crate) fn counterparts(self, shards: usize) -> impl ExactSizeIterator<Item = Self> {
+        let step = self.step(shards);
+        (self.shard % step..shards).step_by(step).map(move |shard| Self { shard, shards })
+    }
+
+    fn step(self, shards: usize) -> usize {
+        divisor(self.shards as u64, shards as u64) as usize
     }
 }
 
@@ -233,9 +272,9 @@ fn fits_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
 
 /// The rules that apply to the homes on a shard.
 pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<ReplicaRule> {
-    let (shard, shards) = (of.0 as u64, of.1 as u64);
-    let shared = |rule: &ReplicaRule| divisor(u64::from(rule.shards), shards);
-    let meets = |rule: &&ReplicaRule| u64::from(rule.shard) % shared(rule) == shard % shared(rule);
+    let own = ShardOf { shard: of.0, shards: of.1 };
+    let meets =
+        |rule: &&ReplicaRule| own.overlaps(ShardOf { shard: rule.shard as usize, shards: rule.shards as usize });
     let from = rules.iter().rposition(|rule| fits_shard(rule, of)).unwrap_or(0);
     rules[from..].iter().filter(meets).copied().collect()
 }
@@ -288,6 +327,17 @@ mod tests {
 
     fn rule(shards: u32, shard: u32, replica: u128) -> ReplicaRule {
         ReplicaRule { shards, shard, replica }
+    }
+
+    #[test]
+    fn counterparts_are_the_shards_with_a_home_in_common() {
+        let all = |shards| (0..shards).map(move |shard| ShardOf { shard, shards });
+        for (own, shards) in (1..=12).flat_map(all).flat_map(|own| (1..=12).map(move |shards| (own, shards))) {
+            let shares =
+                |other: &ShardOf| (own.shard..144).step_by(own.shards).any(|home| home % shards == other.shard);
+            assert!(own.counterparts(shards).eq(all(shards).filter(shares)), "{own:?} and {shards}");
+            assert!(all(shards).all(|other| own.overlaps(other) == shares(&other)));
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use synod_transport::Socket;
 use synod_transport::frame::Decoder;
+use synod_transport::hello::Extension;
 use synod_transport::net::encrypted::TlsStream;
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
@@ -116,9 +117,9 @@ impl Connector {
         let dial = |at, timeout| match &self.tls {
             Some(tls) => {
                 tls.reload();
-                dial_tls(tls, at, &hello, "", timeout)
+                dial_tls(tls, at, &hello, Extension::default(), timeout)
             }
-            None => dial_from(None, at, &hello, "", timeout),
+            None => dial_from(None, at, &hello, Extension::default(), timeout),
         };
         let dialled = hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))?;
         Ok(dialled.map(|(_, socket)| socket))

@@ -499,6 +499,12 @@ impl Directory {
         self.meta().past.iter().find(|past| past.log == log).map(|past| past.end)
     }
 
+    /// Whether a shard's log was begun anew, and so has nothing of an earlier era.
+    pub(crate) fn is_anew(&self, shard: usize) -> bool {
+        let meta = self.meta();
+        meta.renewed.iter().any(|renewed| renewed.replica == meta.logs[shard].log)
+    }
+
     /// Whether a shard's log may be a founder.
     pub(crate) fn is_founder(&self, shard: usize) -> bool {
         let meta = self.meta();
@@ -553,7 +559,7 @@ fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
 }
 
 /// Opens the directory of a stopped node for reading, and keeps other processes out of it. It may be any node of the cluster,
-/// unless `node` names one. Nothing in the directory is changed.
+/// unless `node` names one, which must then have so many shards. Nothing in the directory is changed.
 pub(crate) fn look_into(
     path: &Path,
     (cluster, node, shards): (u128, Option<u64>, usize),
@@ -572,7 +578,7 @@ pub(crate) fn look_into(
     };
     refuse_repaired(path)?;
     let meta = read_meta(path)?;
-    meta.check_owner(path, (cluster, node, Some(shards)))?;
+    meta.check_owner(path, (cluster, node, node.map(|_| shards)))?;
     meta.check_groups(path, groups)?;
     if meta.logs.iter().any(|log| log.aside != 0) {
         return Err(DirectoryError::HalfDone(path.to_owned()));

@@ -7,29 +7,38 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardOf;
+
+/// By this node's shard and the other node: that node's shards, each with a log and a sequence. The last was seen last.
+type Highest = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
 
 /// The table, shared by the node and its shards.
 #[derive(Default, Debug)]
 pub(crate) struct Seen {
-    highest: Mutex<HashMap<(usize, NodeId), (u128, u64)>>,
+    highest: Mutex<Highest>,
 }
 
 impl Seen {
-    /// A vote of a peer's replica has arrived that rests on this sequence of its log.
-    pub(crate) fn note(&self, shard: usize, node: NodeId, replica: u128, sequence: u64) {
+    /// A vote has arrived at a shard that rests on this sequence of a peer's log.
+    pub(crate) fn note(&self, shard: usize, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
         let mut highest = self.highest();
-        let seen = highest.entry((shard, node)).or_insert((replica, sequence));
+        let all = highest.entry((shard, node)).or_default();
+        let before = all.iter().position(|(of, ..)| *of == peer).map(|at| all.remove(at));
         // A new log has sequences of its own.
-        *seen = if seen.0 == replica { (replica, seen.1.max(sequence)) } else { (replica, sequence) };
+        let before = before.filter(|(_, of, _)| *of == log).map_or(0, |(.., sequence)| sequence);
+        all.push((peer, log, before.max(sequence)));
     }
 
-    /// The replica of a peer that was seen last, and up to which sequence.
-    pub(crate) fn of(&self, shard: usize, node: NodeId) -> Option<(u128, u64)> {
-        self.highest().get(&(shard, node)).copied()
+    /// The log of a peer that a shard has seen last, and up to which sequence. If the node had another number of shards
+    /// then, it is a log that the peer's was copied from.
+    pub(crate) fn of(&self, shard: usize, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
+        let highest = self.highest();
+        let (_, log, sequence) = highest.get(&(shard, node))?.iter().rfind(|(of, ..)| of.overlaps(peer))?;
+        Some((*log, *sequence))
     }
 
-    fn highest(&self) -> MutexGuard<'_, HashMap<(usize, NodeId), (u128, u64)>> {
-        // Each change is a single step, so a panicking thread leaves the table consistent.
+    fn highest(&self) -> MutexGuard<'_, Highest> {
+        // No change can panic half way, so the table stays consistent.
         self.highest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -38,15 +47,27 @@ impl Seen {
 mod tests {
     use super::*;
 
+    fn peer(shard: usize, shards: usize) -> (NodeId, ShardOf) {
+        (1, ShardOf { shard, shards })
+    }
+
     #[test]
     fn the_highest_sequence_of_the_latest_log_is_kept() {
+        let (seen, one) = (Seen::default(), peer(0, 1));
+        assert_eq!(seen.of(0, one), None);
+        seen.note(0, one, 7, 5);
+        seen.note(0, one, 7, 3);
+        assert_eq!(seen.of(0, one), Some((7, 5)));
+        seen.note(0, one, 8, 2);
+        assert_eq!(seen.of(0, one), Some((8, 2)));
+        assert_eq!((seen.of(1, one), seen.of(0, (2, one.1))), (None, None));
+    }
+
+    #[test]
+    fn a_copied_log_is_told_to_each_shard_that_has_a_part_of_it_until_that_votes() {
         let seen = Seen::default();
-        assert_eq!(seen.of(0, 1), None);
-        seen.note(0, 1, 7, 5);
-        seen.note(0, 1, 7, 3);
-        assert_eq!(seen.of(0, 1), Some((7, 5)));
-        seen.note(0, 1, 8, 2);
-        assert_eq!(seen.of(0, 1), Some((8, 2)));
-        assert_eq!((seen.of(1, 1), seen.of(0, 2)), (None, None));
+        seen.note(0, peer(0, 2), 7, 5);
+        seen.note(0, peer(2, 4), 8, 1);
+        assert_eq!([0, 1, 2].map(|shard| seen.of(0, peer(shard, 4))), [Some((7, 5)), None, Some((8, 1))]);
     }
 }

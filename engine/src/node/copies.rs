@@ -28,7 +28,7 @@ impl Shared {
             return Ok(());
         }
         let probe = client_hello(self.cluster, node, 0, self.config.shards);
-        match self.dial(member.address, &probe, PROBE_TIMEOUT) {
+        match self.dial(member.address, &probe, None, PROBE_TIMEOUT) {
             Ok(Ok((answer, _))) if is_newer(answer.incarnation, answer.boot) => Err(Refusal {
                 status: HelloStatus::Duplicate,
                 text: format!(

@@ -6,13 +6,14 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use crate::api::outcome::NodeId;
+use crate::node::pairs::Pair;
 
 /// What a dialer learns about the connections to its peer.
 pub(crate) enum News {
-    /// This shard has a connection, no matter who dialled.
-    Connected(usize),
-    /// This shard has lost its connection, for this reason.
-    Broken(usize, String),
+    /// These shards have a connection, no matter who dialled.
+    Connected(Pair),
+    /// They have lost their connection, for this reason.
+    Broken(Pair, String),
     /// Whether this shard has a use for a connection. At first it has.
     Needed(usize, bool),
     /// The peer has dialled, and said at which address it can be dialled itself.

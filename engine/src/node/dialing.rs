@@ -5,14 +5,14 @@
 //! be the only one that knows the other's address. A connection serves both directions, and a newer one replaces the previous
 //! one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use synod_transport::hello::{
-    Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_answer,
+    Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_answer,
 };
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::net::socket::Socket;
@@ -20,6 +20,7 @@ use synod_transport::peer::Backoff;
 
 use super::{PeerSaid, Shared};
 use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardOf;
 use crate::client::client_hello;
 use crate::client::log_requests::PeerInfo;
 use crate::clock::{now_ns, time_text};
@@ -29,6 +30,7 @@ use crate::config::introductions::canonical;
 use crate::data_dir::peers::Said;
 use crate::node::dialers::News;
 use crate::node::mailbox::{Mail, Post};
+use crate::node::pairs::Pair;
 use crate::node::peer_watch::{Line, Watch};
 use crate::shard::links::PeerHello;
 
@@ -41,8 +43,10 @@ const YIELD_NS: u64 = 3_000_000_000;
 
 /// The connections of all shards to one peer.
 struct Links {
-    /// For each shard, since when it has a connection.
-    up_ns: Vec<Option<u64>>,
+    /// How many shards the peer has, as far as is known.
+    shards: usize,
+    /// The connections, each with since when it is up.
+    up_ns: BTreeMap<Pair, u64>,
     /// For each shard, whether it has a use for one.
     needed: Vec<bool>,
     /// When to dial for the first shard without one.
@@ -53,13 +57,14 @@ struct Links {
 }
 
 impl Links {
-    fn connected(&mut self, shard: usize, now_ns: u64) {
-        self.up_ns[shard].get_or_insert(now_ns);
+    fn connected(&mut self, pair: Pair, now_ns: u64) {
+        self.shards = pair.peer.shards;
+        self.up_ns.entry(pair).or_insert(now_ns);
     }
 
-    fn broken(&mut self, shard: usize, now_ns: u64) {
+    fn broken(&mut self, pair: Pair, now_ns: u64) {
         let waits = self.down().is_some();
-        let Some(since_ns) = self.up_ns[shard].take() else { return };
+        let Some(since_ns) = self.up_ns.remove(&pair) else { return };
         if !waits {
             // A peer that accepts us and drops us at once must not be dialled in a tight loop.
             self.backoff.lived((now_ns - since_ns) / 1000);
@@ -72,9 +77,9 @@ impl Links {
         self.dial_ns = from_ns + 1000 * self.backoff.next_pause_us();
     }
 
-    /// The first shard that needs a connection and has none.
-    fn down(&self) -> Option<usize> {
-        self.up_ns.iter().zip(&self.needed).position(|(up_ns, needed)| up_ns.is_none() && *needed)
+    /// The first pair that needs a connection and has none.
+    fn down(&self) -> Option<Pair> {
+        Pair::all(self.needed.len(), self.shards).find(|pair| self.needed[pair.own] && !self.up_ns.contains_key(pair))
     }
 }
 
@@ -84,7 +89,8 @@ impl Shared {
         let mut watch = Watch::new(now_ns());
         let yields = self.config.node < node;
         let mut links = Links {
-            up_ns: vec![None; posts.len()],
+            shards: posts.len(),
+            up_ns: BTreeMap::new(),
             needed: vec![true; posts.len()],
             dial_ns: now_ns() + if yields { YIELD_NS } else { 0 },
             backoff: Backoff::new(self.config.node << 32 | node),
@@ -99,16 +105,16 @@ impl Shared {
                 None => news.recv().map_err(RecvTimeoutError::from),
             };
             match heard {
-                Ok(News::Connected(shard)) => {
-                    links.connected(shard, now_ns());
+                Ok(News::Connected(pair)) => {
+                    links.connected(pair, now_ns());
                     if self.config.udp_lane {
                         // Datagrams will need the address, and no shard may wait for a lookup.
                         let _ = hosts::resolve(self.address_of(node), DIAL_TIMEOUT);
                     }
                 }
-                Ok(News::Broken(shard, why)) => {
-                    links.broken(shard, now_ns());
-                    if links.needed[shard] {
+                Ok(News::Broken(pair, why)) => {
+                    links.broken(pair, now_ns());
+                    if links.needed[pair.own] {
                         watch.lost(now_ns(), why);
                     }
                 }
@@ -127,9 +133,15 @@ impl Shared {
                 Ok(News::Says(_)) => {}
                 Ok(News::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
-                    if let Some(shard) = links.down().filter(|_| links.dial_ns <= now_ns()) {
-                        match self.connect(node, shard, posts) {
-                            Ok(()) => links.connected(shard, now_ns()),
+                    if let Some(pair) = links.down().filter(|_| links.dial_ns <= now_ns()) {
+                        match self.connect(node, pair, posts) {
+                            Ok(()) => links.connected(pair, now_ns()),
+                            Err(DialFailure::OtherShards(shards)) => {
+                                // One that names another number each time must not be dialled in a tight loop.
+                                links.backoff.reset();
+                                links.pause(now_ns());
+                                links.shards = shards;
+                            }
                             Err(failure) => {
                                 links.pause(now_ns());
                                 watch.failed(failure.to_string(), matches!(failure, DialFailure::Refused(_)));
@@ -193,7 +205,7 @@ impl Shared {
         }
         // A node may have several addresses, and each node may know it by another one.
         let hello = client_hello(self.cluster, node, 0, self.config.shards);
-        let reason = match self.dial(address, &hello, DIAL_TIMEOUT) {
+        let reason = match self.dial(address, &hello, None, DIAL_TIMEOUT) {
             Ok(Ok(_)) => return,
             Ok(Err(DialError::Refused { reply, .. })) if reply.status == HelloStatus::Busy => return,
             Ok(Err(error)) => error.to_string(),
@@ -241,42 +253,51 @@ impl Shared {
         }
     }
 
-    /// Connects a shard to the same shard of a peer.
-    fn connect(&self, node: NodeId, shard: usize, posts: &[Post]) -> Result<(), DialFailure> {
+    /// Connects a shard to one of a peer's.
+    fn connect(&self, node: NodeId, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
         // The peer may have moved.
-        let (peer, stream) = self.dial_shard(node, self.address_of(node), shard, posts)?;
+        let (peer, stream) = self.dial_shard(node, self.address_of(node), pair, posts)?;
         let full = |_| DialFailure::NotNow("this node has too much to do to take the connection".into());
-        posts[shard].send(Mail::Peer { node, stream, peer }).map_err(full)
+        posts[pair.own].send(Mail::Peer { node, stream, peer }).map_err(full)
     }
 
-    /// Dials a node. The outer error means that its name leads nowhere.
+    /// Dials a node, and as a peer one of its shards. The outer error means that its name leads nowhere.
     pub(super) fn dial(
         &self,
         address: SocketAddr,
         hello: &Hello,
+        target: Option<ShardOf>,
         timeout: Duration,
     ) -> io::Result<Result<(HelloReply, Socket), DialError>> {
         let (transport, own) = (self.transport.as_deref(), self.own_address());
+        let extension = Extension { address: &own, target: target.map(|of| (of.shard as u32, of.shards as u32)) };
         let dial = |at, timeout| match &self.tls {
-            Some(tls) => dial_tls(tls, at, hello, &own, timeout),
-            None => dial_from(transport, at, hello, &own, timeout),
+            Some(tls) => dial_tls(tls, at, hello, extension, timeout),
+            None => dial_from(transport, at, hello, extension, timeout),
         };
         hosts::dial_each(address, timeout, |at| self.config.allows(at), dial)
     }
 
-    /// Connects a shard to the same shard of a peer. At their first contact the two introduce themselves first.
+    /// Shakes hands with a peer. At their first contact the two introduce themselves first.
     fn dial_shard(
         &self,
         node: NodeId,
         address: SocketAddr,
-        shard: usize,
+        pair: Pair,
         posts: &[Post],
     ) -> Result<(PeerHello, Socket), DialFailure> {
         for _ in 0..GREETINGS_MAX {
-            let hello = self.hello(node, shard);
-            let (answer, stream) = match self.dial(address, &hello, DIAL_TIMEOUT)? {
+            let hello = self.hello(node, pair);
+            let (answer, stream) = match self.dial(address, &hello, Some(pair.peer), DIAL_TIMEOUT)? {
                 Ok((answer, stream)) => (answer, Some(stream)),
                 Err(DialError::Refused { reply, .. }) if reply.status == HelloStatus::Greeted => (*reply, None),
+                Err(DialError::Refused { reply, .. })
+                    if reply.status == HelloStatus::ShardCountDiffers
+                        && reply.shard_count as usize != pair.peer.shards =>
+                {
+                    Pair::check_counts(posts.len(), reply.shard_count as usize)?;
+                    return Err(DialFailure::OtherShards(reply.shard_count as usize));
+                }
                 Err(error) => {
                     // If two directories do not belong together, this node knows which one is out of place.
                     if let DialError::Refused { reply, .. } = &error
@@ -287,6 +308,10 @@ impl Shared {
                     return Err(error.into());
                 }
             };
+            // The first release ignores which shard is asked for.
+            if answer.shard_count as usize != pair.peer.shards {
+                return Err(DialFailure::OtherShards(posts.len()));
+            }
             let said = Said {
                 node,
                 incarnation: answer.incarnation,
@@ -296,8 +321,9 @@ impl Shared {
                 knows: answer.target_replica,
             };
             let founding = self.peers.founding();
-            let met = self.peers.meet(&self.me(shard), &said, |known| judge_answer(&answer, node, founding, known))?;
-            self.found(shard, met, posts);
+            let met =
+                self.peers.meet(&self.me(pair.own), &said, |known| judge_answer(&answer, node, founding, known))?;
+            self.found(pair.own, met, posts);
             if let Some(stream) = stream {
                 let said = PeerSaid {
                     boot: answer.boot,
@@ -306,15 +332,15 @@ impl Shared {
                     seen_log: answer.seen_replica,
                     seen: answer.wal_sequence_seen,
                 };
-                return Ok((self.peer_hello(shard, said), stream));
+                return Ok((self.peer_hello(pair, said), stream));
             }
         }
         Err(DialFailure::NotNow(format!("node {node} greets this node again and again")))
     }
 
-    fn hello(&self, node: NodeId, shard: usize) -> Hello {
+    fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
         let me = self.me(shard);
-        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, node).unwrap_or_default();
+        let (seen_replica, wal_sequence_seen) = self.seen.of(shard, (node, peer)).unwrap_or_default();
         Hello {
             role: Role::Peer,
             version_min: PROTOCOL_VERSION_MIN,
@@ -355,6 +381,9 @@ enum DialFailure {
     /// It may work later.
     #[error("{0}")]
     NotNow(String),
+    /// The peer has this many shards.
+    #[error("it has {0} shards")]
+    OtherShards(usize),
 }
 
 impl From<DialError> for DialFailure {

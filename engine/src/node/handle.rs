@@ -420,7 +420,7 @@ impl Handle {
     /// the group by itself, with all its data. Meanwhile the group is unavailable on that node, for as long as it takes to
     /// copy its part of the log. See [`Handle::shard_of`] and [`Event::GroupMoved`](crate::Event::GroupMoved). Ask the same
     /// node as for [`Handle::create_group`]. A group that is [placed on nodes](crate::placement) stays on its default shard,
-    /// and gives [`GroupError::Busy`].
+    /// and gives [`GroupError::Busy`]. So does every group while nodes have different numbers of shards.
     pub fn place_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Place(group, shard), timeout)
     }

@@ -26,7 +26,7 @@ use synod_wal::ops::DiskOp;
 
 use crate::api::outcome::{NodeId, Outcome};
 use crate::api::reads::ReadError;
-use crate::api::shard_map::Target;
+use crate::api::shard_map::{ShardOf, Target};
 use crate::checkpoint::store::Store;
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::placement;
@@ -38,6 +38,7 @@ use crate::node::dialers::News;
 use crate::node::handover::Handover;
 use crate::node::introductions::{Introducer, Introducing, Question};
 use crate::node::mailbox::{Mail, Mailbox, Post};
+use crate::node::pairs::Pair;
 use crate::random::random_u128;
 use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
 use crate::shard::group::Reply;
@@ -278,8 +279,8 @@ impl Signal {
 /// One connection: a peer's, or a client's.
 struct Link {
     connection: Rc<Connection>,
-    /// The peer's node; `None`: a client.
-    node: Option<u64>,
+    /// The peer's node and shard; `None`: a client.
+    peer: Option<(NodeId, ShardOf)>,
     /// Its certificate, if there is TLS.
     proof: Option<Proof>,
     /// The socket did not take everything, so the writer task continues.
@@ -587,8 +588,8 @@ impl Driver {
             Ok(connection) => connection,
             Err(error) => {
                 tracing::warn!(%error, "a new connection is lost");
-                if let Some((node, _)) = peer {
-                    self.tell_dialer(node, |shard| News::Broken(shard, error.to_string()));
+                if let Some((node, hello)) = peer {
+                    self.tell_dialer((node, hello.shard), |pair| News::Broken(pair, error.to_string()));
                 }
                 return;
             }
@@ -596,7 +597,7 @@ impl Driver {
         let id = self.next_link.replace(self.next_link.get() + 1);
         let link = Rc::new(Link {
             connection,
-            node: peer.as_ref().map(|(node, _)| *node),
+            peer: peer.as_ref().map(|(node, hello)| (*node, hello.shard)),
             proof,
             blocked: Cell::new(false),
             write: Signal::default(),
@@ -605,7 +606,7 @@ impl Driver {
         let (mut old, mut refused) = (None, false);
         self.event(|shard| match peer {
             Some((node, hello)) => {
-                old = shard.peers.iter().find(|p| p.node == node).and_then(|p| p.connection);
+                old = shard.peers_on(node).find(|p| p.shard == Some(hello.shard)).and_then(|p| p.connection);
                 shard.peer_connected(node, id, hello);
             }
             None => refused = !shard.clients.add(id, access),
@@ -621,8 +622,8 @@ impl Driver {
             old.write.set();
         }
         self.links.borrow_mut().insert(id, Rc::clone(&link));
-        if let Some(node) = link.node {
-            self.tell_dialer(node, News::Connected);
+        if let Some(peer) = link.peer {
+            self.tell_dialer(peer, News::Connected);
         }
         self.spawner.spawn(Rc::clone(self).read(id, Rc::clone(&link)));
         self.spawner.spawn(Rc::clone(self).write(id, link));
@@ -638,7 +639,7 @@ impl Driver {
     }
 
     async fn read(self: Rc<Self>, id: u64, link: Rc<Link>) {
-        let mut decoder = match link.node {
+        let mut decoder = match link.peer {
             Some(_) => Decoder::new(),
             None => Decoder::with_body_bytes_max(CLIENT_BODY_BYTES_MAX),
         };
@@ -659,7 +660,7 @@ impl Driver {
             let bad = self.event(|shard| {
                 loop {
                     match decoder.next() {
-                        Ok(Some(frame)) if link.node.is_some() => {
+                        Ok(Some(frame)) if link.peer.is_some() => {
                             shard.on_peer_frame(id, frame.header.kind, frame.body);
                         }
                         Ok(Some(frame)) => shard.on_client_frame(id, frame.header.kind, frame.header.tag, frame.body),
@@ -669,7 +670,7 @@ impl Driver {
                 }
             });
             if let Some(error) = bad {
-                if link.node.is_none() {
+                if link.peer.is_none() {
                     tracing::warn!(connection = id, %error, "a client sent no frame: closing its connection");
                 }
                 break format!("it sent no frame: {error}");
@@ -725,14 +726,14 @@ impl Driver {
             shard.disconnected(id);
             fault
         });
-        if let Some(node) = link.node {
-            self.tell_dialer(node, |shard| News::Broken(shard, fault.unwrap_or(why).to_owned()));
+        if let Some(peer) = link.peer {
+            self.tell_dialer(peer, |pair| News::Broken(pair, fault.unwrap_or(why).to_owned()));
         }
     }
 
-    fn tell_dialer(&self, node: NodeId, news: impl FnOnce(usize) -> News) {
-        let shard = self.shard.borrow().shard_number();
-        (self.peers)(node, news(shard));
+    fn tell_dialer(&self, (node, peer): (NodeId, ShardOf), news: impl FnOnce(Pair) -> News) {
+        let own = self.shard.borrow().shard_number();
+        (self.peers)(node, news(Pair { own, peer }));
     }
 
     fn close(&self) {

@@ -181,8 +181,7 @@ impl Shard {
             return;
         }
         // This node's log ends with the offer. What the machine has applied counts only if a restart finds it without the log.
-        let durable =
-            group.machine.as_ref().map_or(0, |machine| machine.durable_index()).max(group.checkpoints.index());
+        let durable = group.restored_index();
         let needs = group.machine_next <= offer.index() || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
         if !group.checkpoints.taken || !needs {
             // The entries' effects are not needed, or are already there, or cannot be taken over.
@@ -457,10 +456,12 @@ impl Shard {
         self.checkpoints.transfers.fetching.append(&mut fetching);
         if now_ns >= self.checkpoints.transfers.want_ns && !self.peers.is_empty() {
             self.checkpoints.transfers.want_ns = now_ns + WANT_NS;
-            let peer = self.checkpoints.transfers.want_peer % self.peers.len();
-            self.checkpoints.transfers.want_peer = peer + 1;
+            let node = self.checkpoints.transfers.want_peer % self.nodes.len();
+            self.checkpoints.transfers.want_peer = node + 1;
             for at in 0..self.groups.len() as u32 {
-                if self.groups[at as usize].checkpoints.lacks && self.shares(at, peer) {
+                if self.groups[at as usize].checkpoints.lacks
+                    && let Some(peer) = self.counterpart(at, node).filter(|peer| self.shares(at, *peer))
+                {
                     self.send_checkpoint(at, peer, &CheckpointMessage::Want);
                 }
             }

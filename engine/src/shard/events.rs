@@ -82,7 +82,7 @@ pub enum Event {
         /// The shard that it is on now.
         shard: usize,
     },
-    /// A shard has connected to its counterpart on another node for the first time, or hears from it again after
+    /// A shard has connected to its counterparts on another node for the first time, or hears from them again after
     /// [`PeerLost`](Event::PeerLost).
     PeerConnected {
         /// The shard.

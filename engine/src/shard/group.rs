@@ -479,14 +479,17 @@ impl Group {
         self.indexes.front().map_or(self.apply.next_index, |(_, index)| *index)
     }
 
+    /// The last index that a restart finds without the log: in the machine, or in a checkpoint.
+    pub(crate) fn restored_index(&self) -> u64 {
+        self.machine.as_ref().map_or(0, |machine| machine.durable_index()).max(self.checkpoints.index())
+    }
+
     /// The last slot whose entries the local consumers no longer need.
     pub(crate) fn consumed(&self) -> Slot {
         match &self.machine {
             None if !self.checkpoints.away => self.apply.slot,
-            machine => {
-                let durable = machine.as_ref().map_or(0, |machine| machine.durable_index());
-                // After a restart, what a checkpoint covers is available again.
-                let mut next = durable.max(self.checkpoints.index()) + 1;
+            _ => {
+                let mut next = self.restored_index() + 1;
                 if self.machine_next >= self.first_index() {
                     // What the machine is being fed from the log is needed until it has it, whatever a restart would restore.
                     next = next.min(self.machine_next);

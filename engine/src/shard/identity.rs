@@ -26,7 +26,7 @@ impl Shard {
     /// How a group addresses the replica that a peer's connection belongs to.
     pub(super) fn address(&self, at: u32, peer: usize) -> MemberId {
         let configuration = self.groups[at as usize].replica.configuration();
-        configuration.member_of(self.replica_of(at, peer)).unwrap_or_else(|| MemberId::learner(peer))
+        configuration.member_of(self.replica_of(at, peer)).unwrap_or_else(|| MemberId::learner(self.peers[peer].place))
     }
 
     /// Which replica a group is in the log that a peer's connection belongs to.
@@ -37,6 +37,9 @@ impl Shard {
     /// Like [`Shard::replica_of`]. A guest's replica is unknown until the peer has announced it: the rules cover only groups at
     /// home here.
     pub(super) fn replica_on(&self, at: u32, peer: &Peer) -> ReplicaId {
+        if !self.is_counterpart(at, peer) {
+            return ReplicaId(0);
+        }
         let GroupNames { uid, home, .. } = self.groups[at as usize].names;
         let by_rule = || if self.shard_map.shard_of(home) == self.shard.0 { peer.names.of(home) } else { 0 };
         replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
@@ -49,16 +52,11 @@ impl Shard {
 
     /// The peer that a group addresses as `member`, if its connection belongs to exactly that replica.
     pub(super) fn peer_of(&self, at: u32, member: MemberId) -> Option<usize> {
-        if let Some(peer) = member.learner_peer() {
-            return (peer < self.peers.len()).then_some(peer);
+        if let Some(place) = member.learner_peer() {
+            return self.counterpart(at, place);
         }
         let voter = self.groups[at as usize].replica.voter(member)?;
-        self.peer_on(voter.node).filter(|peer| self.replica_of(at, *peer) == voter.replica)
-    }
-
-    /// The place of another node among the peers.
-    pub(crate) fn peer_on(&self, node: u64) -> Option<usize> {
-        self.by_node.get(&node).copied()
+        self.peer_on(at, voter.node).filter(|peer| self.replica_of(at, *peer) == voter.replica)
     }
 
     /// The founders of one of the cluster's first shards are known: the first voters of all its groups, this node's first
@@ -115,7 +113,7 @@ impl Shard {
     /// A peer's replica without a vote has caught up with this leader. It gets the vote of the replica that its node had
     /// before, which no longer exists.
     pub(super) fn give_vote(&mut self, at: u32, learner: MemberId) {
-        let Some(place) = learner.learner_peer().filter(|peer| *peer < self.peers.len()) else { return };
+        let Some(place) = learner.learner_peer().and_then(|node| self.counterpart(at, node)) else { return };
         if !self.is_current(at, place) {
             return;
         }

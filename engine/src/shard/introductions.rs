@@ -4,7 +4,6 @@
 //! as with any peer, the groups' configurations say whether the replicas of a new one vote.
 
 use super::elections::early_tries;
-use super::links::Peer;
 use super::support::Granted;
 use super::{Notice, Shard};
 use crate::api::outcome::NodeId;
@@ -63,8 +62,7 @@ impl Shard {
         config.members.push(Member { node, address });
         // Epochs of different processes must differ.
         let granted = Granted::starting_at(self.draw(0..u64::MAX));
-        self.by_node.insert(node, self.peers.len());
-        self.peers.push(Peer::new(node, granted));
+        self.add_node(node, granted);
     }
 
     /// There are more peers than before: replicas without a vote may ask them, and some may be better leaders.
@@ -73,9 +71,8 @@ impl Shard {
             if self.is_gone(at) {
                 continue;
             }
-            let peers = self.peers.len();
             let group = &mut self.groups[at as usize];
-            group.replica.peers_grew(peers);
+            group.replica.peers_grew(self.nodes.len());
             let (id, config) = (group.names.id, &self.made.maker.config);
             if group.kind.is_visible() {
                 group.preferred = config.preferred(id);

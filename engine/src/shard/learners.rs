@@ -23,7 +23,7 @@ impl Shard {
         !group.replica.votes()
             && is_settled
             && !is_awaited
-            && usize::from(group.asking.in_vain) >= self.peers.len().min(VOTERS_MAX)
+            && usize::from(group.asking.in_vain) >= self.nodes.len().min(VOTERS_MAX)
     }
 
     /// The leader tells all replicas without a vote how far it has got.
@@ -33,7 +33,7 @@ impl Shard {
         }
         for peer in 0..self.peers.len() {
             let to = self.address(at, peer);
-            if to.learner_peer().is_some() && self.peers[peer].connection.is_some() {
+            if to.learner_peer().is_some() && self.peers[peer].connection.is_some() && self.shares(at, peer) {
                 let message = self.groups[at as usize].replica.behind_message();
                 self.send_message(at, to, &message);
             }

@@ -10,7 +10,7 @@ use synod_wal::frame::SharedFrame;
 use super::lane::PeerLane;
 use super::support::{Granted, Support};
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
-use crate::api::shard_map::Names;
+use crate::api::shard_map::{Names, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
 
@@ -49,6 +49,10 @@ pub(crate) type Outgoing = Outbox<FrameRef>;
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) node: u64,
+    /// The node's place among the other nodes.
+    pub(crate) place: usize,
+    /// Which of the node's shards it is; none if it is left over from another number of them.
+    pub(crate) shard: Option<ShardOf>,
     /// The id of the log that the connection belongs to; 0 before the first.
     pub(crate) log: u128,
     /// Which replicas the groups in that log are.
@@ -110,6 +114,7 @@ pub(crate) struct Peer {
 /// What a peer said about its shard in the handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PeerHello {
+    pub(crate) shard: ShardOf,
     /// Identifies the start of its process.
     pub(crate) boot: u64,
     /// The id of its log.
@@ -124,9 +129,11 @@ pub(crate) struct PeerHello {
 }
 
 impl Peer {
-    pub(crate) fn new(node: u64, granted: Granted) -> Self {
+    pub(crate) fn new((node, place): (u64, usize), shard: ShardOf, granted: Granted) -> Self {
         Self {
             node,
+            place,
+            shard: Some(shard),
             log: 0,
             names: Names::all(0),
             stays: FxHashMap::default(),
@@ -295,7 +302,7 @@ mod tests {
     #[test]
     fn acknowledgements_of_very_many_groups_take_several_frames() {
         const GROUPS: u128 = 50_000;
-        let mut peer = Peer::new(2, Granted::starting_at(7));
+        let mut peer = Peer::new((2, 0), ShardOf { shard: 0, shards: 1 }, Granted::starting_at(7));
         peer.connection = Some(1);
         let ballot = Ballot { round: 1, member: MemberId(1) };
         for uid in 0..GROUPS {

@@ -611,6 +611,12 @@ impl Shard {
             GroupChange::Place(_, shard) if shard >= self.shard.1 => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.shard.1 });
             }
+            // Those nodes would not reach it.
+            GroupChange::Place(_, shard)
+                if shard != self.shard_map.shard(id) && self.other_sizes().next().is_some() =>
+            {
+                return Err(GroupError::Busy);
+            }
             GroupChange::Create(..) | GroupChange::Drop(_) | GroupChange::Place(..) => {}
         }
         let number = self.shard_map.directory(id);

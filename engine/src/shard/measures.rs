@@ -6,6 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 use super::Shard;
+use super::links::Peer;
 use crate::api::outcome::{ProposeError, Rejection};
 use crate::metrics::histogram;
 use crate::monitoring::{GroupMetrics, GroupState, ShardMetrics};
@@ -55,7 +56,7 @@ impl Measures {
 impl Shard {
     /// Only copies: buckets and text are made on the caller's thread.
     pub(super) fn metrics(&self, each_group: bool) -> ShardMetrics {
-        let connected = self.peers.iter().filter(|peer| peer.is_up());
+        let connected = self.peers.iter().filter(|peer| peer.is_up() && self.peers_on(peer.node).all(Peer::is_up));
         let mut metrics = ShardMetrics {
             shard: self.shard.0,
             phases: self.phases.clone(),

@@ -100,7 +100,7 @@ impl Shard {
         if group.change.is_some() {
             return Err(MembershipError::Busy);
         }
-        let unknown = |node: &u64| *node != self.node && self.peers.iter().all(|peer| peer.node != *node);
+        let unknown = |node: &u64| *node != self.node && self.nodes.place(*node).is_none();
         if let Some(node) = change.node().filter(unknown) {
             return Err(MembershipError::UnknownNode(node));
         }
@@ -206,11 +206,7 @@ impl Shard {
     pub(super) fn reachable(&self, at: u32, configuration: &Configuration) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
             let lately = |peer: &Peer| self.now_ns < peer.answered_ns + QUORUM_LOST_NS;
-            node == self.node
-                || self
-                    .peers
-                    .iter()
-                    .any(|peer| peer.node == node && self.replica_on(at, peer) == replica && lately(peer))
+            node == self.node || self.peers_on(node).any(|peer| self.replica_on(at, peer) == replica && lately(peer))
         };
         configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()
     }
@@ -326,7 +322,7 @@ impl Shard {
                 let (change, configuration) = (pending.change, governing.clone());
                 Some(Err(match change {
                     MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
-                        let peer = self.peers.iter().find(|peer| peer.node == node);
+                        let peer = self.counterparts(at).find(|peer| peer.node == node);
                         let next = peer.and_then(|peer| configuration.add(node, self.replica_on(at, peer)));
                         match next.filter(|next| self.reachable(at, next) > self.reachable(at, &configuration)) {
                             Some(next) if !self.works(at, &next) => self.too_few(at, &next),

@@ -17,7 +17,7 @@
 //! shard that has the group, and hears from there once the group's last slot is chosen. When such a group was moved and is
 //! gone, its entry in `meta` is deleted too.
 //!
-//! Connections join only shards of the same number, so for a moment the nodes that have moved a group and those that have not
+//! A connection serves the groups that both its shards have, so for a moment the nodes that have moved a group and those that have not
 //! cannot reach each other in it. A guest's replica is announced over each connection (`NAMED`), since the handshake's rules
 //! for its shard do not apply to it.
 //!
@@ -49,7 +49,7 @@ use crate::codec::wire;
 use crate::data_dir::meta::Noted;
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
-use crate::state::directory::{Birth, PlacedGroup};
+use crate::state::directory::{Birth, On, Order, PlacedGroup};
 
 mod arrive;
 mod depart;
@@ -240,6 +240,7 @@ impl Shard {
         self.moves.look_due_ns = self.now_ns + LOOK_NS;
         self.made.follow_again();
         self.forget_moves();
+        self.call_guests_home();
         let mut orders = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Directory) {
             for PlacedGroup { id, made, on } in group.apply.directory.placed() {
@@ -264,6 +265,32 @@ impl Shard {
         }
         for (to, order) in orders {
             self.send_pass(to, order);
+        }
+    }
+
+    /// Nodes with different numbers of shards meet a group only at its home. So a directory's leader that sees such a node
+    /// orders all groups home, in the log: nodes that do not see it must follow too.
+    fn call_guests_home(&mut self) {
+        if self.other_sizes().next().is_none() || is(Bug::GuestsStayApart) {
+            return;
+        }
+        let shard_map = self.shard_map;
+        let order = |PlacedGroup { id, made, on: now }| {
+            let on = On { shard: (shard_map.home(id) % u64::from(now.shards)) as u16, ..now };
+            (on != now).then_some(if made == Slot::ZERO {
+                Order::Place { id, on }
+            } else {
+                Order::PlaceMade { made, on }
+            })
+        };
+        for number in shard_map.directories(self.shard.0) {
+            let at = self.made.directory(number).expect("it is one of this shard's");
+            let directory = &self.groups[at as usize];
+            if directory.replica.epoch().is_some() && !directory.under_way().proposals {
+                let orders: Vec<Order> = directory.apply.directory.placed().filter_map(order).collect();
+                // What is refused is ordered again at the next look.
+                let _ = orders.into_iter().try_for_each(|order| self.propose_order(at, order, drop));
+            }
         }
     }
 
@@ -420,8 +447,7 @@ impl Shard {
         change(&mut self.peers[peer]);
         if let (Some(at), Some(before)) = (at, before) {
             self.groups[at as usize].replica.disconnected(before);
-            let member = self.address(at, peer);
-            self.act(at, &[], |r, out| r.connected(member, out));
+            self.connect(at, peer);
         }
     }
 }

@@ -33,7 +33,7 @@ impl Shard {
     /// know of votes that this log has lost.
     pub(super) fn may_vote(&mut self) -> bool {
         let Some(from) = self.own_log.votes_from_ns else { return true };
-        if self.now_ns >= from || self.peers.iter().all(|peer| peer.met) {
+        if self.now_ns >= from || self.peers.iter().all(|peer| peer.met || peer.shard.is_none()) {
             self.own_log.votes_from_ns = None;
         }
         self.own_log.votes_from_ns.is_none()
@@ -72,9 +72,9 @@ impl Shard {
     /// A peer's votes rest on its log up to `log_end`: that log must never come back shorter.
     pub(super) fn note_log_end(&mut self, peer: usize, log_end: u64) {
         let peer = &mut self.peers[peer];
-        if log_end > peer.log_end {
+        if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
             peer.log_end = log_end;
-            self.seen.note(self.shard.0, peer.node, peer.log, log_end);
+            self.seen.note(self.shard.0, (peer.node, shard), peer.log, log_end);
         }
     }
 

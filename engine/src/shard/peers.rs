@@ -18,8 +18,8 @@ const PEER_BROKEN_NS: u64 = 100_000_000;
 impl Shard {
     /// A connection to a peer's shard is up.
     pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, peer: PeerHello) {
-        let Some(at) = self.peers.iter().position(|p| p.node == node) else { return };
-        let PeerHello { boot, log, names, seen, lost } = peer;
+        let PeerHello { shard, boot, log, names, seen, lost } = peer;
+        let Some(at) = self.peer_for(node, shard) else { return self.notices.push(Notice::Close(connection)) };
         // A directory that replaces a lost one counts its starts anew, so it may be at the same one.
         let is_known = self.peers[at].boot != 0;
         if is_known && (self.peers[at].boot, self.peers[at].log) != (boot, log) {
@@ -50,9 +50,14 @@ impl Shard {
         self.greet(at);
         self.send_names(at);
         self.send_introductions(at);
-        for group in 0..self.groups.len() as u32 {
-            let member = self.address(group, at);
-            self.act(group, &[], |r, out| r.connected(member, out));
+        (0..self.groups.len() as u32).for_each(|group| self.connect(group, at));
+    }
+
+    /// Tells a group that what it sends to this peer arrives.
+    pub(super) fn connect(&mut self, at: u32, peer: usize) {
+        if self.is_counterpart(at, &self.peers[peer]) {
+            let member = self.address(at, peer);
+            self.act(at, &[], |r, out| r.connected(member, out));
         }
     }
 
@@ -60,8 +65,7 @@ impl Shard {
     pub(super) fn connect_group(&mut self, at: u32) {
         for peer in 0..self.peers.len() {
             if self.peers[peer].connection.is_some() {
-                let member = self.address(at, peer);
-                self.act(at, &[], |r, out| r.connected(member, out));
+                self.connect(at, peer);
             }
         }
     }
@@ -90,17 +94,19 @@ impl Shard {
     pub(super) fn peer_lives(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         let node = peer.node;
-        if std::mem::take(&mut peer.lost) || !peer.met {
+        let is_news = std::mem::take(&mut peer.lost) || !peer.met;
+        if is_news && self.peers_on(node).all(|peer| !peer.lost) {
             self.tell_event(Event::PeerConnected { shard: self.shard.0, node });
         }
     }
 
     /// A peer is silent: it counts as gone.
-    fn lose_peer(&mut self, at: usize) {
+    pub(super) fn lose_peer(&mut self, at: usize) {
         mark(Mark::PeerLost);
+        let was_whole = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
         self.peers[at].lost = true;
         self.peers[at].well_ns = self.now_ns;
-        if self.peers[at].met && self.peers[at].needed {
+        if was_whole && self.peers[at].met && self.peers[at].needed {
             self.tell_event(Event::PeerLost { shard: self.shard.0, node: self.peers[at].node });
         }
         self.peer_lost(at);

@@ -90,9 +90,10 @@ impl Shard {
     /// Whether a peer has a replica of a group, as far as is known here. Others get no message about it.
     pub(super) fn shares(&self, at: u32, peer: usize) -> bool {
         let (group, node) = (&self.groups[at as usize], self.peers[peer].node);
-        group.placed.as_ref().is_none_or(|placed| {
-            placed.assignment.stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
-        })
+        self.is_counterpart(at, &self.peers[peer])
+            && group.placed.as_ref().is_none_or(|placed| {
+                placed.assignment.stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
+            })
     }
 
     /// The peers that have a replica of a group.
@@ -131,7 +132,7 @@ impl Shard {
     pub(super) fn tell_directory(&mut self, id: GroupId, message: PlacementMessage) {
         let Some((place, _)) = self.directory_of(id) else { return };
         let knows_voters = !self.groups[place as usize].replica.members().is_empty();
-        for peer in 0..self.peers.len() {
+        for peer in self.sharers(place) {
             if !knows_voters || self.address(place, peer).learner_peer().is_none() {
                 self.tell(peer, &message);
             }

@@ -16,6 +16,7 @@ use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
 use super::stock::SPARE_EVERY_NS;
 use super::*;
 use crate::api::limits::{INTRODUCED_MAX, MIB};
+use crate::api::shard_map::ShardOf;
 use crate::api::shard_map::{Names, Placement};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
@@ -90,7 +91,14 @@ fn meet(shard: &mut Shard, node: u64, seen: u64) {
     shard.peer_connected(
         node,
         node,
-        PeerHello { boot: 1, log: u128::from(node), names: Names::all(u128::from(node)), seen, lost: None },
+        PeerHello {
+            shard: ShardOf { shard: 0, shards: 1 },
+            boot: 1,
+            log: u128::from(node),
+            names: Names::all(u128::from(node)),
+            seen,
+            lost: None,
+        },
     );
 }
 
@@ -170,7 +178,14 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
 #[test]
 fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     let mut shard = started();
-    let hello = |log| PeerHello { boot: 1, log, names: Names::all(log), seen: 0, lost: None };
+    let hello = |log| PeerHello {
+        shard: ShardOf { shard: 0, shards: 1 },
+        boot: 1,
+        log,
+        names: Names::all(log),
+        seen: 0,
+        lost: None,
+    };
     shard.peer_connected(2, 2, hello(22));
     shard.groups[0].follows = Some(0);
     shard.peer_connected(2, 4, hello(22));

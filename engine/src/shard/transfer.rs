@@ -129,7 +129,7 @@ impl Shard {
         }
         let ready =
             |peer: &usize| self.peers[*peer].connection.is_some() && self.address(at, *peer).learner_peer().is_none();
-        let peer = self.peers.iter().position(|peer| peer.node == to).filter(ready);
+        let peer = self.peer_on(at, to).filter(ready);
         let peer = peer.ok_or(TransferError::NotReady(to))?;
         let transfer = Transfer {
             peer,
@@ -256,7 +256,7 @@ impl Shard {
 
     /// The boot of a peer's process; 0 if it is not known.
     fn boot_of(&self, node: NodeId) -> u64 {
-        self.peers.iter().find(|peer| peer.node == node).map_or(0, |peer| peer.boot)
+        self.peers_on(node).next().map_or(0, |peer| peer.boot)
     }
 
     /// This node has been elected in a group that another may prefer.
@@ -307,7 +307,7 @@ impl Shard {
 
     /// Whether a node could take over a group from this leader at once.
     fn is_well(&self, at: u32, node: NodeId) -> bool {
-        let Some(peer) = self.peers.iter().position(|peer| peer.node == node) else { return false };
+        let Some(peer) = self.peer_on(at, node) else { return false };
         let member = self.address(at, peer);
         let lag = self.groups[at as usize].replica.lags(member);
         lag.is_some_and(|lag| lag <= HOME_LAG_MAX) && self.is_peer_well(peer)

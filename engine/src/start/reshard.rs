@@ -134,8 +134,7 @@ fn reshard_on(
     tracing::warn!(
         from,
         to,
-        "the number of shards is another: the logs are copied, and the node starts when that is done. All nodes of the \
-         cluster must be given the same number"
+        "the number of shards is another: the logs are copied, and the node starts when that is done"
     );
     let resharding = Resharding::examine(logs, config, directory, peers).map_err(failed)?;
     let (prepare, decide) = STEPS[..steps].split_at(steps.min(STEPS.len() - 1));
@@ -407,14 +406,7 @@ fn homes_of_groups(config: &Config, recoverer: &Recoverer) -> Result<HashMap<u12
         let made = recoverer.group(uid).into_iter().flat_map(|group| group.apply.directory.iter());
         by_uid.extend(made.map(|(slot, made)| (config.uid_of_group(made.id, slot), number)));
         let placements = recoverer.group(uid).and_then(|group| group.apply.directory.placements());
-        // Only the directory's log says whether the node has a replica, so the two must stay in one log.
-        if let Some(id) = placements.and_then(|all| all.groups.keys().find(|id| !shard_map.is_with_directory(**id))) {
-            return Err(format!(
-                "group {id} of the config is placed on nodes, and must stay on the shard of its directory: choose a \
-                 number of shards that divides {}",
-                shard_map.first_shards
-            ));
-        }
+        placements.iter().flat_map(|all| all.groups.keys()).try_for_each(|id| shard_map.check_with_directory(*id))?;
     }
     let absent = recoverer.absent(config);
     by_uid.retain(|uid, _| !absent.contains(uid));

@@ -13,6 +13,32 @@ fn every_proposal_is_answered() {
     assert_eq!(unanswered, 0, "of {} proposals", told.len());
 }
 
+/// A cache that grew for nobody would hold up commits with each new page of memory.
+fn the_cache_fills_only_for_readers_and_voters_that_lag() {
+    let mut world = Shards::new(Setup::default()).configured(|config| config.cache_mib = 64).led();
+    let filled = |world: &mut Shards| {
+        for _ in 0..40 {
+            world.propose_in(1, 0, &vec![7; 200 << 10]);
+            world.run(2);
+        }
+        [0, 1].map(|at| world.shard(at).census().iter().any(|of| of.name == "log memory bytes" && of.value > 6 << 20))
+    };
+    assert_eq!(filled(&mut world), [false, false]);
+    world.shard(1).read(1, 1, drop);
+    assert_eq!(filled(&mut world), [false, true]);
+    world.kill(2);
+    world.run(10_000);
+    assert_eq!(filled(&mut world), [true, false]);
+}
+
+fn groups_that_fill_each_segment_stop_the_node_with_the_remedy() {
+    let setup = Setup { nodes: 1, segment_bytes: 64 << 10, ..Setup::default() };
+    let mut world = Shards::new(setup).configured(|config| config.groups = 600);
+    world.nodes[0].may_end = true;
+    world.start(0);
+    assert!(world.nodes[0].ended.as_ref().is_some_and(|why| why.contains("`segment_mib` to 4")));
+}
+
 /// With a limit, proposals share slots up to it, and not one more.
 fn slots_hold_no_more_entries_than_they_may() {
     let mut world = Shards::new(Setup::default()).configured(|config| config.batch_entries_max = 7).led();
@@ -156,6 +182,8 @@ fn who_has_applied_something_else_than_most_ends() {
 
 /// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
+    groups_that_fill_each_segment_stop_the_node_with_the_remedy,
+    the_cache_fills_only_for_readers_and_voters_that_lag,
     every_proposal_is_answered shows AnswersAreDropped,
     slots_hold_no_more_entries_than_they_may,
     followers_of_a_busy_group_learn_what_all_have shows BusyGroupsAreNotTold,

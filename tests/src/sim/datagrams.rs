@@ -29,8 +29,9 @@ impl World {
         for sent in process.shards[shard].take_datagrams() {
             // A connection that is gone leads nowhere.
             let Some(conn) = self.network.conns.get(&sent.connection) else { continue };
-            let nodes = self.network.links[conn.link].nodes;
-            let to = if nodes[0] == node { nodes[1] } else { nodes[0] };
+            let link = &self.network.links[conn.link];
+            let end = usize::from(link.nodes[0] == node);
+            let (to, shard) = (link.nodes[end], link.shards[end]);
             if !self.network.passes_datagrams(node, to) || percent(&mut self.dice, self.plan.datagram_loss_percent) {
                 self.mark("datagram lost");
                 continue;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use synod::simulation::{DIRECTORIES, SimShard, directory_of, directory_uid};
-use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection};
+use synod::simulation::{SimShard, directory_of, directory_uid};
+use synod::{Entries, GroupError, GroupId, GroupOutcome, Outcome, ProposeError, Rejection, directory_group};
 
 use super::plan::{MS, S};
 use super::world::World;
@@ -17,6 +17,8 @@ use crate::check::oracle::quorum_of;
 const PATIENCE_NS: u64 = 10 * S;
 /// The first of the names that groups get by their uids.
 const NAMES: GroupId = 1 << 40;
+/// All numbers of one digit divide it.
+const SHARDS_MULTIPLE: u64 = 2520;
 /// How many numbers groups are created with, after those of the plan.
 pub(super) const NUMBERS: usize = 4;
 
@@ -46,8 +48,9 @@ impl World {
         if let Some(name) = self.uids.get(&uid) {
             return *name;
         }
-        let (shards, shard) = (self.plan.shards as u64, directory_of(&self.nodes[0].config, uid));
-        let next = (NAMES + self.uids.len() as u64) * shards + shard as u64;
+        let shard = directory_of(&self.nodes[0].config, uid);
+        // On each node, the name leads to the shard of the directory.
+        let next = (NAMES + self.uids.len() as u64) * SHARDS_MULTIPLE * self.plan.shards as u64 + shard as u64;
         self.uids.insert(uid, next);
         if uid != directory_uid(&self.nodes[0].config, shard) {
             self.begin_group(next);
@@ -163,10 +166,10 @@ impl World {
     /// A node comes back: every group that it has voted in is there, unless its drop was ordered.
     pub(super) fn check_made_groups(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let here: BTreeSet<u128> = sim.made_groups().iter().map(|made| made.uid).collect();
-        let shards = self.plan.shards as u64;
-        let directory = sim.uid(DIRECTORIES).expect("every shard has one");
+        let (shards, config) = (self.plan.shards_of(node) as u64, &self.nodes[node].config);
         for (uid, name) in &self.uids {
-            let is_made = *name >= NAMES * shards && *name % shards == shard as u64 && *uid != directory;
+            let directory = directory_uid(config, directory_of(config, *uid));
+            let is_made = *name >= NAMES && *name % shards == shard as u64 && *uid != directory;
             let lost = is_made && !here.contains(uid) && !self.groups.ending.contains(uid);
             if lost && self.observer.has_voted(node, *name) {
                 return Err(format!("node {} has voted in group {uid:032x}, and has forgotten it", node + 1));
@@ -181,7 +184,9 @@ impl World {
         // A group that is listed here may be on another shard, and a group that is here may be listed on another.
         let listed = sim.made_groups().into_iter().map(|made| made.group);
         let here = listed.filter(|group| moves.shard(*group) == shard);
-        let groups: Vec<GroupId> = here.chain(moves.guests(shard)).chain([DIRECTORIES]).collect();
+        let directories =
+            (shard as u64..self.plan.shards as u64).step_by(self.plan.shards_of(node)).map(directory_group);
+        let groups: Vec<GroupId> = here.chain(moves.guests(shard)).chain(directories).collect();
         for group in groups {
             let (Some(uid), Some(held)) = (sim.uid(group), sim.held(group)) else {
                 return Err(format!("node {}: group {group} is listed and not there", node + 1));
@@ -207,11 +212,11 @@ impl World {
 
     fn groups_agree(&self) -> Result<(), String> {
         for shard in 0..self.plan.shards {
-            let nodes = 0..self.plan.nodes;
-            let sims: Option<Vec<&SimShard>> =
-                nodes.map(|node| Some(&self.nodes[node].process.as_ref()?.shards[shard])).collect();
+            let (nodes, directory) = (0..self.plan.nodes, directory_group(shard as u64));
+            let sims: Option<Vec<&SimShard>> = nodes.map(|node| self.shard(node, directory)).collect();
             let Some(sims) = sims else { return Err("a node does not run".into()) };
-            let lists: Vec<_> = sims.iter().map(|sim| sim.made_groups()).collect();
+            let mut lists: Vec<_> = sims.iter().map(|sim| sim.made_groups()).collect();
+            lists.iter_mut().for_each(|list| list.retain(|made| made.group as usize % self.plan.shards == shard));
             if lists.iter().any(|list| *list != lists[0] || list.iter().any(|made| made.ending)) {
                 let ending = lists.iter().flatten().find(|made| made.ending).map(|made| made.group);
                 let states = ending.map_or_else(String::new, |group| self.describe(group));
@@ -222,12 +227,9 @@ impl World {
             if let Some(made) = lists[0].iter().find(|made| self.groups.dropped.contains(&made.uid)) {
                 return Err(format!("{made:?} was dropped, and is there"));
             }
-            for group in lists[0].iter().map(|made| made.group).chain([DIRECTORIES]) {
+            for group in lists[0].iter().map(|made| made.group).chain([directory]) {
                 let nodes = 0..self.plan.nodes;
-                let hosts: Vec<&SimShard> = match group {
-                    DIRECTORIES => sims.clone(),
-                    _ => nodes.filter_map(|node| self.shard(node, group)).collect(),
-                };
+                let hosts: Vec<&SimShard> = nodes.filter_map(|node| self.shard(node, group)).collect();
                 let infos: Vec<_> = hosts.iter().filter_map(|sim| sim.info(group)).collect();
                 let same = infos.iter().all(|info| {
                     (info.applied_slot, info.chain, info.next_index)

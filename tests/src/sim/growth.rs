@@ -67,7 +67,7 @@ impl World {
     /// What a node knows is durable now, so its shards learn of it.
     fn follow_introductions(&mut self, at: usize) {
         let known = self.nodes[at].known.clone();
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(at) {
             self.with_shard(at, shard, |sim| sim.introduce(&known));
         }
     }

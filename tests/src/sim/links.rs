@@ -35,26 +35,32 @@ impl World {
         self.after(after, Event::Accept { link, conn, lives });
     }
 
-    /// What a node tells another in a handshake.
-    fn hello(&self, from: usize, to: usize, shard: usize) -> SimPeer {
-        let Node { boot, replicas, .. } = &self.nodes[from];
-        let process = self.nodes[from].process.as_ref();
-        let seen = process.map_or(0, |p| p.shards[shard].seen(to as u64 + 1, self.nodes[to].replicas[shard]));
-        SimPeer { boot: *boot, replica: replicas[shard], seen }
+    /// A shard as its peers name it.
+    pub(super) fn peer(&self, node: usize, shard: usize) -> (u64, usize, usize) {
+        (node as u64 + 1, shard, self.plan.shards_of(node))
+    }
+
+    /// One end of a link gets a connection, and what the other has told it in the handshake.
+    fn shake_hands(&mut self, link: usize, end: usize, conn: ConnId) {
+        let link = &self.network.links[link];
+        let [(to, to_shard), (from, shard)] = [end, 1 - end].map(|end| (link.nodes[end], link.shards[end]));
+        let Node { boot, replicas, process, .. } = &self.nodes[from];
+        let (own, log) = (self.peer(to, to_shard), self.nodes[to].replicas[to_shard]);
+        let seen = process.as_ref().map_or(0, |process| process.shards[shard].seen_of(own, log));
+        let (peer, hello) = (self.peer(from, shard), SimPeer { boot: *boot, replica: replicas[shard], seen });
+        self.with_shard(to, to_shard, |sim| sim.shard_connected(peer, conn, hello));
     }
 
     pub(super) fn accept(&mut self, link: usize, conn: ConnId, lives: [u64; 2]) {
         let nodes = self.network.links[link].nodes;
         if self.nodes[nodes[0]].life == lives[0] {
-            let (node, shard) = (nodes[0], self.network.links[link].shard);
-            let (peer, hello) = (nodes[1] as u64 + 1, self.hello(nodes[1], node, shard));
             if let Some(old) = self.network.links[link].believes[0].replace(conn) {
                 self.mark("connection replaced");
                 let after = around(&mut self.dice, self.plan.delay_ns);
                 self.after(after, Event::Closed { conn: old, end: 0 });
                 self.network.forget_dead(old);
             }
-            self.with_shard(node, shard, |sim| sim.peer_connected(peer, conn, hello));
+            self.shake_hands(link, 0, conn);
         }
         let after = around(&mut self.dice, self.plan.delay_ns);
         if let Some(state) = self.network.conns.get_mut(&conn) {
@@ -76,10 +82,8 @@ impl World {
             self.network.forget_dead(conn);
             return self.redial(link);
         }
-        let (node, shard) = (nodes[1], self.network.links[link].shard);
-        let (peer, hello) = (nodes[0] as u64 + 1, self.hello(nodes[0], node, shard));
         self.network.links[link].believes[1] = Some(conn);
-        self.with_shard(node, shard, |sim| sim.peer_connected(peer, conn, hello));
+        self.shake_hands(link, 1, conn);
     }
 
     pub(super) fn send_all(&mut self, node: usize, shard: usize) {
@@ -143,7 +147,7 @@ impl World {
         state.directions[end].bytes -= bytes.len();
         let link = state.link;
         let nodes = self.network.links[link].nodes;
-        let (from, to, shard) = (nodes[end], nodes[1 - end], self.network.links[link].shard);
+        let (from, to, shards) = (nodes[end], nodes[1 - end], self.network.links[link].shards);
         if self.network.links[link].believes[1 - end] != Some(conn) {
             let after = around(&mut self.dice, self.plan.delay_ns);
             self.after(after, Event::Closed { conn, end: 1 - end });
@@ -156,7 +160,7 @@ impl World {
             let piece = 1 + self.dice.below(rest.len());
             rest = &rest[decoder.push(&rest[..piece])..];
             bad = self
-                .with_shard(to, shard, |sim| {
+                .with_shard(to, shards[1 - end], |sim| {
                     loop {
                         match decoder.next() {
                             Ok(Some(frame)) => sim.receive(conn, &frame),
@@ -175,7 +179,7 @@ impl World {
         }
         // The socket has room again.
         if self.network.links[link].believes[end] == Some(conn) && !self.nodes[from].paused {
-            self.pump(from, shard, conn, end);
+            self.pump(from, shards[end], conn, end);
         }
         Ok(())
     }
@@ -240,7 +244,7 @@ impl World {
         let nodes = self.network.links[link].nodes;
         if self.network.links[link].believes[end] == Some(conn) {
             self.network.links[link].believes[end] = None;
-            let shard = self.network.links[link].shard;
+            let shard = self.network.links[link].shards[end];
             self.with_shard(nodes[end], shard, |sim| sim.disconnected(conn));
             if end == 1 {
                 self.redial(link);

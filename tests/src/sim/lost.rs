@@ -73,7 +73,10 @@ impl World {
         SimPlace {
             shard,
             replica: state.replicas[shard],
-            founders: (0..self.plan.shards).filter(|of| !state.logs[*of].knows_no_founders).map(founders).collect(),
+            founders: (0..self.plan.shards)
+                .filter(|of| !state.logs[*of % state.logs.len()].knows_no_founders)
+                .map(founders)
+                .collect(),
             moves: state.moves.clone(),
             segment_bytes: self.plan.segment_bytes,
             tight_memory: self.plan.entry_bytes_max > 1000,
@@ -124,7 +127,7 @@ impl World {
         self.mark("node wiped");
         self.crash(node, true);
         let (machines, founders) = (self.dice.below(2) == 0, self.dice.below(2) == 0);
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(node) {
             if is(Bug::WipedReplicaVotes) {
                 self.nodes[node].disks[shard] = SimDisk::new(self.plan.segment_bytes);
                 self.nodes[node].acknowledged[shard] = 0;
@@ -153,7 +156,7 @@ impl World {
         let power = self.dice.below(2) == 0;
         self.crash(node, power);
         self.start_later(node);
-        let shard = self.dice.below(self.plan.shards);
+        let shard = self.dice.below(self.plan.shards_of(node));
         let mut rotten = self.nodes[node].disks[shard].clone();
         let mut records = Vec::new();
         let seen = recover(&mut rotten, self.expect(node, shard), &mut |place, sequence, _, _| {
@@ -190,7 +193,7 @@ impl World {
     /// A few bytes of a checkpoint rot, always on the same node.
     fn rot_checkpoint(&mut self) {
         let node = self.rotting_node();
-        let shard = self.dice.below(self.plan.shards);
+        let shard = self.dice.below(self.plan.shards_of(node));
         let mut dice = Dice::new(self.dice.roll());
         if !self.lost.log && self.nodes[node].files[shard].rot(&mut dice) {
             self.mark("checkpoint rotten");
@@ -204,7 +207,7 @@ impl World {
 
     /// Remembers a log as it is now: it may come back like this.
     pub(super) fn remember_log(&mut self, node: usize) {
-        let shard = self.dice.below(self.plan.shards);
+        let shard = self.dice.below(self.plan.shards_of(node));
         let mut copy = self.nodes[node].disks[shard].clone();
         copy.crash(&mut false);
         self.nodes[node].logs[shard].earlier = Some(copy);
@@ -260,7 +263,7 @@ impl World {
     fn is_known(&self, node: usize, shard: usize, end: u64) -> bool {
         let replica = self.nodes[node].replicas[shard];
         let processes = self.nodes.iter().filter_map(|other| other.process.as_ref());
-        processes.into_iter().any(|process| process.shards[shard].seen(node as u64 + 1, replica) > end)
+        processes.flat_map(|process| &process.shards).any(|sim| sim.seen_of(self.peer(node, shard), replica) > end)
     }
 
     // ---- and how it goes on ----
@@ -286,7 +289,7 @@ impl World {
     /// Whether a node may start: one whose log ends too early must wait until all others are there to find it out.
     pub(super) fn may_start(&mut self, node: usize) -> bool {
         let mut waits = false;
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(node) {
             let log = &self.nodes[node].logs[shard];
             let Some(Spoilt::EndsAt(end)) = log.spoilt else { continue };
             if log.notice_by_ns.is_some() || !self.is_known(node, shard, end) {
@@ -355,7 +358,7 @@ impl World {
     /// Removes all logs that are spoilt and have not been found out.
     pub(super) fn replace_spoilt_logs(&mut self) {
         for node in 0..self.plan.nodes {
-            for shard in 0..self.plan.shards {
+            for shard in 0..self.plan.shards_of(node) {
                 if self.nodes[node].logs[shard].spoilt.is_some() {
                     self.crash(node, true);
                     self.renew(node, shard);

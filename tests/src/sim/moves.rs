@@ -47,12 +47,16 @@ impl World {
         }
     }
 
-    /// Whether all nodes that are not given up have the groups on the same shards.
+    /// Whether all nodes that are not given up have the groups on the same shards as others with as many.
     pub(super) fn places_agree(&self) -> Result<(), String> {
         let nodes = || (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
         let places = |group: GroupId| nodes().map(move |node| self.shard_of(node, group)).collect::<Vec<_>>();
+        let differ = |group, one, other| {
+            self.plan.shards_of(one) == self.plan.shards_of(other)
+                && self.shard_of(one, group) != self.shard_of(other, group)
+        };
         let apart = (1..=self.plan.groups + NUMBERS as GroupId)
-            .find(|group| places(*group).windows(2).any(|pair| pair[0] != pair[1]));
+            .find(|group| nodes().any(|one| nodes().any(|other| differ(*group, one, other))));
         match apart {
             Some(group) => Err(format!("group {group} is on different shards: {:?}", places(group))),
             None => Ok(()),

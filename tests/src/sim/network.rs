@@ -14,13 +14,13 @@ pub type ConnId = u64;
 /// Bytes that a direction holds before the socket takes no more.
 const SOCKET_BYTES: usize = 256 << 10;
 
-/// The link between the same shard of two nodes. The second end dials.
+/// The link between shards of two nodes that may have groups in common. The second end dials.
 #[derive(Debug)]
 pub struct Link {
     /// The nodes, by place; the first has the lower number.
     pub nodes: [usize; 2],
-    /// Their shard.
-    pub shard: usize,
+    /// Their shards.
+    pub shards: [usize; 2],
     /// The connection that each end believes in.
     pub believes: [Option<ConnId>; 2],
     /// Whether a dial is under way or due.
@@ -71,20 +71,22 @@ pub struct Network {
 }
 
 impl Network {
-    /// A network of this many nodes and shards, without connections.
-    pub fn new(nodes: usize, shards: usize) -> Self {
+    /// A network of nodes with so many shards each, without connections.
+    pub fn new(counts: &[usize]) -> Self {
+        let (nodes, shards) = (counts.len(), counts.iter().copied().max().unwrap_or(0));
         let mut links = Vec::new();
         for low in 0..nodes {
             for high in low + 1..nodes {
-                for shard in 0..shards {
-                    links.push(Link { nodes: [low, high], shard, believes: [None; 2], dialing: false });
+                let pairs = (0..shards * shards).map(|home| [home % counts[low], home % counts[high]]);
+                for shards in BTreeSet::from_iter(pairs) {
+                    links.push(Link { nodes: [low, high], shards, believes: [None; 2], dialing: false });
                 }
             }
         }
         let mut ends = vec![Vec::new(); nodes * shards];
         for (at, link) in links.iter().enumerate() {
             for end in 0..2 {
-                ends[link.nodes[end] * shards + link.shard].push((at, end));
+                ends[link.nodes[end] * shards + link.shards[end]].push((at, end));
             }
         }
         Self {

@@ -26,7 +26,8 @@ pub struct Observer {
     kind: Kind,
     held: BTreeMap<(usize, u64), Arc<Mutex<Held>>>,
     delivered: Vec<Delivered>,
-    shards: usize,
+    /// By node.
+    shards: Vec<usize>,
     /// The voter that each node's shard is: a new one for each new log.
     voters: BTreeMap<(usize, usize), Member>,
     /// By node and group: the voters that differ from the one that the log of the group's home shard is now.
@@ -70,10 +71,11 @@ pub fn entry_of(payload: u64, bytes: usize) -> Vec<u8> {
 impl Observer {
     /// An observer of `groups` groups, on nodes with these replicas, by shard.
     pub fn new(replicas: &[Vec<u128>], groups: u64, kind: Kind) -> Self {
-        let (nodes, shards) = (replicas.len(), replicas[0].len());
+        let (nodes, shards) = (replicas.len(), replicas.iter().map(Vec::len).collect());
         let witnesses = (0..nodes).filter(|node| ReplicaId(replicas[*node][0]).is_witness()).map(|node| node as Member);
         let all = replicas.iter().enumerate().flat_map(|(node, of)| of.iter().map(move |id| (*id, node as Member)));
-        let places = (0..nodes).flat_map(|node| (0..shards).map(move |shard| ((node, shard), node as Member)));
+        let places =
+            (0..nodes).flat_map(|node| (0..replicas[node].len()).map(move |shard| ((node, shard), node as Member)));
         Self {
             shards,
             voters: places.collect(),
@@ -127,7 +129,7 @@ impl Observer {
 
     /// The voter that a node is in a group.
     fn member(&self, node: usize, group: u64) -> Member {
-        let at_home = || self.voters[&(node, group as usize % self.shards)];
+        let at_home = || self.voters[&(node, group as usize % self.shards[node])];
         self.moved.get(&(node, group)).copied().unwrap_or_else(at_home)
     }
 

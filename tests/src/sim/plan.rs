@@ -59,8 +59,10 @@ plan! {
     seed: u64,
     /// Nodes of the cluster.
     nodes: usize,
-    /// Shards of each node.
+    /// Shards that the cluster began with.
     shards: usize,
+    /// Shards of each node now, one digit each, with node 1 last; 0: as at the beginning.
+    shards_now: u64,
     /// Groups, numbered from 1.
     groups: u64,
     /// Size of a segment of the log, in bytes.
@@ -304,6 +306,7 @@ impl Plan {
         .with_machines()
         .with_groups()
         .with_moves()
+        .with_mixed_shards()
         .with_quorums()
         .with_large_entries(large)
         .with_witnesses(4)
@@ -415,6 +418,24 @@ impl Plan {
             self.moves_ns = self.safety_ns / pick(&mut dice, &[4, 10, 40]);
         }
         self
+    }
+
+    /// In one of six plans the nodes have different numbers of shards. It has its own dice.
+    fn with_mixed_shards(mut self) -> Self {
+        let mut dice = Dice::new(self.seed ^ 0x0d1f_fe25);
+        if self.groups > 1 && self.nodes <= 5 && dice.below(6) == 0 {
+            let most = self.groups.min(4) as usize;
+            self.shards_now = (0..self.nodes).fold(0, |digits, _| 10 * digits + dice.below(most + 1) as u64);
+        }
+        self
+    }
+
+    /// How many shards a node has.
+    pub fn shards_of(&self, node: usize) -> usize {
+        match (0..node).fold(self.shards_now, |digits, _| digits / 10) % 10 {
+            0 => self.shards,
+            shards => shards as usize,
+        }
     }
 
     /// In one of three plans the quorums of the two phases differ in size, from the start or later. Where logs are lost,

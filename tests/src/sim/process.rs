@@ -147,7 +147,7 @@ impl World {
         let machines = self.observer.machines(node);
         self.nodes[node].moves = self.nodes[node].moves.started(&self.nodes[node].config);
         let (mut shards, mut stores) = (Vec::new(), Vec::new());
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(node) {
             let seed = self.dice.roll();
             let place = self.place(node, shard, seed);
             let mut store = self.open_store(node, shard)?;
@@ -201,18 +201,18 @@ impl World {
         state.process = Some(Process {
             shards,
             stores,
-            turn_due: vec![false; self.plan.shards],
-            scheduled: vec![BTreeSet::new(); self.plan.shards],
-            votes: vec![VecDeque::new(); self.plan.shards],
-            count_due: vec![false; self.plan.shards],
+            turn_due: vec![false; self.plan.shards_of(node)],
+            scheduled: vec![BTreeSet::new(); self.plan.shards_of(node)],
+            votes: vec![VecDeque::new(); self.plan.shards_of(node)],
+            count_due: vec![false; self.plan.shards_of(node)],
             passes: VecDeque::new(),
-            ports: vec![0; self.plan.shards],
+            ports: vec![0; self.plan.shards_of(node)],
         });
         self.open_lanes(node);
         for group in 1..=self.plan.groups {
             self.observer.starts(node, group)?;
         }
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(node) {
             self.with_shard(node, shard, |shard| shard.start(2));
             let after = self.dice.below(self.plan.tick_ns as usize) as u64;
             self.after(after, Event::Tick { node, shard, life });
@@ -360,7 +360,7 @@ impl World {
     /// The disks of a node are fast again: operations under way take no longer than they should.
     pub(super) fn quicken(&mut self, node: usize) {
         self.nodes[node].slow_ns = 0;
-        for shard in 0..self.plan.shards {
+        for shard in 0..self.plan.shards_of(node) {
             if let Some(process) = &mut self.nodes[node].process {
                 process.scheduled[shard].clear();
             }

@@ -176,7 +176,8 @@ impl World {
             let members = (0..plan.nodes).filter(named).map(member).collect();
             let mut config = Config::new(cluster, at as u64 + 1, "", members);
             config.groups = plan.groups;
-            config.shards = plan.shards;
+            let shards = plan.shards_of(at);
+            (config.shards, config.first_shards) = (shards, Some(plan.shards));
             config.phase_2 = plan.phase_2;
             config.witnesses = (0..plan.nodes).filter(|at| plan.is_witness(*at)).map(|at| at as u64 + 1).collect();
             config.retain_mib = plan.retain_mib;
@@ -198,21 +199,23 @@ impl World {
                 config.session_idle_seconds = plan.session_idle_s;
             }
             let incarnation = u128::from(dice.roll()) << 64 | u128::from(dice.roll());
-            let replica = |shard: usize| ReplicaId(incarnation ^ shard as u128).of_kind(plan.is_witness(at)).0;
-            let replicas: Vec<u128> = (0..plan.shards).map(replica).collect();
+            // Logs that were copied to another number of shards share their replicas.
+            let own = |shard: usize| if shards == plan.shards { shard as u128 } else { 0 };
+            let replica = |shard: usize| ReplicaId(incarnation ^ own(shard)).of_kind(plan.is_witness(at)).0;
+            let replicas: Vec<u128> = (0..shards).map(replica).collect();
             Node {
                 moves: SimMoves::new(&config),
                 config,
                 known: Introductions::default(),
-                founders: replicas.clone(),
+                founders: (0..plan.shards).map(replica).collect(),
                 replicas,
-                logs: vec![LogState::default(); plan.shards],
-                disks: (0..plan.shards).map(|_| SimDisk::new(plan.segment_bytes)).collect(),
-                files: (0..plan.shards).map(|_| SimFiles::default()).collect(),
+                logs: vec![LogState::default(); shards],
+                disks: (0..shards).map(|_| SimDisk::new(plan.segment_bytes)).collect(),
+                files: (0..shards).map(|_| SimFiles::default()).collect(),
                 process: None,
                 life: 0,
                 boot: 0,
-                acknowledged: vec![0; plan.shards],
+                acknowledged: vec![0; shards],
                 clock: Clock::new(&mut dice, plan.drift_ppm),
                 paused: false,
                 waiting: Vec::new(),
@@ -229,7 +232,7 @@ impl World {
         let load = Load::new(&plan, &mut dice);
         let replicas: Vec<Vec<u128>> = nodes.iter().map(|node| node.replicas.clone()).collect();
         let mut world = Self {
-            network: Network::new(plan.nodes, plan.shards),
+            network: Network::new(&Vec::from_iter(replicas.iter().map(Vec::len))),
             observer: Observer::new(&replicas, plan.groups, Kind::of(plan.machines)),
             members: Members::default(),
             groups: Groups::default(),
@@ -399,7 +402,6 @@ impl World {
         };
         let kept = |at: usize| Some(format!("node {} {}", at + 1, self.shard(at, group)?.why_kept()?));
         let kept = (0..self.plan.nodes).filter_map(kept);
-        let shard = group as usize % self.plan.shards;
         let link = |link: &super::network::Link| {
             let dead = |end: usize| {
                 link.believes[end].and_then(|conn| Some(self.network.conns.get(&conn)?.directions[end].dead))
@@ -407,7 +409,8 @@ impl World {
             let [low, high] = link.nodes;
             format!("{}-{} {:?} dead {:?} {:?}", low + 1, high + 1, link.believes, dead(0), dead(1))
         };
-        let links = self.network.links.iter().filter(|link| link.shard == shard).map(link);
+        let serves = |link: &&super::network::Link| link.shards == link.nodes.map(|node| self.shard_of(node, group));
+        let links = self.network.links.iter().filter(serves).map(link);
         (0..self.plan.nodes).map(node).chain(kept).chain(links).collect::<Vec<_>>().join("; ")
     }
 
@@ -623,7 +626,7 @@ impl World {
             Event::Resume { node } => self.resume(node),
             Event::Unhang { node } => {
                 self.nodes[node].hung = false;
-                (0..self.plan.shards).for_each(|shard| {
+                (0..self.plan.shards_of(node)).for_each(|shard| {
                     self.schedule_disk(node, shard);
                     self.schedule_store(node, shard);
                 });

@@ -10,6 +10,7 @@ use crate::cluster::TestCluster;
 use crate::kv::Stop;
 use crate::process::{PATIENCE, Running, arg, check_refused, run, wait_for};
 use crate::repair::{serve, write_new};
+use crate::shards::set_shards;
 
 fn text(cluster: &TestCluster, command: &str) -> String {
     String::from_utf8(cluster.run(command).success()).unwrap()
@@ -51,8 +52,12 @@ fn count_up(mut client: Client, groups: &[GroupId], stop: &AtomicBool, commits: 
 #[test]
 fn nine_nodes_are_drained_replaced_and_joined_under_load() {
     let zone = |config: &mut Config| config.zone = Some(format!("z{}", config.node % 3));
-    let mut cluster = TestCluster::start_with(3, 300, 1, zone);
-    (4..=9).for_each(|node| cluster.join(node, zone));
+    let mut cluster = TestCluster::start_with(3, 300, 2, zone);
+    let smaller = |config: &mut Config| {
+        zone(config);
+        (config.shards, config.first_shards) = (1, Some(2));
+    };
+    (4..=9).for_each(|node| cluster.join(node, smaller));
     let (groups, stop, commits) = (Vec::from_iter(1..=300), AtomicBool::new(false), AtomicU64::new(0));
     let last = std::thread::scope(|scope| {
         let (stops, client) = (Stop(&stop), cluster.client());
@@ -171,6 +176,27 @@ fn a_placed_group_survives_other_shards_and_a_repair() {
         cluster.append_all(group, b"two\n").success();
         cluster.check_tails_at(&[3], group, b"one\ntwo\n");
     }
+}
+
+#[test]
+fn a_larger_node_takes_groups_or_says_why_not() {
+    let mut cluster = TestCluster::start(2, 4, 2);
+    cluster.join(3, |config| (config.shards, config.first_shards) = (3, Some(2)));
+    cluster.wait_whole();
+    text(&cluster, "group create --group 6 --nodes 1,2");
+    cluster.append_all(6, b"one\n").success();
+    text(&cluster, "group place --group 6 --nodes 2,3");
+    cluster.check_tails_at(&[2, 3], 6, b"one\n");
+    cluster.run("group place --group 2 --nodes 1,2").check_failure(&["divides 2", "node 3 has 3"]);
+    cluster.stop(3);
+    wait_for("the order", || cluster.run("group place --group 2 --nodes 1,2").status.success().then_some(()));
+    cluster.serve_until_it_stops(3, "choose a number of shards that divides 2");
+    set_shards(&cluster, 3, 1);
+    cluster.serve(3);
+    cluster.append_all(2, b"two\n").success();
+    text(&cluster, "group place --group 2 --nodes 2,3");
+    cluster.check_tails_at(&[2, 3], 2, b"two\n");
+    cluster.check_tails_at(&[2, 3], 6, b"one\n");
 }
 
 #[test]

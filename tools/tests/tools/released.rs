@@ -8,6 +8,7 @@ use std::process::Command;
 
 use crate::cluster::TestCluster;
 use crate::process::SYNOD;
+use crate::shards::set_shards;
 
 /// The output of `synod tail` for each group when the release itself wrote the directories: the beginning of its SHA-256.
 const BB8EF8D: [(u64, &str); 5] = [
@@ -80,6 +81,13 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
             expected.extend(entry.into_bytes());
         }
         cluster.check_tails_at(&others, 4, &expected);
+        if node == 1 {
+            set_shards(&cluster, 1, 1);
+            cluster.serve(1);
+            cluster.wait_log(1, "upgrade all nodes before their numbers differ");
+            cluster.stop(1);
+            set_shards(&cluster, 1, 2);
+        }
         cluster.serve(node);
         cluster.wait_whole();
         cluster.check_tails(4, &expected);

@@ -7,7 +7,7 @@ use synod::{Config, NodeId};
 use crate::cluster::{TestCluster, input};
 use crate::process::{arg, run};
 
-fn set_shards(cluster: &TestCluster, node: NodeId, shards: usize) {
+pub(crate) fn set_shards(cluster: &TestCluster, node: NodeId, shards: usize) {
     let file = cluster.config_file(node);
     let text = std::fs::read_to_string(&file).unwrap();
     let line = |line: &str| if line.starts_with("shards = ") { format!("shards = {shards}") } else { line.into() };
@@ -56,14 +56,15 @@ fn a_cluster_is_started_with_another_number_of_shards() {
             cluster.check_tails(group, lines);
         }
     }
-    // A node with another number of shards than the others is told so, and comes back.
+    // A node with another number of shards than the others works with them.
     cluster.stop(3);
     set_shards(&cluster, 3, 2);
     cluster.serve(3);
-    cluster.wait_log(3, "start all nodes with the same number");
-    cluster.stop(3);
-    set_shards(&cluster, 3, 3);
-    cluster.serve(3);
+    cluster.wait_whole();
+    assert_eq!(cluster.log_lines(1, &["a connection is refused"]), [""; 0]);
+    cluster.run("group move --group 1 --to-shard 0").check_failure(&["all nodes have the same number"]);
+    cluster.append_all(9, b"mixed\n").success();
+    all[2].extend(b"mixed\n");
     cluster.check_tails(9, &all[2]);
 }
 

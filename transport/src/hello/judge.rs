@@ -135,7 +135,7 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
     refuse_unless(hello.first_shards == me.first_shards, HelloStatus::FirstShardsDiffer, || {
         format!(
             "you say that the cluster began with {} shards, node {} says with {}: make the directory of the node that came \
-             later anew, with the right `first_shards`",
+             later anew, with the right `first_shards`. A new cluster's nodes begin with the same `shards`",
             hello.first_shards, me.node, me.first_shards
         )
     })?;

@@ -69,12 +69,17 @@ fn golden_bytes_of_a_hello() {
 fn a_hello_bears_an_address_that_earlier_releases_pass_over() {
     let longest = "x".repeat(ADDRESS_BYTES_MAX);
     for address in ["", "db-1.internal:7000", &longest] {
-        let bytes = hello().encode_from(address);
-        assert_eq!((Hello::decode(&bytes), Hello::address_in(&bytes)), (Ok(hello()), address));
-        assert_eq!(Hello::address_in(&bytes[..bytes.len() - address.len().min(1)]), "", "it is cut off");
+        let extension = Extension { address, target: Some((2, 3)) };
+        let bytes = hello().encode_with(extension);
+        assert_eq!(bytes[164..172], [2, 0, 0, 0, 3, 0, 0, 0]);
+        assert_eq!((Hello::decode(&bytes), Hello::extension_in(&bytes)), (Ok(hello()), extension));
+        assert_eq!(Hello::extension_in(&bytes[..bytes.len() - address.len().min(1)]).address, "", "it is cut off");
     }
-    assert_eq!(Hello::address_in(&hello().encode()), "");
-    assert_eq!(hello().encode_from(&"x".repeat(ADDRESS_BYTES_MAX + 1)), hello().encode());
+    assert_eq!(Hello::extension_in(&hello().encode()), Extension::default());
+    let beyond = hello().encode_with(Extension { address: "", target: Some((3, 3)) });
+    assert_eq!(Hello::extension_in(&beyond).target, None);
+    let long = Extension { address: &"x".repeat(ADDRESS_BYTES_MAX + 1), target: None };
+    assert_eq!(hello().encode_with(long), hello().encode());
 }
 
 #[test]

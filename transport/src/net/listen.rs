@@ -23,7 +23,7 @@ use super::transport::{Acceptor, Transport};
 use crate::frame::{
     FRAME_HEADER_BYTES, FrameError, FrameHeader, KIND_HELLO, KIND_HELLO_REPLY, encode_frame, padded_len,
 };
-use crate::hello::{HELLO_BYTES_MAX, Hello, HelloError, HelloReply, HelloStatus};
+use crate::hello::{Extension, HELLO_BYTES_MAX, Hello, HelloError, HelloReply, HelloStatus};
 use crate::tls::Tls;
 
 /// Connections that the kernel holds until they are accepted.
@@ -175,15 +175,14 @@ impl Listener {
         self.serve_told(limits, move |hello, _, socket| on_hello(hello, socket))
     }
 
-    /// Like [`serve_within`](Self::serve_within); `on_hello` also gets the address at which the dialer says it can be
-    /// reached, if any.
+    /// Like [`serve_within`](Self::serve_within); `on_hello` also gets the hello's [`Extension`].
     ///
     /// # Errors
     /// When no thread can be started.
     pub fn serve_told(
         self,
         limits: HandshakeLimits,
-        on_hello: impl Fn(Hello, &str, Socket) + Send + Sync + 'static,
+        on_hello: impl Fn(Hello, Extension<'_>, Socket) + Send + Sync + 'static,
     ) -> io::Result<ServingListener> {
         let handshakes = Arc::new(Handshakes {
             limits,
@@ -278,8 +277,8 @@ fn accept_all(door: &Door, handshakes: &Arc<Handshakes>) {
     }
 }
 
-/// Gets each hello, the address at which its dialer says it can be reached, and its socket.
-type OnHello = dyn Fn(Hello, &str, Socket) + Send + Sync;
+/// Gets each hello, its extension, and its socket.
+type OnHello = dyn Fn(Hello, Extension<'_>, Socket) + Send + Sync;
 
 /// What the accepting thread and the handshake threads share.
 struct Handshakes {
@@ -356,7 +355,7 @@ impl Slot {
         match self.read_hello(&stream) {
             Ok((hello, body, encrypted)) => {
                 if let Some(stream) = self.take_socket(stream) {
-                    (self.handshakes.on_hello)(hello, Hello::address_in(&body), encrypted.unwrap_or(stream));
+                    (self.handshakes.on_hello)(hello, Hello::extension_in(&body), encrypted.unwrap_or(stream));
                 }
             }
             Err(error) if error.is_denial() => (self.handshakes.guard.on_refusal)(from, &error.to_string()),
@@ -496,7 +495,7 @@ impl HandshakeError {
 /// # Errors
 /// When nobody answers in time, or the answer is a refusal.
 pub fn dial(addr: SocketAddr, hello: &Hello, timeout: Duration) -> Result<(HelloReply, TcpStream), DialError> {
-    let (reply, socket) = dial_from(None, addr, hello, "", timeout)?;
+    let (reply, socket) = dial_from(None, addr, hello, Extension::default(), timeout)?;
     Ok((reply, socket.into_tcp().expect("no other transport was given")))
 }
 
@@ -510,11 +509,10 @@ pub fn dial_over(
     hello: &Hello,
     timeout: Duration,
 ) -> Result<(HelloReply, Socket), DialError> {
-    dial_from(Some(transport), addr, hello, "", timeout)
+    dial_from(Some(transport), addr, hello, Extension::default(), timeout)
 }
 
-/// Like [`dial`], or [`dial_over`] another transport; also tells the other end at which address the dialer itself can
-/// be reached.
+/// Like [`dial`], or [`dial_over`] another transport, with an [`Extension`].
 ///
 /// # Errors
 /// When nobody answers in time, or the answer is a refusal.
@@ -522,7 +520,7 @@ pub fn dial_from(
     transport: Option<&dyn Transport>,
     addr: SocketAddr,
     hello: &Hello,
-    own: &str,
+    extension: Extension<'_>,
     timeout: Duration,
 ) -> Result<(HelloReply, Socket), DialError> {
     let deadline = after(timeout);
@@ -530,7 +528,7 @@ pub fn dial_from(
         Some(transport) => transport.dial(hello.target_node, addr, timeout).map(Socket::Own),
         None => TcpStream::connect_timeout(&addr, timeout).map(Socket::Tcp),
     };
-    greet(dialled.map_err(|source| DialError::Connect { addr, source })?, addr, hello, own, deadline)
+    greet(dialled.map_err(|source| DialError::Connect { addr, source })?, addr, hello, extension, deadline)
 }
 
 /// Like [`dial_from`], with TLS. The hello leaves only when the other end has proved to be the node that it is for.
@@ -541,16 +539,16 @@ pub fn dial_tls(
     tls: &Tls,
     addr: SocketAddr,
     hello: &Hello,
-    own: &str,
+    extension: Extension<'_>,
     timeout: Duration,
 ) -> Result<(HelloReply, Socket), DialError> {
     let deadline = after(timeout);
     let failed = |error: io::Error| DialError::Handshake { addr, source: error.into() };
     let socket = TcpStream::connect_timeout(&addr, timeout).map_err(|source| DialError::Connect { addr, source })?;
     match opening::dial(socket, tls, hello.target_node, deadline).map_err(failed)? {
-        Some(socket) => greet(socket, addr, hello, own, deadline),
+        Some(socket) => greet(socket, addr, hello, extension, deadline),
         None if tls.settings().accept_plaintext => {
-            dial_from(None, addr, hello, own, time_left(deadline).map_err(failed)?)
+            dial_from(None, addr, hello, extension, time_left(deadline).map_err(failed)?)
         }
         None => Err(failed(io::Error::other("it hangs up on TLS: it has no [tls] in its config, or it is stopping"))),
     }
@@ -560,10 +558,10 @@ fn greet(
     socket: Socket,
     addr: SocketAddr,
     hello: &Hello,
-    own: &str,
+    extension: Extension<'_>,
     deadline: Instant,
 ) -> Result<(HelloReply, Socket), DialError> {
-    let reply = say_hello(&socket, &hello.encode_from(own), deadline)
+    let reply = say_hello(&socket, &hello.encode_with(extension), deadline)
         .map_err(|source| DialError::Handshake { addr, source })?;
     if reply.status == HelloStatus::Ok {
         Ok((reply, socket))

@@ -247,9 +247,9 @@ impl<P: Payload> Replica<P> {
         self.sender_chosen = chosen;
     }
 
-    /// Whether to ask another peer after an answer that brought the slots after `since`: it was so small that its
-    /// sender may have no more. With large values even a full answer has few slots; then another peer is asked only
-    /// when the answer passes a multiple of `ROUND_SLOTS`.
+    /// Whether to ask another peer after an answer that brought the slots after `since`: it was small, and its sender
+    /// is not known to have much more. With large values even a full answer has few slots; then another peer is asked
+    /// only when the answer passes a multiple of `ROUND_SLOTS`.
     pub(crate) fn asks_another(&self, since: Slot) -> bool {
         let chosen = self.log().chosen();
         let left = self.sender_chosen.0.saturating_sub(chosen.0);

@@ -51,7 +51,7 @@ impl Driver {
     pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &HashMap<u64, Rc<Link>>) {
         for parcel in std::mem::take(&mut shard.lanes.outgoing) {
             if let Some(lane) = &*self.lane.borrow()
-                && let Some(node) = links.get(&parcel.connection).and_then(|link| link.node)
+                && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)
                 && let Some(address) = shard.address_of(node).and_then(hosts::known)
             {
                 lane.send(address, &parcel);

@@ -18,13 +18,12 @@ impl Shard {
             return;
         }
         self.placing.connections_due_ns = self.now_ns + LOOK_NS;
-        let mut needed = vec![false; self.peers.len()];
+        let mut needed = vec![false; self.nodes.len()];
         if !self.groups.iter().all(|group| self.mark_needed(group, &mut needed)) {
             needed.fill(true);
         }
-        for (at, needed) in needed.into_iter().enumerate() {
-            self.need(at, needed);
-            let peer = &mut self.peers[at];
+        needed.into_iter().enumerate().for_each(|(place, needed)| self.need(place, needed));
+        for peer in &mut self.peers {
             if peer.needed || peer.needs {
                 peer.needed_ns = self.now_ns;
             } else if let Some(connection) = peer.connection.filter(|_| peer.needed_ns + LINGER_NS <= self.now_ns) {
@@ -36,16 +35,19 @@ impl Shard {
         }
     }
 
-    pub(super) fn need(&mut self, peer: usize, needed: bool) {
-        if std::mem::replace(&mut self.peers[peer].needed, needed) != needed {
-            self.placing.needed.push((self.peers[peer].node, needed));
-            self.tell(peer, &PlacementMessage::Needs(needed));
+    /// Says whether this shard needs the node at a place.
+    pub(super) fn need(&mut self, place: usize, needed: bool) {
+        for peer in self.nodes.peers(place).to_vec() {
+            if std::mem::replace(&mut self.peers[peer].needed, needed) != needed {
+                self.placing.needed.push((self.peers[peer].node, needed));
+                self.tell(peer, &PlacementMessage::Needs(needed));
+            }
         }
     }
 
-    /// Marks the peers that a group needs. Returns false if it needs all.
+    /// Marks the nodes that a group needs. Returns false if it needs all.
     fn mark_needed(&self, group: &Group, needed: &mut [bool]) -> bool {
-        let mut mark = |node| self.peer_on(node).into_iter().for_each(|peer| needed[peer] = true);
+        let mut mark = |node| self.nodes.place(node).into_iter().for_each(|place| needed[place] = true);
         let voters = &group.replica.configuration().voters;
         voters.iter().for_each(|voter| mark(voter.node));
         match (group.kind, &group.placed) {
@@ -69,14 +71,14 @@ impl Shard {
     /// A directory's learners ask its voters. Founders are in no log, so for nodes that join, their leader writes them there.
     fn note_directory_voters(&mut self, at: u32) {
         let configuration = self.groups[at as usize].replica.configuration();
-        let voters = configuration.voters.iter().filter_map(|voter| self.peer_on(voter.node));
+        let voters = configuration.voters.iter().filter_map(|voter| self.peer_on(at, voter.node));
         // Whoever calls on this node may be a newer voter.
         let callers = (0..self.peers.len()).filter(|peer| {
             let peer = &self.peers[*peer];
             peer.is_up() && peer.needs && !peer.needed
         });
         let is_any_up = voters.clone().any(|peer| self.peers[peer].is_up());
-        let sources = if is_any_up { voters.chain(callers).collect() } else { Vec::new() };
+        let sources = voters.chain(callers).filter(|_| is_any_up).map(|peer| self.peers[peer].place).collect();
         let same = configuration.resize(configuration.phase_2).filter(|next| next.version == 1 && self.works(at, next));
         let group = &mut self.groups[at as usize];
         group.replica.learn_only_from(sources);

@@ -15,7 +15,7 @@ const TURN_NS: u64 = 70_000_000;
 impl Shard {
     /// Whether nothing says that a node is away.
     pub(in crate::shard) fn is_up(&self, node: NodeId) -> bool {
-        node == self.node || self.peer_on(node).is_some_and(|peer| self.peers[peer].is_up() || !self.peers[peer].needed)
+        node == self.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
     }
 
     /// All nodes, by number.
@@ -24,7 +24,8 @@ impl Shard {
         // Only a directory's voters are connected to all nodes.
         let (directory, decides) = (&group.apply.directory, group.replica.votes());
         let own = (self.node, Some(self.profile()), true, self.writer.starved().is_some());
-        let peers = self.peers.iter().map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
+        let peers =
+            self.counterparts(place).map(|peer| (peer.node, peer.profile.clone(), peer.is_up(), peer.disk_full));
         let nodes = peers.chain([own]).map(|(node, profile, up, full)| {
             let known = directory.placements().and_then(|all| all.nodes.get(&node));
             let drained = known.is_some_and(|known| known.drained);
@@ -86,7 +87,7 @@ impl Shard {
         let mut others: Vec<_> = others.collect();
         others.sort_by_key(|of| assignment.stage != Stage::Settled && of.stay == assignment.version);
         // A node without a connection to this one may be down, so each is named in turn.
-        let is_seen = |node| self.peer_on(node).is_some_and(|peer| self.peers[peer].is_up());
+        let is_seen = |node| self.peers_on(node).any(|peer| peer.is_up());
         let in_turn = || others.get((self.now_ns / TURN_NS) as usize % others.len().max(1));
         Some(Rejection::NotLeader {
             leader: others.iter().find(|of| is_seen(of.node)).or_else(in_turn).map(|of| of.node),

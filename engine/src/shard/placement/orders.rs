@@ -8,6 +8,7 @@ use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
 use crate::api::placement::choice::{Counts, choose};
 use crate::api::placement::{Move, NodeLayout, Order, PlacementError, PlacementOutcome, Policy, Replicas};
+use crate::api::shard_map::ShardMap;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::Shard;
 use crate::shard::request::Callback;
@@ -138,7 +139,7 @@ impl Shard {
     /// A node is full too if its segments have no room for another group.
     fn mark_crowded(&self, place: u32, nodes: &mut [NodeLayout]) {
         let counts = &self.placing.orders.censuses[&place].counts;
-        let peers = self.peers.iter().filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
+        let peers = self.counterparts(place).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
         for (node, groups_max) in peers.chain([(self.node, self.profile().groups_max)]) {
             if let Ok(at) = nodes.binary_search_by_key(&node, |of| of.node) {
                 nodes[at].full |= counts.replicas(node) as u64 >= groups_max;
@@ -149,7 +150,7 @@ impl Shard {
     /// Tells the directory a node's log and zone, unless it knows them or is about to.
     fn register(&mut self, place: u32, NodeLayout { node, zone, .. }: NodeLayout) {
         let directory = &self.groups[place as usize];
-        let peer = self.peers.iter().find(|peer| peer.node == node);
+        let peer = self.counterparts(place).find(|peer| peer.node == node);
         let replica = peer.map_or(&self.made.maker.names, |peer| &peer.names).of(directory.names.home);
         let known = directory.apply.directory.placements().and_then(|all| all.nodes.get(&node));
         let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));
@@ -188,7 +189,7 @@ impl Shard {
         policy: Option<Policy>,
     ) -> Result<Command, String> {
         let (id, directory) = (order.key(), &self.groups[place as usize].apply.directory);
-        self.check_releases(directory, order)?;
+        self.check_releases(place, directory, order)?;
         let replicas = match order {
             &Order::Drain { node, drained, .. } if nodes.iter().any(|of| of.node == node) => {
                 return Ok(Command::Drain { node, drained });
@@ -247,10 +248,13 @@ impl Shard {
         if let Some((_, error)) = errors.into_iter().find(|(holds, _)| *holds) {
             return Err(error.to_string());
         }
-        if !self.shard_map.is_with_directory(id) {
+        let is_apart = |shards: usize| !ShardMap { shards: shards as u64, ..self.shard_map }.is_with_directory(id);
+        let mut sizes = self.other_sizes().chain([(self.node, self.shard.1)]);
+        if let Some((node, shards)) = sizes.find(|(_, shards)| is_apart(*shards)) {
             let first = self.shard_map.first_shards;
             return Err(format!(
-                "group {id} of the config can be placed only while `shards` divides {first}, its first value"
+                "group {id} of the config can be placed only while `shards` divides {first}, its first value: node \
+                 {node} has {shards}"
             ));
         }
         if census.bytes >= DIRECTORY_BYTES_MAX + directory.assignment(id).map_or(0, |_| MOVES_BYTES_MAX) {
@@ -260,14 +264,14 @@ impl Shard {
     }
 
     /// Before a directory's first placement, every node must have said that it can follow.
-    fn check_releases(&self, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
+    fn check_releases(&self, place: u32, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
         let needs_all =
             |node| format!("node {node} needs all groups (`groups_everywhere`, or `synod kv`): none can be placed");
         if self.profile().groups_everywhere {
             return Err(needs_all(self.node));
         }
         let gives_up = matches!(order, Order::Drain { node, drained: true, .. } if !self.is_up(*node));
-        for peer in &self.peers {
+        for peer in self.counterparts(place) {
             let node = peer.node;
             match &peer.profile {
                 Some(profile) if profile.groups_everywhere => return Err(needs_all(node)),

@@ -30,10 +30,14 @@ impl Shard {
 
     /// Returns false if something is left for later.
     fn follow_assignment(&mut self, id: GroupId) -> bool {
-        let Some((place, directory)) = self.directory_of(id).filter(|_| self.shard_map.is_with_directory(id)) else {
+        let Some((place, directory)) = self.directory_of(id) else {
             return true;
         };
         let Some(assignment) = directory.assignment(id).cloned() else { return true };
+        if let Err(reason) = self.shard_map.check_with_directory(id) {
+            self.fail(reason);
+            return true;
+        }
         let made = directory.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
         // It comes home first.
         if self.moves.is_moving(id) || self.placement.away(id).is_some() {
@@ -106,8 +110,8 @@ impl Shard {
         if ends && !std::mem::replace(&mut group.ending, true) {
             self.reject_open(at, Rejection::GroupDropped);
         }
-        let sources = self.sharers(at);
-        sources.iter().for_each(|peer| self.need(*peer, true));
+        let sources: Vec<usize> = self.sharers(at).into_iter().map(|peer| self.peers[peer].place).collect();
+        sources.iter().for_each(|place| self.need(*place, true));
         self.groups[at as usize].replica.learn_only_from(sources);
         if self.groups[at as usize].replica.leads() {
             self.note_stray(at);

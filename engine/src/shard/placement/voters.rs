@@ -65,7 +65,7 @@ impl Shard {
         let assignment = self.placed(at).assignment.clone();
         let mut ready = vec![self.node];
         for (node, peer) in
-            assignment.wanted.iter().filter_map(|of| Some((of.node, self.peer_on(of.node)?))).collect::<Vec<_>>()
+            assignment.wanted.iter().filter_map(|of| Some((of.node, self.peer_on(at, of.node)?))).collect::<Vec<_>>()
         {
             if self.placed(at).caught_up.contains(&peer) && self.is_current(at, peer) {
                 ready.push(node);
@@ -87,7 +87,7 @@ impl Shard {
         // Voters that are away go first, and the leader last.
         going.sort_by_key(|of| (of.node == self.node, self.is_up(of.node)));
         let mut steps = Vec::new();
-        for peer in coming.iter().filter(|of| ready.contains(&of.node)).filter_map(|of| self.peer_on(of.node)) {
+        for peer in coming.iter().filter(|of| ready.contains(&of.node)).filter_map(|of| self.peer_on(at, of.node)) {
             let (node, replica) = (self.peers[peer].node, self.replica_of(at, peer));
             steps.extend(going.iter().filter_map(|old| now.exchange(old.node, node, replica)));
             steps.extend(now.add(node, replica));

@@ -131,7 +131,7 @@ impl Survivor {
                 path.display()
             )));
         }
-        let config = &Config { first_shards: Some(meta.first.len()), ..config.clone() };
+        let config = &Config { first_shards: Some(meta.first.len()), shards: meta.logs.len(), ..config.clone() };
         let owner = Owner {
             node: meta.node,
             incarnation: meta.incarnation,
@@ -160,7 +160,7 @@ impl Survivor {
     pub(crate) fn meet(&mut self, config: &Config, subject: &Subject) {
         let (uid, home) = (subject.uid(config), subject.home(config));
         if self.shards.iter().all(|log| !log.groups.contains_key(&uid)) {
-            let shard = &mut self.shards[config.shard_map().shard_of(home)];
+            let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
             let genesis = subject.genesis(&shard.founders[(home % self.meta.first.len() as u64) as usize], 0);
             let replica = ReplicaId(self.meta.replica_at(home));
             let nothing = FoundGroup::nothing(uid, replica, genesis, shard.damage.is_none());
