@@ -331,9 +331,11 @@ impl Shard {
         if self.shard_map.shard(id) != self.shard.0 {
             return self.moves.guest(id);
         }
-        let shards = self.shard.1 as u64;
-        let place = usize::try_from(id / shards).ok().and_then(|place| self.by_id.get(place).copied().flatten());
-        place.or_else(|| self.made.place(id))
+        // Its home is not its number, so in `by_id` it could fall on a group of the config.
+        if id > self.shard_map.groups {
+            return self.made.place(id);
+        }
+        self.by_id.get((id / self.shard.1 as u64) as usize).copied().flatten()
     }
 
     /// Notes the place of a group of the config that is at home here.

@@ -135,6 +135,17 @@ fn nodes_are_given_another_number_one_after_the_other() {
     }
 }
 
+/// With four shards, group 6 is on the shard of group 4, and both numbers have the same quotient.
+#[test]
+fn a_group_made_at_run_time_is_not_taken_for_one_of_the_config() {
+    let mut all = Written::start(2);
+    all.make(6);
+    all.write("two shards");
+    all.restart(4);
+    all.write("four shards");
+    all.check();
+}
+
 /// The survivors have different numbers of shards, and the one that is repaired lacks the newest entries.
 #[test]
 fn a_repair_takes_from_a_node_with_another_number() {

@@ -93,7 +93,6 @@ impl World {
     }
 
     fn order(&mut self, asked: usize, group: GroupId, create: bool) {
-        let shard = self.nodes[asked].moves.directory_shard(group);
         // The first node asked names the leader, but an operator asks all of them.
         let nodes = self.plan.nodes;
         for node in (0..nodes).map(|at| (asked + at) % nodes) {
@@ -104,6 +103,7 @@ impl World {
             let reply = Box::new(move |outcome| {
                 told.lock().expect("no holder panics").push((group, create, outcome));
             });
+            let shard = self.nodes[node].moves.directory_shard(group);
             let create = create.then_some(self.plan.phase_2);
             self.with_shard(node, shard, |sim: &mut SimShard| sim.change_groups(group, create, PATIENCE_NS, reply));
         }
