@@ -53,6 +53,15 @@ impl Written {
         }
     }
 
+    /// Waits until each node has a group on the shard that goes with its number of shards.
+    fn wait_on(&self, group: u64, shard: impl Fn(usize) -> usize) {
+        for config in &self.cluster.configs {
+            wait_until(&format!("group {group} is on its shard of node {}", config.node), || {
+                self.cluster.node(config.node).info(group).is_some_and(|of| of.shard as usize == shard(config.shards))
+            });
+        }
+    }
+
     fn restart(&mut self, shards: usize) {
         (1..=3).for_each(|node| self.cluster.stop_node(node));
         self.set_shards(&[1, 2, 3], shards);
@@ -117,6 +126,7 @@ fn nodes_are_given_another_number_one_after_the_other() {
     all.make(7);
     for (group, shard) in [(2, 1), (7, 0)] {
         orders::place(&all.cluster.handles(), group, shard).expect("it may be moved");
+        all.wait_on(group, |_| shard);
     }
     all.write("all with two");
     for (node, shards) in [(1, 3), (2, 1), (3, 4), (1, 4), (2, 4)] {
@@ -125,6 +135,9 @@ fn nodes_are_given_another_number_one_after_the_other() {
         all.set_shards(&[node], shards);
         all.cluster.start_node(node);
         all.write(&format!("node {node} with {shards}"));
+        // Both go home, and cannot be read on the way.
+        all.wait_on(2, |shards| 2 % shards);
+        all.wait_on(7, |shards| 1 % shards);
         all.check();
         for (handle, (group, log)) in
             all.cluster.handles().iter().flat_map(|handle| all.logs.iter().map(move |of| (handle, of)))

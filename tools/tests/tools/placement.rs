@@ -194,7 +194,7 @@ fn a_larger_node_takes_groups_or_says_why_not() {
     set_shards(&cluster, 3, 1);
     cluster.serve(3);
     cluster.append_all(2, b"two\n").success();
-    text(&cluster, "group place --group 2 --nodes 2,3");
+    wait_for("the move", || cluster.run("group place --group 2 --nodes 2,3").status.success().then_some(()));
     cluster.check_tails_at(&[2, 3], 2, b"two\n");
     cluster.check_tails_at(&[2, 3], 6, b"one\n");
 }
