@@ -145,3 +145,19 @@ fn datagrams_and_events_are_waited_for() {
     reactor.wake();
     assert!(event.poll(&context).is_pending());
 }
+
+#[test]
+fn a_thread_that_never_sleeps_hears_of_every_ready_descriptor() {
+    let (reactor, context) = (Reactor::install().unwrap(), Context::from_waker(Waker::noop()));
+    let fds: Vec<_> =
+        (0..100).map(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap()).collect();
+    let events: Vec<Event<'_>> = fds.iter().map(|fd| Event::new(&reactor, fd.as_fd())).collect();
+    assert!(events.iter().all(|event| event.poll(&context).is_pending()));
+    reactor.enter(Duration::ZERO).unwrap();
+    assert!(!reactor.is_ready());
+    fds.iter().for_each(|fd| assert_eq!(rustix::io::write(fd, &1_u64.to_ne_bytes()), Ok(8)));
+    assert!(reactor.is_ready());
+    reactor.enter(Duration::ZERO).unwrap();
+    reactor.wake();
+    assert!(events.iter().all(|event| event.poll(&context).is_ready()));
+}

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use io_uring::{IoUring, opcode, squeue, types};
+use io_uring::{EnterFlags, IoUring, opcode, squeue, types};
 use rustix::event::PollFlags;
 use rustix::io::{Errno, ReadWriteFlags};
 
@@ -22,6 +22,8 @@ use rustix::io::{Errno, ReadWriteFlags};
 const RING_ENTRIES: u32 = 256;
 /// Completions that the ring has room for: more than there are connections, or nearly so. The kernel keeps what is beyond.
 const COMPLETIONS: u32 = 4096;
+/// A call that brings so many completions may have left others: the kernel finishes only some twenty deferred polls in one.
+const MANY: usize = 8;
 /// Completions of what nobody waits for.
 const NOBODY: u64 = u64::MAX;
 
@@ -58,7 +60,12 @@ impl Reactor {
     /// # Errors
     /// When io_uring cannot be used.
     pub fn install() -> io::Result<Rc<Self>> {
-        let ring = IoUring::builder().setup_cqsize(COMPLETIONS).build(RING_ENTRIES)?;
+        let mut plain = IoUring::builder();
+        plain.setup_cqsize(COMPLETIONS);
+        // From Linux 6.1 on, a ready descriptor need not interrupt the thread: the kernel finishes its poll in the next call.
+        let deferring =
+            plain.clone().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(RING_ENTRIES);
+        let ring = deferring.or_else(|_| plain.build(RING_ENTRIES))?;
         let reactor = Rc::new(Self { ring: RefCell::new(ring), waits: RefCell::default() });
         CURRENT.set(Some(Rc::clone(&reactor)));
         Ok(reactor)
@@ -80,13 +87,27 @@ impl Reactor {
     /// When the ring fails: nobody will be woken any more.
     pub fn enter(&self, wait: Duration) -> io::Result<()> {
         let mut ring = self.ring.borrow_mut();
-        let entered = if !wait.is_zero() {
-            ring.submitter().submit_with_args(1, &types::SubmitArgs::new().timespec(&wait.into()))
-        } else if !ring.submission().is_empty() {
-            ring.submit()
-        } else {
+        if wait.is_zero() && ring.submission().is_empty() && !ring.submission().taskrun() {
             return Ok(());
-        };
+        }
+        loop {
+            let before = ring.completion().len();
+            Self::enter_once(&mut ring, if before == 0 { wait } else { Duration::ZERO })?;
+            if ring.completion().len() < before + MANY {
+                return Ok(());
+            }
+        }
+    }
+
+    fn enter_once(ring: &mut IoUring, wait: Duration) -> io::Result<()> {
+        let queued = ring.submission().len() as u32;
+        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        // Otherwise `top` shows an idle shard as waiting for the disk.
+        flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
+        let (time, wanted) = (wait.into(), u32::from(!wait.is_zero()));
+        let args = types::SubmitArgs::new().timespec(&time);
+        // SAFETY: `args` is the argument that `EXT_ARG` announces; it and the time that it points to outlive the call.
+        let entered = unsafe { ring.submitter().enter(queued, wanted, flags.bits(), Some(&args)) };
         match entered {
             Ok(_) => Ok(()),
             // The time is over, a signal, no memory for now, or completions that must be taken first: what is queued stays so.
@@ -99,7 +120,9 @@ impl Reactor {
 
     /// Whether a descriptor has become ready. This makes no system call.
     pub fn is_ready(&self) -> bool {
-        !self.ring.borrow_mut().completion().is_empty()
+        let mut ring = self.ring.borrow_mut();
+        let is_deferred = ring.submission().taskrun();
+        is_deferred || !ring.completion().is_empty()
     }
 
     /// Wakes the tasks whose descriptors are ready.
