@@ -183,6 +183,7 @@ impl Shard {
                 mark(Mark::RoundAwaited);
                 return;
             }
+            let is_first = self.proposals.slots == 0;
             if self.frames.filling.len() < 2 && !delays {
                 if self.writer.has_reserve() {
                     self.close_batches();
@@ -191,8 +192,8 @@ impl Shard {
                 }
             }
             let Some(filling) = self.frames.filling.pop_front() else { return };
-            // No other slot is waiting for votes, so nothing is lost while the thread waits for this frame.
-            let alone = self.proposals.slots <= 1 && self.frames.filling.is_empty();
+            // No earlier slots are waiting for votes, so nothing is lost while the thread waits for this frame.
+            let alone = (is_first || self.proposals.slots <= 1) && self.frames.filling.is_empty();
             self.own_log.quiet_since = (self.now_ns, filling.mark);
             let frame = Rc::clone(&filling.frame);
             let used = frame.with_bytes(<[u8]>::len) as u64;
