@@ -1,6 +1,8 @@
 //! Commands of many clients go to a group together: that costs little more than for one of them.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError};
 use tokio::sync::oneshot::{Receiver, Sender, channel};
@@ -21,6 +23,9 @@ pub(crate) type Written = Result<Vec<Option<Vec<u8>>>, ProposeError>;
 pub(crate) const ENOUGH: usize = 64;
 /// How many turns other clients get to add theirs.
 const TURNS_MAX: usize = 8;
+/// From how many waiting clients on a thread [naps](Gather::nap), and for how long.
+const NAP_WRITERS: usize = 8;
+const NAP: Duration = Duration::from_micros(150);
 /// The most entries that go to a group together, and the most bytes, but for a single one.
 const BATCH_ENTRIES_MAX: usize = 1024;
 pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -30,6 +35,8 @@ pub(crate) struct Gather {
     handle: Handle,
     /// By the number of the group.
     groups: Vec<Mutex<Waiting>>,
+    /// Clients that wait for a write.
+    writers: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -43,7 +50,15 @@ struct Waiting {
 
 impl Gather {
     pub(crate) fn new(handle: Handle, groups: u64) -> Self {
-        Self { handle, groups: (0..=groups).map(|_| Mutex::default()).collect() }
+        Self { handle, groups: (0..=groups).map(|_| Mutex::default()).collect(), writers: AtomicUsize::new(0) }
+    }
+
+    /// Called before a thread waits for its sockets. While many clients wait for the disk, the next ones would too: so their
+    /// commands gather in the sockets for a moment, instead of each waking the thread.
+    pub(crate) fn nap(&self) {
+        if self.writers.load(Ordering::Relaxed) >= NAP_WRITERS {
+            std::thread::sleep(NAP);
+        }
     }
 
     fn waiting(&self, group: GroupId) -> MutexGuard<'_, Waiting> {
@@ -76,6 +91,7 @@ impl Gather {
         waiting.bytes += bytes;
         let (tell, told) = channel();
         waiting.writers.push((tell, entries.len()));
+        self.writers.fetch_add(1, Ordering::Relaxed);
         if waiting.writers.len() == 1 {
             tokio::spawn(Arc::clone(self).send_writes(group));
         }
@@ -104,6 +120,7 @@ impl Gather {
             (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
         };
         let mut answers = self.handle.execute_batch(group, entries).await.map(|done| done.answers.into_iter());
+        self.writers.fetch_sub(writers.len(), Ordering::Relaxed);
         for (tell, count) in writers {
             let _ = tell.send(answers.as_mut().map(|answers| answers.take(count).collect()).map_err(|error| *error));
         }

@@ -217,10 +217,12 @@ impl Server {
         // A client that waits for another node has a thread meanwhile.
         let waiting = settings.clients_max.saturating_mul(settings.nodes.len()).clamp(1, 1 << 16);
         builder.worker_threads(threads).max_blocking_threads(waiting);
+        let gather = Arc::new(Gather::new(handle.clone(), settings.groups));
+        let naps = Arc::clone(&gather);
+        builder.on_thread_park(move || naps.nap());
         let runtime = builder.thread_name("synod-kv").enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind(settings.listen))?;
         let address = listener.local_addr()?;
-        let gather = Arc::new(Gather::new(handle.clone(), settings.groups));
         let shared = Arc::new(Shared {
             handle,
             settings,
