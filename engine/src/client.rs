@@ -19,6 +19,7 @@ use synod_transport::hello::{Hello, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_
 use synod_transport::net::listen::DialError;
 
 use crate::api::batch::Entries;
+use crate::api::groups::GroupError;
 use crate::api::groups::{directory_number, name_of};
 use crate::api::keep::Keep;
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
@@ -654,11 +655,12 @@ impl Client {
     /// When no leader answers in time, or the move is not ordered: the text says why.
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
+            let is_busy = matches!(&error, ClientError::Failed(text) if text.contains(&GroupError::Busy.to_string()));
             match self.locate(group) {
                 Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it stays on the shard of its directory"
                 )),
-                _ if self.has_mixed_shards() => ClientError::Failed(
+                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
                     "groups move between shards only while all nodes have the same number of them".into(),
                 ),
                 _ => error,
