@@ -39,6 +39,7 @@ use crate::state::sessions::command::is_of_users;
 
 pub(crate) mod admission;
 pub(crate) mod agreement;
+mod announcements;
 mod applying;
 mod catch_up;
 pub(crate) mod catch_up_limit;
@@ -118,9 +119,6 @@ use transfer::Transfers;
 use trim::Retention;
 use trim_orders::TrimOrder;
 
-/// Beats after which a group that is not settled is announced again.
-const ANNOUNCE_AGAIN_BEATS: u32 = 25;
-
 /// What a shard is made of.
 pub(crate) struct Parts<'a> {
     /// The other nodes.
@@ -198,7 +196,9 @@ pub(crate) struct Shard {
     proposals: Proposals,
     /// Groups in which something is chosen and not applied.
     chosen: Vec<u32>,
+    /// Groups that are not [settled](announcements): those that every beat looks at, and those that wait until a time.
     beating: Vec<u32>,
+    lingering: VecDeque<(u64, u32)>,
     reads: Reads,
     /// Groups whose voters are being changed.
     changing: Vec<u32>,
@@ -280,6 +280,7 @@ impl Shard {
             proposals: Proposals::default(),
             chosen: Vec::new(),
             beating: Vec::new(),
+            lingering: VecDeque::new(),
             reads: Reads::default(),
             changing: Vec::new(),
             cached: VecDeque::new(),
@@ -574,18 +575,6 @@ impl Shard {
         }
     }
 
-    /// Has the next beats look at this group until all its voters know everything that is chosen.
-    fn beat(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
-        match &mut group.beats {
-            Some(beats) => *beats = 0,
-            None => {
-                group.beats = Some(0);
-                self.beating.push(at);
-            }
-        }
-    }
-
     /// The shard must stop, for this reason.
     pub(crate) fn fail(&mut self, reason: String) {
         self.fatal = Some(reason);
@@ -687,6 +676,7 @@ impl Shard {
             }
             let vote = Vote::Accepted { ballot: ack.ballot, up_to: ack.up_to, stable: ack.stable };
             self.act(at, &[], |r, out| r.receive_vote(member, vote, out));
+            self.end_lingering(at);
         }
         Ok(())
     }
@@ -724,40 +714,7 @@ impl Shard {
     /// Looks after groups that lead without a quorum, or whose voters lack something.
     fn beat_groups(&mut self) {
         self.leave_lost_groups();
-        let rolled = std::mem::take(&mut self.rolled);
-        let mut beating = std::mem::take(&mut self.beating);
-        beating.retain(|at| {
-            let group = &mut self.groups[*at as usize];
-            let Some(beats) = &mut group.beats else { return false };
-            *beats += 1;
-            if *beats < 2 {
-                // A busy group's Accepts carry what is chosen, but not what all voters have. Without that, the voters' logs
-                // only grow.
-                group.busy_beats += 1;
-                let due = rolled || group.busy_beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
-                if due && !is(Bug::BusyGroupsAreNotTold) {
-                    self.act(*at, &[], |r, out| {
-                        r.heartbeat(false, out);
-                    });
-                    self.tell_learners(*at);
-                }
-                return true;
-            }
-            let again = beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
-            let falls_silent = *beats == 2;
-            let mut settled = false;
-            self.act(*at, &[], |r, out| settled = r.heartbeat(again, out));
-            if falls_silent {
-                self.tell_learners(*at);
-            }
-            if settled {
-                self.groups[*at as usize].beats = None;
-                self.tell_last_chain(*at);
-            }
-            !settled
-        });
-        beating.append(&mut self.beating);
-        self.beating = beating;
+        self.announce();
         self.release_cache_behind();
         self.give_groups_home();
         self.look_through_log();
@@ -806,6 +763,7 @@ impl Shard {
             let Flying { id, submitted_ns, waits, .. } = self.frames.flying.pop_front().expect("it is the front");
             self.made.note_durable(id);
             let wal_us = ((self.now_ns - submitted_ns.min(self.now_ns)) / 1000) as u32;
+            self.elections.write_ns = self.now_ns.saturating_sub(submitted_ns);
             self.measures.log_sync.record_weighted(self.now_ns.saturating_sub(submitted_ns), 1);
             for (at, seq) in waits.marks {
                 self.groups[at as usize].durable = seq;

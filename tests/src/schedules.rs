@@ -3,7 +3,7 @@
 //! They drive a few [`Shards`](crate::shards::Shards) by hand. What takes exact timing is shown here; what happens by
 //! itself in many runs is left to the simulator.
 
-use synod_core::planted::Bug;
+use synod_core::planted::AnyBug;
 
 mod ballots;
 mod checkpoints;
@@ -23,7 +23,7 @@ pub struct Schedule {
     /// Carries it out.
     pub run: fn(),
     /// The planted bugs that it catches.
-    pub shows: &'static [Bug],
+    pub shows: &'static [AnyBug],
 }
 
 /// Schedules, each with the bugs that it catches.
@@ -32,7 +32,7 @@ macro_rules! schedules {
         &[$($crate::schedules::Schedule {
             name: stringify!($run),
             run: $run,
-            shows: &[$($(synod_core::planted::Bug::$bug,)+)?],
+            shows: &[$($(synod_core::planted::AnyBug::$bug,)+)?],
         },)+]
     };
 }

@@ -1,6 +1,6 @@
 //! Bugs to plant on purpose in recovery, one at a time. Without the feature `planted` none can be planted.
 
-/// A bug to plant.
+/// A bug to plant. Programs may match on all of them, so it gets no more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
     /// A frame from a recycled file's former life counts.
@@ -11,8 +11,6 @@ pub enum Bug {
     SegmentsAreReadAlone,
     /// A frame counts wherever it stands.
     FramesCountAnywhere,
-    /// A single unreadable page keeps a log from being opened at all.
-    UnreadablePagesKeepShut,
 }
 
 #[cfg(feature = "planted")]
@@ -35,4 +33,16 @@ pub(crate) fn is(bug: Bug) -> bool {
 #[inline(always)]
 pub(crate) const fn is(_: Bug) -> bool {
     false
+}
+
+static KEEPS_SHUT: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+
+/// Plants or removes one more bug: a single unreadable page keeps a log from being opened at all.
+#[cfg(feature = "planted")]
+pub fn keep_shut(is_planted: bool) {
+    KEEPS_SHUT.store(is_planted, std::sync::atomic::Ordering::Relaxed);
+}
+
+pub(crate) fn keeps_shut() -> bool {
+    cfg!(feature = "planted") && KEEPS_SHUT.load(std::sync::atomic::Ordering::Relaxed)
 }

@@ -4,15 +4,26 @@
 //! Each leaves out one rule of the protocol that an implementation may well forget.
 
 macro_rules! bugs {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
-        /// A bug to plant.
+    ($($(#[doc = $doc:literal])+ $name:ident,)+ ; $($(#[doc = $later_doc:literal])+ $later:ident,)+) => {
+        /// A bug of the first release. Programs may match on all of them, so it gets no more: see [`AnyBug`].
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Bug {
             $($(#[doc = $doc])+ $name,)+
         }
 
-        /// All bugs.
+        /// All bugs of the first release.
         pub const BUGS: &[Bug] = &[$(Bug::$name,)+];
+
+        /// A [`Bug`], under the same name and number, or a later one.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[non_exhaustive]
+        pub enum AnyBug {
+            $($(#[doc = $doc])+ $name,)+
+            $($(#[doc = $later_doc])+ $later,)+
+        }
+
+        /// All bugs.
+        pub const ALL_BUGS: &[AnyBug] = &[$(AnyBug::$name,)+ $(AnyBug::$later,)+];
     };
 }
 
@@ -89,8 +100,6 @@ bugs! {
     TailIsNotFlushed,
     /// A failed write is taken to have succeeded. Carried out by the simulator, as a driver that retries would.
     FailedWritesCount,
-    /// A sync also counts for a write that the kernel did not include in it. Carried out by the simulator.
-    SyncsCountAlone,
     /// A frame from a recycled file's former life counts. Carried out by the log.
     StaleFramesCount,
     /// The checksum of a frame's body is not checked. Carried out by the log.
@@ -99,8 +108,6 @@ bugs! {
     SegmentsAreReadAlone,
     /// A frame that a misdirected write put in another's place counts. Carried out by the log.
     FramesCountAnywhere,
-    /// A single unreadable page keeps a log from being opened at all. Carried out by the log.
-    UnreadablePagesKeepShut,
     /// A configuration is proposed while other slots are in flight.
     ConfigurationOvertakes,
     /// Votes are asked for and given across configurations.
@@ -130,12 +137,6 @@ bugs! {
     ChunksAreNotChecked,
     /// Segments are deleted although readers have pinned them.
     PinsAreIgnored,
-    /// Segments are deleted with entries that their group has promised to keep.
-    PromisesToKeepAreIgnored,
-    /// A group's window also counts what its neighbours have written.
-    WindowsCountNeighbours,
-    /// Recovery ignores what was copied forward before a segment was deleted.
-    CopiesAreForgotten,
     /// The log does not say that a group was created before it holds votes of that group.
     GroupsAreNotRecorded,
     /// A group runs on its new shard before that shard holds its records durably.
@@ -169,6 +170,18 @@ bugs! {
     BusyGroupsAreNotTold,
     /// Files get their names without a sync of the directory. Carried out by the simulator's disk.
     NamesAreNotSynced,
+    ;
+    // New ones go here.
+    /// A sync also counts for a write that the kernel did not include in it. Carried out by the simulator.
+    SyncsCountAlone,
+    /// A single unreadable page keeps a log from being opened at all. Carried out by the log.
+    UnreadablePagesKeepShut,
+    /// Segments are deleted with entries that their group has promised to keep.
+    PromisesToKeepAreIgnored,
+    /// A group's window also counts what its neighbours have written.
+    WindowsCountNeighbours,
+    /// Recovery ignores what was copied forward before a segment was deleted.
+    CopiesAreForgotten,
     /// A node that gets a group back is the replica that it was, and votes as it again, without its votes.
     StaysAreOneReplica,
     /// The report that a move is done counts for a later move of the group.
@@ -187,26 +200,37 @@ bugs! {
     AnyShardStandsForItsNode,
     /// A group stays on the shard that it was moved to, where nodes with another number of shards cannot reach it.
     GuestsStayApart,
+    /// Thousands of elections start over before a slow machine can answer them.
+    CrowdsAreImpatient,
+    /// While a node is down, all groups repeat their announcements twice a second, however many they are.
+    GroupsNeverLinger,
 }
 
 #[cfg(feature = "planted")]
 static PLANTED: core::sync::atomic::AtomicU32 = core::sync::atomic::AtomicU32::new(u32::MAX);
 
-/// Plants a bug in the whole process, or removes it.
-#[cfg(feature = "planted")]
-pub fn plant(bug: Option<Bug>) {
-    PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
+macro_rules! switches {
+    ($bug:ident, $plant:ident, $is:ident) => {
+        /// Plants a bug in the whole process, or removes it.
+        #[cfg(feature = "planted")]
+        pub fn $plant(bug: Option<$bug>) {
+            PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
+        }
+
+        /// Whether this bug is planted.
+        #[cfg(feature = "planted")]
+        pub fn $is(bug: $bug) -> bool {
+            PLANTED.load(core::sync::atomic::Ordering::Relaxed) == bug as u32
+        }
+
+        /// Whether this bug is planted: never, in this build.
+        #[cfg(not(feature = "planted"))]
+        #[inline(always)]
+        pub const fn $is(_: $bug) -> bool {
+            false
+        }
+    };
 }
 
-/// Whether this bug is planted.
-#[cfg(feature = "planted")]
-pub fn is(bug: Bug) -> bool {
-    PLANTED.load(core::sync::atomic::Ordering::Relaxed) == bug as u32
-}
-
-/// Whether this bug is planted: never, in this build.
-#[cfg(not(feature = "planted"))]
-#[inline(always)]
-pub const fn is(_: Bug) -> bool {
-    false
-}
+switches!(Bug, plant, is);
+switches!(AnyBug, plant_any, is_any);

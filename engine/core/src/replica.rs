@@ -14,7 +14,7 @@ use crate::leader::Leader;
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
-use crate::planted::{Bug, is};
+use crate::planted::{AnyBug, Bug, is, is_any};
 use crate::value::{Payload, Value};
 
 pub use crate::configuration::VOTERS_MAX;
@@ -241,7 +241,7 @@ impl<P: Payload> Replica<P> {
     /// The next try to lead will be above this ballot. A new voter must be told the log's last epoch: if it has replaced the only
     /// voter, no promise is left to say so, and all batches of a lower epoch would be void.
     pub fn campaign_above(&mut self, epoch: Ballot) {
-        if !is(Bug::EpochsGoBack) {
+        if !is_any(AnyBug::EpochsGoBack) {
             self.round_seen = self.round_seen.max(epoch.round);
         }
     }

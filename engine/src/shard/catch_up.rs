@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Shard;
 use super::catch_up_limit::Rate;
@@ -58,12 +58,12 @@ pub(crate) struct Transfers {
     fetching: Vec<u32>,
     rate: Rate,
     want_ns: u64,
-    want_peer: usize,
+    want_node: usize,
 }
 
 impl Transfers {
     pub(super) fn new(rate: Rate) -> Self {
-        Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_peer: 0 }
+        Self { reads: HashMap::new(), next_read: 0, fetching: Vec::new(), rate, want_ns: 0, want_node: 0 }
     }
 }
 
@@ -182,7 +182,8 @@ impl Shard {
         }
         // This node's log ends with the offer. What the machine has applied counts only if a restart finds it without the log.
         let durable = group.restored_index();
-        let needs = group.machine_next <= offer.index() || durable < offer.index() && !is(Bug::AppliedCountsAsDurable);
+        let needs =
+            group.machine_next <= offer.index() || durable < offer.index() && !is_any(AnyBug::AppliedCountsAsDurable);
         if !group.checkpoints.taken || !needs {
             // The entries' effects are not needed, or are already there, or cannot be taken over.
             return self.install(at, peer, offer.state);
@@ -455,9 +456,9 @@ impl Shard {
         });
         self.checkpoints.transfers.fetching.append(&mut fetching);
         if now_ns >= self.checkpoints.transfers.want_ns && !self.peers.is_empty() {
-            self.checkpoints.transfers.want_ns = now_ns + WANT_NS;
-            let node = self.checkpoints.transfers.want_peer % self.nodes.len();
-            self.checkpoints.transfers.want_peer = node + 1;
+            self.checkpoints.transfers.want_ns = self.next_sweep_ns(WANT_NS);
+            let node = self.checkpoints.transfers.want_node % self.nodes.len();
+            self.checkpoints.transfers.want_node = node + 1;
             for at in 0..self.groups.len() as u32 {
                 if self.groups[at as usize].checkpoints.lacks
                     && let Some(peer) = self.counterpart(at, node).filter(|peer| self.shares(at, *peer))

@@ -193,6 +193,8 @@ pub(crate) struct Checkpoints {
     /// The size of the last one that was written, as a guess for groups that have none yet.
     last_bytes: u64,
     sweep_ns: u64,
+    /// When to look again for groups that will soon keep a segment.
+    ahead_ns: u64,
     /// When to report again what keeps a full log from being trimmed.
     pub(super) log_full_again_ns: u64,
     pub(super) transfers: super::catch_up::Transfers,
@@ -214,6 +216,7 @@ impl Checkpoints {
             writing: BTreeMap::new(),
             last_bytes: u64::MAX,
             sweep_ns: 0,
+            ahead_ns: 0,
             log_full_again_ns: 0,
             transfers,
         }
@@ -261,7 +264,7 @@ impl Shard {
     /// Starts checkpoints that are due, as far as the limits allow. Called on ticks.
     pub(super) fn take_checkpoints(&mut self) {
         if self.now_ns >= self.checkpoints.sweep_ns {
-            self.checkpoints.sweep_ns = self.now_ns + SWEEP_NS;
+            self.checkpoints.sweep_ns = self.next_sweep_ns(SWEEP_NS);
             for at in 0..self.groups.len() as u32 {
                 let (now_ns, policy) = (self.now_ns, self.checkpoints.policy);
                 let of = &self.groups[at as usize].checkpoints;
@@ -293,9 +296,13 @@ impl Shard {
     /// that will go once the last quarter of the budget is written.
     pub(super) fn take_checkpoints_ahead(&mut self) {
         let ahead = self.retention.bytes / 4 * 3;
-        if !self.checkpoints.due.is_empty() || self.writer.bytes_live() <= ahead {
+        if !self.checkpoints.due.is_empty()
+            || self.writer.bytes_live() <= ahead
+            || self.now_ns < self.checkpoints.ahead_ns
+        {
             return;
         }
+        self.checkpoints.ahead_ns = self.next_sweep_ns(0);
         let mut left = self.writer.bytes_live();
         let goes = self.writer.segments().take_while(|segment| {
             left = left.saturating_sub(segment.segment_bytes);
@@ -309,8 +316,8 @@ impl Shard {
             .filter_map(|(uid, slot)| Some((*self.by_uid.get(&uid)?, Slot(slot))))
             .filter(|(at, slot)| {
                 let group = &self.groups[*at as usize];
-                let begin = group.anchors.first_from(*slot, last.generation, durable);
-                group.checkpoints.slot() < begin.map_or(*slot, |begin| begin.slot)
+                let begin = || group.anchors.first_from(*slot, last.generation, durable);
+                group.checkpoints.taken && group.checkpoints.slot() < begin().map_or(*slot, |begin| begin.slot)
             })
             .map(|(at, _)| at)
             .collect();

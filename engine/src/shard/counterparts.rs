@@ -7,7 +7,7 @@
 //! that: all logs that were copied from one have the same.
 
 use rustc_hash::FxHashMap;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 
 use super::links::Peer;
 use super::support::Granted;
@@ -67,7 +67,7 @@ impl Shard {
             let home = self.groups[at as usize].names.home;
             shards == self.shard.1
                 || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard.0
-                || is(Bug::AnyShardStandsForItsNode)
+                || is_any(AnyBug::AnyShardStandsForItsNode)
         })
     }
 

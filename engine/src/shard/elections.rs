@@ -4,21 +4,27 @@
 //! messages and durable records, which groups share if their elections are close together. But if thousands began at the same
 //! moment, they would take longer than their timeouts, start over before they could end, and fill the connections with messages
 //! that nobody waits for any more. So the next group waits until one of [`ELECTIONS_MAX`] has ended.
+//! On a machine that is too slow even for those, [timeouts grow](Shard::grace_ns) with the time that answers take.
 //!
 //! Invariants: an election counts until its group has a leader that takes proposals, or its timer fires. So one that cannot end
 //! keeps its place for one timeout at most, and then the groups that have been waiting go first.
 
 use std::collections::{BTreeSet, VecDeque};
 
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Ballot, Timer};
 
 use super::Shard;
 use super::group::Group;
 use super::links::Peer;
+use super::pulse::HEARTBEAT_NS;
 use crate::marks::{Mark, mark};
 
 /// Elections under way at a time: enough to share frames and syncs, but few enough to end within their timeouts.
 const ELECTIONS_MAX: usize = 1024;
+/// From so many elections on, they may be what makes the answers slow.
+const CROWD: usize = 64;
+const GRACE_NS_MAX: u64 = 2_000_000_000;
 /// How long one try to be elected lasts, and how long to wait for a new leader after the last one was lost.
 const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
 /// The first wait in a new group, for a node that does not prefer to lead it.
@@ -58,6 +64,8 @@ pub(crate) struct Elections {
     due: VecDeque<u32>,
     running: usize,
     pub(crate) max: usize,
+    /// How long the last frame took to become durable.
+    pub(super) write_ns: u64,
     /// The silent peers that the leaders here have already taken into account, and until when they need not do so
     /// again.
     pub(super) silent_peers: (Vec<usize>, u64),
@@ -66,7 +74,7 @@ pub(crate) struct Elections {
 impl Default for Elections {
     fn default() -> Self {
         let (timers, due) = (BTreeSet::new(), VecDeque::new());
-        Self { timers, due, running: 0, max: ELECTIONS_MAX, silent_peers: Default::default() }
+        Self { timers, due, running: 0, max: ELECTIONS_MAX, write_ns: 0, silent_peers: Default::default() }
     }
 }
 
@@ -158,10 +166,26 @@ impl Shard {
         in_vain && (0..self.peers.len()).any(|peer| self.peers[peer].is_up() && self.shares(at, peer))
     }
 
+    /// How much later than planned timers fire. A try that starts over discards the answers that are on their way, and asks
+    /// for more: so a crowd of them would keep the answers late for ever.
+    fn grace_ns(&self) -> u64 {
+        if self.elections.running < CROWD || is_any(AnyBug::CrowdsAreImpatient) {
+            return 0;
+        }
+        let delay = |peer: &Peer| {
+            let overdue = self.now_ns.saturating_sub(peer.answered_ns + HEARTBEAT_NS);
+            overdue.max(peer.round_trip_ns.unwrap_or(0))
+        };
+        let delay = self.peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
+        // Phase 1 takes a write at each end.
+        (4 * (delay + 2 * self.elections.write_ns)).min(GRACE_NS_MAX)
+    }
+
     /// Fires the timers that are due, and begins elections.
     pub(super) fn fire_timers(&mut self) {
+        let grace_ns = self.grace_ns();
         while let Some((deadline, at)) = self.elections.timers.first().copied()
-            && deadline <= self.now_ns
+            && deadline + grace_ns <= self.now_ns
         {
             self.elections.timers.pop_first();
             let group = &mut self.groups[at as usize];
@@ -269,7 +293,7 @@ impl Shard {
         if !all_gone && self.writer.starved().is_none() && (silent.is_empty() || noticed) {
             return;
         }
-        self.elections.silent_peers = (silent, self.now_ns + SILENT_AGAIN_NS);
+        self.elections.silent_peers = (silent, self.next_sweep_ns(SILENT_AGAIN_NS));
         for at in 0..self.groups.len() as u32 {
             let replica = &self.groups[at as usize].replica;
             let quorums = replica.quorums();

@@ -247,6 +247,8 @@ pub(crate) struct Group {
     pub(crate) chosen: bool,
     /// In the shard's list of groups that the next beat looks at, with the beats since it was put there.
     pub(crate) beats: Option<u32>,
+    /// In the shard's list of groups that [linger](super::announcements).
+    pub(crate) lingers: bool,
     /// The beats that found it busy.
     pub(crate) busy_beats: u32,
     pub(crate) elections: u64,
@@ -342,6 +344,7 @@ impl Group {
             // Whether it is in the shard's lists, which are checked separately.
             dirty: _,
             beats: _,
+            lingers: _,
             busy_beats: _,
             stray: _,
             // Who leads it, and what its replica requests on its own.
@@ -428,6 +431,7 @@ impl Group {
             dirty: false,
             chosen: false,
             beats: None,
+            lingers: false,
             busy_beats: 0,
             elections: 0,
             points: Vec::new(),

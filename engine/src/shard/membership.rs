@@ -322,7 +322,7 @@ impl Shard {
                 let (change, configuration) = (pending.change, governing.clone());
                 Some(Err(match change {
                     MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
-                        let peer = self.counterparts(at).find(|peer| peer.node == node);
+                        let peer = self.peer_on(at, node).map(|peer| &self.peers[peer]);
                         let next = peer.and_then(|peer| configuration.add(node, self.replica_on(at, peer)));
                         match next.filter(|next| self.reachable(at, next) > self.reachable(at, &configuration)) {
                             Some(next) if !self.works(at, &next) => self.too_few(at, &next),

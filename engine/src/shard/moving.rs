@@ -30,7 +30,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
@@ -271,7 +271,7 @@ impl Shard {
     /// Nodes with different numbers of shards meet a group only at its home. So a directory's leader that sees such a node
     /// orders all groups home, in the log: nodes that do not see it must follow too.
     fn call_guests_home(&mut self) {
-        if self.other_sizes().next().is_none() || is(Bug::GuestsStayApart) {
+        if self.other_sizes().next().is_none() || is_any(AnyBug::GuestsStayApart) {
             return;
         }
         let shard_map = self.shard_map;

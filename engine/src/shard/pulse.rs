@@ -14,10 +14,17 @@ use crate::marks::{Mark, mark};
 pub(super) const HEARTBEAT_NS: u64 = 100_000_000;
 /// How often to check what voters have yet to be told, and what may go from the log.
 pub(super) const BEAT_NS: u64 = 20_000_000;
+/// The least time between two sweeps, for each group that they look at.
+const SWEEP_NS: u64 = 250_000;
 
 const _: () = assert!(4 * HEARTBEAT_NS < super::support::SUPPORT_NS && 5 * HEARTBEAT_NS < super::peers::PEER_LOST_NS);
 
 impl Shard {
+    /// When to look at all groups again: after `every_ns`, or later if they are so many that it would keep an idle shard busy.
+    pub(super) fn next_sweep_ns(&self, every_ns: u64) -> u64 {
+        self.now_ns + every_ns.max(SWEEP_NS * self.groups.len() as u64)
+    }
+
     /// Asks the peers whose turn it is for their support.
     pub(super) fn send_heartbeats(&mut self) {
         for peer in 0..self.peers.len() {
@@ -86,7 +93,8 @@ impl Shard {
             let lost = (!peer.lost).then_some(peer.beat_ns + super::peers::PEER_LOST_NS);
             lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
         });
-        peers.chain(self.elections.next_ns()).chain(self.quiet_mark_ns()).min().unwrap_or(u64::MAX)
+        let lingering = self.lingering.front().map(|(due_ns, _)| self.beat_due_ns.max(*due_ns));
+        peers.chain(self.elections.next_ns()).chain(lingering).chain(self.quiet_mark_ns()).min().unwrap_or(u64::MAX)
     }
 
     pub(super) fn is_busy(&self) -> bool {

@@ -6,7 +6,7 @@
 //! peer that catches up from a checkpoint.
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Shard;
 use super::events::Event;
@@ -394,14 +394,16 @@ impl Shard {
 
     /// Whether a group has promised to keep something up to an anchor.
     fn is_promised(&self, group: &Group, up_to: &Anchor, window: Window) -> bool {
-        if up_to.next_index <= group.first_index().max(group.trimmed) || is(Bug::PromisesToKeepAreIgnored) {
+        if up_to.next_index <= group.first_index().max(group.trimmed) || is_any(AnyBug::PromisesToKeepAreIgnored) {
             return false;
         }
         let (newer_bytes, newer_slots) = (group.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
         match self.keep_of(group) {
             None => false,
             Some(Keep::UntilTrimmed) => true,
-            Some(Keep::Window) if is(Bug::WindowsCountNeighbours) => self.writer.bytes_live() <= self.retention.bytes,
+            Some(Keep::Window) if is_any(AnyBug::WindowsCountNeighbours) => {
+                self.writer.bytes_live() <= self.retention.bytes
+            }
             Some(Keep::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
         }
     }

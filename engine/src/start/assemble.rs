@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Configuration, Slot};
 use synod_wal::recover::{Expect, RecoverError, Recovery, SegmentSource, recover};
 use synod_wal::writer::{Writer, WriterConfig};
@@ -156,7 +156,7 @@ pub(crate) fn assemble(
         let GroupNames { id, uid, home } = names;
 
         let stay = recoverer.stay(uid);
-        if absent.contains(&uid) && !is(Bug::MovedReplicasComeBack) {
+        if absent.contains(&uid) && !is_any(AnyBug::MovedReplicasComeBack) {
             // It has left this node, perhaps just before a crash. If it is to come back, the shard begins it anew.
             if recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1)
                 && let Some(mut machine) = maker.machine(id).map_err(AssembleError::Refused)?

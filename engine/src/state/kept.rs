@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use synod_core::Slot;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 use synod_wal::index::{Index, Place};
 
 use crate::state::anchors::{Anchor, Anchors};
@@ -49,7 +49,7 @@ impl Kept {
     /// Extends a group's log back as far as copies reach without a gap, beginning after one of the states. Returns the slot
     /// up to which all values of the log are copies.
     pub(crate) fn restore(self, uid: u128, log: Beginning<'_>, index: &mut Index) -> Slot {
-        if is(Bug::CopiesAreForgotten) {
+        if is_any(AnyBug::CopiesAreForgotten) {
             return *log.gone;
         }
         let Self { values, bases } = self;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use synod_core::ReplicaId;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::replica::VOTERS_MAX;
 
 use crate::api::outcome::{GroupId, NodeId};
@@ -28,7 +28,7 @@ const ONLY: u8 = 0x40;
 
 /// The replica that a log is in a group during a stay. Stay 0 began with the group.
 pub(crate) fn replica_in(log: ReplicaId, stay: u64) -> ReplicaId {
-    if is(Bug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
+    if is_any(AnyBug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
 }
 
 /// An entry of a log about placement. New variants go last.

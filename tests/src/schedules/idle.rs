@@ -32,6 +32,19 @@ fn frames(mut bytes: &[u8]) -> Vec<(u8, usize)> {
     frames
 }
 
+/// Milliseconds pass; returns how many records the nodes have sent.
+fn records_within(world: &mut Shards, ms: u64) -> usize {
+    let mut sent = 0;
+    for _ in 0..ms {
+        world.pass_tick();
+        while let Some((from, to)) = world.due() {
+            sent += frames(world.wire(from, to)).iter().map(|(_, records)| records).sum::<usize>();
+            world.deliver_one(from, to);
+        }
+    }
+    sent
+}
+
 /// The writes and the frames of all nodes within a second, and the frames of their logs.
 fn second_of_silence(groups: u64) -> (usize, usize, u64) {
     let mut world = many(groups);
@@ -109,6 +122,50 @@ fn elections_of_many_groups_share_frames() {
     assert!(logs.iter().all(|frames| *frames < 150), "{logs:?} frames of the logs");
 }
 
+/// On an overloaded machine, a round trip takes longer than an election's timeout.
+fn elections_of_many_groups_end_on_a_slow_machine() {
+    const GROUPS: u64 = 2000;
+    let mut world = many(GROUPS);
+    (0..3).for_each(|node| world.start(node));
+    for _ in 0..40 {
+        (0..150).for_each(|_| world.pass_tick());
+        for to in 0..3 {
+            world.connected(to).into_iter().for_each(|from| world.feed(from, to));
+        }
+    }
+    let led = (1..=GROUPS).filter(|group| (0..3).any(|node| world.leads_in(*group, node))).count();
+    assert!(led >= 1900, "{led} groups have a leader");
+}
+
+/// No group settles without its third voter. All do when that is back.
+fn a_node_that_is_down_costs_no_message_per_group() {
+    const GROUPS: u64 = 2000;
+    let mut world = many(GROUPS);
+    (0..2).for_each(|node| world.start(node));
+    world.run(4000);
+    let sent = records_within(&mut world, 2000);
+    assert!((1..2100).contains(&sent), "{sent} records in two seconds");
+    world.start(2);
+    world.run(3000);
+    for (group, node) in (1..=GROUPS).flat_map(|group| (0..3).map(move |node| (group, node))) {
+        assert!(world.shard(node).low(group) > Some(0), "group {group} on node {}", node + 1);
+    }
+}
+
+/// Followers work on the first frame while the leader fills the second.
+fn a_frame_has_the_slots_of_1024_groups_at_most() {
+    const GROUPS: u64 = 1100;
+    let mut world = many(GROUPS);
+    (0..3).for_each(|node| world.start(node));
+    world.run_until(5000, |world| are_led(world, GROUPS));
+    world.run(500);
+    let told: Vec<_> = (1..=GROUPS).map(|group| world.submit(group, 0, b"entry")).collect();
+    world.step(0);
+    assert_eq!(frames(world.wire(0, 1)), [(RECORDS, 1024)]);
+    world.run(100);
+    assert!(told.iter().all(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))));
+}
+
 /// A node that comes late gets its groups back a few at a time at first, and soon many at once: thousands within seconds.
 fn groups_go_home_in_growing_numbers() {
     const GROUPS: u64 = 400;
@@ -133,14 +190,7 @@ fn who_has_no_vote_is_told_and_hardly_asks() {
     let removed = world.remove_voter(0, 3, 1000);
     world.run(5000);
     assert!(matches!(*removed.lock().unwrap(), Some(Ok(_))), "{removed:?}");
-    let mut asked = 0;
-    for _ in 0..10_000 {
-        world.pass_tick();
-        while let Some((from, to)) = world.due() {
-            asked += frames(world.wire(from, to)).iter().map(|(_, records)| records).sum::<usize>();
-            world.deliver_one(from, to);
-        }
-    }
+    let asked = records_within(&mut world, 10_000);
     assert!((1..=2).contains(&asked), "{asked} questions in ten seconds");
     world.propose(0);
     world.run(100);
@@ -160,6 +210,9 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     idle_groups_cost_no_message,
     elections_of_many_groups_do_not_flood_a_slow_peer,
     elections_of_many_groups_share_frames,
+    elections_of_many_groups_end_on_a_slow_machine shows CrowdsAreImpatient,
+    a_node_that_is_down_costs_no_message_per_group shows GroupsNeverLinger,
+    a_frame_has_the_slots_of_1024_groups_at_most,
     groups_go_home_in_growing_numbers,
     who_has_no_vote_is_told_and_hardly_asks,
 };

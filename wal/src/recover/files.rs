@@ -10,7 +10,7 @@ use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
-    planted::{Bug, is},
+    planted::keeps_shut,
     record::RecordHeader,
     segment::SegmentHeader,
 };
@@ -172,9 +172,7 @@ impl Window {
                     continue;
                 }
                 Err(error)
-                    if is_lost(&error)
-                        && answers_elsewhere(source, generation, file_bytes, at)
-                        && !is(Bug::UnreadablePagesKeepShut) =>
+                    if is_lost(&error) && answers_elsewhere(source, generation, file_bytes, at) && !keeps_shut() =>
                 {
                     tracing::warn!(file = source.name(generation), offset = at, %error, "a page cannot be read: it is damaged");
                     self.buf[have..end].fill(UNREADABLE);

@@ -17,7 +17,7 @@ impl Shard {
         if !self.placing.in_use || self.now_ns < self.placing.connections_due_ns {
             return;
         }
-        self.placing.connections_due_ns = self.now_ns + LOOK_NS;
+        self.placing.connections_due_ns = self.next_sweep_ns(LOOK_NS);
         let mut needed = vec![false; self.nodes.len()];
         if !self.groups.iter().all(|group| self.mark_needed(group, &mut needed)) {
             needed.fill(true);

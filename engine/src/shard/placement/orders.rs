@@ -150,7 +150,7 @@ impl Shard {
     /// Tells the directory a node's log and zone, unless it knows them or is about to.
     fn register(&mut self, place: u32, NodeLayout { node, zone, .. }: NodeLayout) {
         let directory = &self.groups[place as usize];
-        let peer = self.counterparts(place).find(|peer| peer.node == node);
+        let peer = self.peer_on(place, node).map(|peer| &self.peers[peer]);
         let replica = peer.map_or(&self.made.maker.names, |peer| &peer.names).of(directory.names.home);
         let known = directory.apply.directory.placements().and_then(|all| all.nodes.get(&node));
         let is_known = known.is_some_and(|known| (known.replica, &known.zone) == (replica, &zone));

@@ -3,7 +3,7 @@
 //! Invariant: the log says what the directory has applied before the first record of a new replica, and says it durably before
 //! an old one is deleted. A start goes by that, so it finds a replica with all its votes or not at all.
 
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Record, Slot};
 
 use super::Placed;
@@ -49,7 +49,7 @@ impl Shard {
             if group.kind != GroupKind::of(made) {
                 return false;
             }
-            if stay == Some(group.stay) || is(Bug::MovedReplicasComeBack) && group.placed.is_none() {
+            if stay == Some(group.stay) || is_any(AnyBug::MovedReplicasComeBack) && group.placed.is_none() {
                 self.assign(at, assignment);
                 return true;
             }

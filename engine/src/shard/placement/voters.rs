@@ -5,7 +5,7 @@
 //!   lags gives no vote to a replica that is about to be deleted.
 //! - A move is reported as done only when every wanted voter has the last configuration durably, and all before it.
 
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Configuration, Slot, Voter};
 
 use super::Placed;
@@ -55,7 +55,7 @@ impl Shard {
         } else if followed < version {
             self.propose_command(at, &Command::Follow { version }, drop).ok();
             self.placed(at).due_ns = self.now_ns + AGAIN_NS;
-        } else if followed == version || is(Bug::OldPlacementsAreFollowed) {
+        } else if followed == version || is_any(AnyBug::OldPlacementsAreFollowed) {
             self.approach(at);
         }
     }
@@ -79,7 +79,9 @@ impl Shard {
         let mut going: Vec<&Voter> = now.voters.iter().filter(|of| !assignment.wants(of.node)).collect();
         if coming.is_empty() && going.is_empty() {
             let is_durable = replica.low() > replica.configured_at();
-            if is_durable && assignment.wanted.iter().all(|of| ready.contains(&of.node)) || is(Bug::MovesSettleEarly) {
+            if is_durable && assignment.wanted.iter().all(|of| ready.contains(&of.node))
+                || is_any(AnyBug::MovesSettleEarly)
+            {
                 self.report(at);
             }
             return;
@@ -122,7 +124,7 @@ impl Shard {
     /// Whether a peer's replica may get a vote: it is the one that the directory means, and the directory does not lag.
     pub(in crate::shard) fn is_current(&self, at: u32, peer: usize) -> bool {
         let (group, peer) = (&self.groups[at as usize], &self.peers[peer]);
-        let followed = if is(Bug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
+        let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let Placed { assignment, .. } = &**placed;
             followed <= assignment.version && assignment.stay_of(peer.node) == Some(peer.stay_in(group.names.uid))

@@ -1,0 +1,102 @@
+//! A leader announces what is chosen until the logs of all voters say so. Then the group is *settled*, and silent.
+//!
+//! While a node is down, none of its groups settles. If there are many, they *linger*: they take turns to repeat their
+//! announcements, so the cost does not grow with their number.
+
+use synod_core::planted::{AnyBug, Bug, is, is_any};
+
+use super::Shard;
+use super::pulse::BEAT_NS;
+
+/// Beats after which a group that is not settled is announced again.
+const ANNOUNCE_AGAIN_BEATS: u32 = 25;
+/// With more groups that are not settled, they linger.
+const UNSETTLED_MAX: usize = 250;
+
+impl Shard {
+    /// Has the next beats look at this group until all its voters know everything that is chosen.
+    pub(super) fn beat(&mut self, at: u32) {
+        let group = &mut self.groups[at as usize];
+        match &mut group.beats {
+            Some(beats) => *beats = 0,
+            None => {
+                group.beats = Some(0);
+                self.beating.push(at);
+            }
+        }
+    }
+
+    /// Called on beats.
+    pub(super) fn announce(&mut self) {
+        let are_many = self.beating.len() + self.lingering.len() > UNSETTLED_MAX && !is_any(AnyBug::GroupsNeverLinger);
+        let rolled = std::mem::take(&mut self.rolled);
+        let mut beating = std::mem::take(&mut self.beating);
+        beating.retain(|at| {
+            let group = &mut self.groups[*at as usize];
+            let Some(beats) = &mut group.beats else { return false };
+            *beats += 1;
+            if *beats < 2 {
+                // A busy group's Accepts carry what is chosen, but not what all voters have. Without that, the voters' logs
+                // only grow.
+                group.busy_beats += 1;
+                let due = rolled || group.busy_beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
+                if due && !is(Bug::BusyGroupsAreNotTold) {
+                    self.act(*at, &[], |r, out| {
+                        r.heartbeat(false, out);
+                    });
+                    self.tell_learners(*at);
+                }
+                return true;
+            }
+            let again = beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
+            if again && are_many && group.replica.log().last() == group.replica.log().chosen() {
+                group.beats = None;
+                self.linger(*at);
+                return false;
+            }
+            let falls_silent = *beats == 2;
+            let mut settled = false;
+            self.act(*at, &[], |r, out| settled = r.heartbeat(again, out));
+            if falls_silent {
+                self.tell_learners(*at);
+            }
+            if settled {
+                self.groups[*at as usize].beats = None;
+                self.tell_last_chain(*at);
+            }
+            !settled
+        });
+        beating.append(&mut self.beating);
+        self.beating = beating;
+        self.announce_lingering();
+    }
+
+    fn linger(&mut self, at: u32) {
+        if !std::mem::replace(&mut self.groups[at as usize].lingers, true) {
+            self.lingering.push_back((self.now_ns + u64::from(ANNOUNCE_AGAIN_BEATS) * BEAT_NS, at));
+        }
+    }
+
+    fn announce_lingering(&mut self) {
+        for _ in 0..UNSETTLED_MAX / ANNOUNCE_AGAIN_BEATS as usize {
+            let Some(&(_, at)) = self.lingering.front().filter(|(due_ns, _)| *due_ns <= self.now_ns) else { return };
+            self.lingering.pop_front();
+            let group = &mut self.groups[at as usize];
+            // Another group may have its place by now, or it is busy again.
+            if !std::mem::take(&mut group.lingers) || group.beats.is_some() {
+                continue;
+            }
+            let mut settled = false;
+            self.act(at, &[], |r, out| settled = r.heartbeat(true, out));
+            if settled { self.tell_last_chain(at) } else { self.linger(at) }
+        }
+    }
+
+    /// A voter has answered. If a group has lingered only for that, it need not wait for its turn.
+    pub(super) fn end_lingering(&mut self, at: u32) {
+        let group = &self.groups[at as usize];
+        if group.lingers && group.beats.is_none() && group.replica.low() == group.replica.log().chosen() {
+            self.beat(at);
+        }
+    }
+}
