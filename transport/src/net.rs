@@ -1,5 +1,6 @@
 //! The drivers: all sockets and threads of this crate, and all its unsafe code.
 
+mod buffers;
 pub mod datagrams;
 pub mod encrypted;
 pub mod glommio;

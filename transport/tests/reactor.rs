@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -43,10 +43,24 @@ fn run<T>(reactor: &Reactor, future: impl Future<Output = T>) -> (T, u32) {
     }
 }
 
+/// Runs a test with the best reactor that this kernel has, and with that of an old one.
+fn with_both(test: fn(Rc<Reactor>)) {
+    test(Reactor::install().unwrap());
+    test(Reactor::install_polling().unwrap());
+}
+
+/// Polls a read once.
+fn try_read(connection: &Connection, buf: &mut [u8]) -> Poll<std::io::Result<usize>> {
+    pin!(connection.read(buf)).poll(&mut Context::from_waker(Waker::noop()))
+}
+
 #[test]
 fn what_is_sent_comes_back_also_where_the_socket_is_full_for_long() {
+    with_both(echo);
+}
+
+fn echo(reactor: Rc<Reactor>) {
     const BYTES: usize = 8 << 20;
-    let reactor = Reactor::install().unwrap();
     let (mut client, theirs) = socket_pair();
     let sent: Vec<u8> = (0..BYTES).map(|at| ((at * 31) >> 3) as u8).collect();
     let mut reads = client.try_clone().unwrap();
@@ -92,15 +106,15 @@ fn what_is_sent_comes_back_also_where_the_socket_is_full_for_long() {
 
 #[test]
 fn a_reader_that_was_dropped_takes_nothing_from_the_next() {
-    let reactor = Reactor::install().unwrap();
+    with_both(drop_readers);
+}
+
+fn drop_readers(reactor: Rc<Reactor>) {
     for round in 0..1000_u32 {
         let (mut client, theirs) = socket_pair();
         let connection = Connection::from_socket(theirs).unwrap();
         let mut buf = [0; 64];
-        {
-            let mut read = pin!(connection.read(&mut buf));
-            assert!(read.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        }
+        assert!(try_read(&connection, &mut buf).is_pending());
         if round % 2 == 0 {
             reactor.enter(Duration::ZERO).unwrap();
         }
@@ -114,7 +128,10 @@ fn a_reader_that_was_dropped_takes_nothing_from_the_next() {
 
 #[test]
 fn datagrams_and_events_are_waited_for() {
-    let reactor = Reactor::install().unwrap();
+    with_both(wait_for_others);
+}
+
+fn wait_for_others(reactor: Rc<Reactor>) {
     let socket = DatagramSocket::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
     let other = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let to = SocketAddr::from((Ipv4Addr::LOCALHOST, socket.port()));
@@ -135,15 +152,26 @@ fn datagrams_and_events_are_waited_for() {
     let raised = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
     let event = Event::new(&reactor, raised.as_fd());
     let context = Context::from_waker(Waker::noop());
+    let mut ring = io_uring::IoUring::new(2).unwrap();
+    ring.submitter().register_eventfd(raised.as_raw_fd()).unwrap();
     assert!(event.poll(&context).is_pending());
-    rustix::io::write(&raised, &2_u64.to_ne_bytes()).unwrap();
-    reactor.enter(PATIENCE).unwrap();
-    reactor.wake();
-    assert!(event.poll(&context).is_ready(), "once for all that was raised");
-    assert!(event.poll(&context).is_pending());
-    reactor.enter(Duration::ZERO).unwrap();
-    reactor.wake();
-    assert!(event.poll(&context).is_pending());
+    for by_ring in [false, false, true, true, false, false] {
+        if by_ring {
+            // SAFETY: this operation has no memory.
+            unsafe { ring.submission().push(&io_uring::opcode::Nop::new().build()) }.unwrap();
+            ring.submit_and_wait(1).unwrap();
+            assert_eq!(ring.completion().count(), 1);
+        } else {
+            rustix::io::write(&raised, &2_u64.to_ne_bytes()).unwrap();
+        }
+        reactor.enter(PATIENCE).unwrap();
+        reactor.wake();
+        assert!(event.poll(&context).is_ready(), "once for all that was raised");
+        assert!(event.poll(&context).is_pending());
+        reactor.enter(Duration::ZERO).unwrap();
+        reactor.wake();
+        assert!(event.poll(&context).is_pending());
+    }
 }
 
 #[test]
@@ -160,4 +188,127 @@ fn a_thread_that_never_sleeps_hears_of_every_ready_descriptor() {
     reactor.enter(Duration::ZERO).unwrap();
     reactor.wake();
     assert!(events.iter().all(|event| event.poll(&context).is_ready()));
+}
+
+#[test]
+fn short_messages_arrive_with_the_wait_and_long_ones_by_a_call() {
+    let reactor = Reactor::install().unwrap();
+    if !reactor.receives() {
+        eprintln!("skipped: this kernel has no multishot receives");
+        return;
+    }
+    let (mut client, theirs) = socket_pair();
+    let same = theirs.try_clone().unwrap();
+    let connection = Connection::from_socket(theirs).unwrap();
+    let mut buf = vec![0; 64 << 10];
+    let mut is_taken_by_the_ring = |bytes: usize| {
+        assert!(try_read(&connection, &mut buf).is_pending());
+        // Twice, so that a receive that is to end has made way for a poll.
+        for _ in 0..2 {
+            reactor.enter(Duration::ZERO).unwrap();
+            reactor.wake();
+            assert!(try_read(&connection, &mut buf).is_pending());
+        }
+        client.write_all(&vec![7; bytes]).unwrap();
+        reactor.enter(PATIENCE).unwrap();
+        reactor.wake();
+        let is_taken = rustix::io::ioctl_fionread(&same).unwrap() == 0;
+        let mut read = 0;
+        while read < bytes {
+            read += run(&reactor, connection.read(&mut buf)).0.unwrap();
+        }
+        is_taken
+    };
+    assert!((0..100).all(|_| is_taken_by_the_ring(100)), "buffers are used again");
+    is_taken_by_the_ring(20 << 10);
+    assert!(!is_taken_by_the_ring(20 << 10));
+    assert!((0..100).any(|_| is_taken_by_the_ring(100)), "the ring takes over again");
+}
+
+/// More connections than the ring has buffers, writes and reads of any length, and readers that come late or go.
+#[test]
+fn bytes_keep_their_order_however_they_are_received() {
+    with_both(|reactor| {
+        let mut random = 0x9e37_79b9_7f4a_7c15_u64;
+        let mut draw = move |end: usize| {
+            random ^= random << 13;
+            random ^= random >> 7;
+            random ^= random << 17;
+            random as usize % end
+        };
+        let byte = |pair: usize, at: usize| (at * 31 / 8 + pair) as u8;
+        let connect = || {
+            let (client, theirs) = socket_pair();
+            client.set_nonblocking(true).unwrap();
+            client.set_nodelay(true).unwrap();
+            (client, Connection::from_socket(theirs).unwrap(), 0, 0)
+        };
+        let mut pairs: Vec<_> = (0..50).map(|_| connect()).collect();
+        let mut buf = vec![0; 50_000];
+        for _ in 0..30_000 {
+            let pair = draw(pairs.len());
+            let (client, connection, sent, read) = &mut pairs[pair];
+            match draw(200) {
+                0 => pairs[pair] = connect(),
+                1..60 => {
+                    let most = if draw(30) == 0 { 40_000 } else { 300 };
+                    let bytes: Vec<u8> = (*sent..=*sent + draw(most)).map(|at| byte(pair, at)).collect();
+                    *sent += client.write(&bytes).unwrap_or(0);
+                }
+                60..80 => {
+                    reactor.enter(Duration::ZERO).unwrap();
+                    reactor.wake();
+                }
+                kind => {
+                    let room = 1 + draw(if kind % 4 == 0 { 100 } else { buf.len() });
+                    if let Poll::Ready(bytes) = try_read(connection, &mut buf[..room]) {
+                        let bytes = bytes.unwrap();
+                        assert!(bytes > 0 && (0..bytes).all(|at| buf[at] == byte(pair, *read + at)));
+                        *read += bytes;
+                    }
+                }
+            }
+        }
+        for (pair, (client, connection, sent, mut read)) in pairs.into_iter().enumerate() {
+            drop(client);
+            while let bytes @ 1.. = run(&reactor, connection.read(&mut buf)).0.unwrap() {
+                assert!((0..bytes).all(|at| buf[at] == byte(pair, read + at)));
+                read += bytes;
+            }
+            assert_eq!(read, sent);
+        }
+    });
+}
+
+#[test]
+fn a_reset_is_an_error_and_no_end() {
+    with_both(|reactor| {
+        let (client, theirs) = socket_pair();
+        let connection = Connection::from_socket(theirs).unwrap();
+        assert!(try_read(&connection, &mut [0; 8]).is_pending());
+        reactor.enter(Duration::ZERO).unwrap();
+        SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
+        drop(client);
+        let error = run(&reactor, connection.read(&mut [0; 8])).0.unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+    });
+}
+
+/// A new socket gets the lowest free number, which may be that of a socket whose receive is still queued.
+#[test]
+fn a_connection_that_is_gone_takes_no_bytes_from_a_later_one() {
+    with_both(|reactor| {
+        for _ in 0..20 {
+            let (_client, theirs) = socket_pair();
+            let (mut client, later) = socket_pair();
+            let connection = Connection::from_socket(theirs).unwrap();
+            assert!(try_read(&connection, &mut [0; 8]).is_pending());
+            drop(connection);
+            let later = later.try_clone().unwrap();
+            client.write_all(b"mine").unwrap();
+            reactor.enter(Duration::ZERO).unwrap();
+            reactor.wake();
+            assert_eq!(rustix::io::ioctl_fionread(&later), Ok(4));
+        }
+    });
 }

@@ -5,7 +5,7 @@
 //! apart from the transport's drivers, only this file and [`tasks`] use glommio directly.
 
 use std::cell::{Cell, RefCell, RefMut};
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -15,6 +15,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use rustc_hash::FxHashMap;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use synod_transport::Socket;
 use synod_transport::frame::Decoder;
@@ -161,7 +162,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
             delays: Cell::new(false),
             may_have_guests: Cell::new(false),
             end: RefCell::new(None),
-            links: RefCell::new(HashMap::new()),
+            links: RefCell::new(FxHashMap::default()),
             next_link: Cell::new(1),
             stop_by_ns: Cell::new(0),
             posts,
@@ -304,7 +305,7 @@ struct Driver {
     /// An embedder's code has run on this thread, and may have left tasks with its executor.
     may_have_guests: Cell<bool>,
     end: RefCell<Option<Result<(), String>>>,
-    links: RefCell<HashMap<u64, Rc<Link>>>,
+    links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
     stop_by_ns: Cell<u64>,
     posts: Vec<Post>,

@@ -9,16 +9,22 @@ use std::task::{Context, Poll, ready};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown};
 
+use super::buffers::BUFFER_BYTES;
 use super::reactor::{Reactor, Readiness};
+
+/// After so many short reads in a row, the ring receives again.
+const SHORT_READS: u8 = 16;
 
 /// A connected socket.
 pub(super) struct PolledStream {
-    // Before the socket, which must stay open until nobody waits for it.
+    // Before the socket, which must stay open until nobody polls it. A receive keeps it open by itself.
     readable: Readiness,
     writable: Readiness,
-    socket: TcpStream,
-    /// The last read did not fill its buffer, so the socket is most likely empty: a poll saves the read that would say so.
+    socket: Rc<TcpStream>,
+    /// The next read asks the reactor first. Only the reactor clears this: it may have bytes that come before the socket's.
     is_empty: Cell<bool>,
+    /// How many short reads must follow the last long one before the ring receives again.
+    short_reads_due: Cell<u8>,
 }
 
 impl PolledStream {
@@ -26,19 +32,26 @@ impl PolledStream {
         Self {
             readable: Readiness::to_read(reactor, &socket),
             writable: Readiness::to_write(reactor, &socket),
-            socket,
+            socket: Rc::new(socket),
             is_empty: Cell::new(false),
+            short_reads_due: Cell::new(0),
         }
     }
 
     pub(super) fn poll_read(&self, context: &Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
             if self.is_empty.get() {
-                ready!(self.readable.poll(context));
+                let received = self.readable.poll_receive(context, &self.socket, buf, self.short_reads_due.get() > 0);
+                if let Some(bytes) = ready!(received)? {
+                    self.note_read(bytes);
+                    return Poll::Ready(Ok(bytes));
+                }
                 self.is_empty.set(false);
             }
             match rustix::net::recv(&self.socket, &mut *buf, RecvFlags::DONTWAIT) {
                 Ok((bytes, _)) => {
+                    self.note_read(bytes);
+                    // After a read that did not fill its buffer, the socket is most likely empty.
                     self.is_empty.set(0 < bytes && bytes < buf.len());
                     return Poll::Ready(Ok(bytes));
                 }
@@ -47,6 +60,14 @@ impl PolledStream {
                 Err(error) => return Poll::Ready(Err(error.into())),
             }
         }
+    }
+
+    fn note_read(&self, bytes: usize) {
+        self.short_reads_due.set(if bytes >= BUFFER_BYTES {
+            SHORT_READS
+        } else {
+            self.short_reads_due.get().saturating_sub(1)
+        });
     }
 
     /// The next read asks the reactor first.

@@ -1,6 +1,5 @@
 //! The driver's part of the lanes: a socket for datagrams, and the addresses of the peers' sockets.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -48,7 +47,7 @@ impl LaneSocket {
 
 impl Driver {
     /// Sends a shard's datagrams to its peers, as far as the socket accepts them immediately.
-    pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &HashMap<u64, Rc<Link>>) {
+    pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
         for parcel in std::mem::take(&mut shard.lanes.outgoing) {
             if let Some(lane) = &*self.lane.borrow()
                 && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)

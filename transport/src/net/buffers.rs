@@ -1,0 +1,116 @@
+//! The buffers that a [`Reactor`](super::reactor::Reactor)'s ring receives into: io_uring's provided buffer ring.
+//!
+//! Invariant: each buffer is either offered to the kernel, or held by one [`Filled`]; only a held one is read.
+
+use std::io;
+use std::ops::Range;
+use std::ptr::NonNull;
+use std::sync::atomic::{AtomicU16, Ordering};
+
+use io_uring::types::BufRingEntry;
+use io_uring::{IoUring, cqueue};
+
+/// The number under which the ring knows them.
+pub(super) const GROUP: u16 = 0;
+/// A power of two. While all are held, sockets are read by ordinary calls.
+const BUFFERS: u16 = 32;
+/// What is longer costs less to read by a call of its own than to copy once more.
+pub(super) const BUFFER_BYTES: usize = 16 << 10;
+
+/// What is shared with the kernel.
+#[repr(C, align(4096))]
+struct Memory {
+    offers: [BufRingEntry; BUFFERS as usize],
+    buffers: [[u8; BUFFER_BYTES]; BUFFERS as usize],
+}
+
+/// A buffer with bytes that were not read yet.
+pub(super) struct Filled {
+    id: u16,
+    unread: Range<usize>,
+}
+
+impl Filled {
+    pub(super) fn len(&self) -> usize {
+        self.unread.len()
+    }
+}
+
+/// All buffers of one ring. Their memory is freed only by [`Buffers::unregister`].
+pub(super) struct Buffers {
+    memory: NonNull<Memory>,
+    /// How many offers were ever made.
+    tail: u16,
+    held: u16,
+}
+
+impl Buffers {
+    pub(super) fn register(ring: &IoUring) -> io::Result<Self> {
+        let layout = std::alloc::Layout::new::<Memory>();
+        // SAFETY: the layout is not empty, and zeros are a valid `Memory`.
+        let memory = NonNull::new(unsafe { std::alloc::alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
+        let mut buffers = Self { memory: memory.cast(), tail: 0, held: BUFFERS };
+        (0..BUFFERS).for_each(|id| buffers.give_back(Filled { id, unread: 0..0 }));
+        let address = memory.as_ptr().expose_provenance() as u64;
+        // SAFETY: the offers are at the start of the memory, which stays until they are unregistered.
+        match unsafe { ring.submitter().register_buf_ring_with_flags(address, BUFFERS, GROUP, 0) } {
+            Ok(()) => Ok(buffers),
+            Err(error) => {
+                // SAFETY: it was allocated above, and the kernel has not taken it.
+                unsafe { std::alloc::dealloc(memory.as_ptr(), layout) };
+                Err(error)
+            }
+        }
+    }
+
+    /// Frees the memory, unless the kernel might still write to it.
+    ///
+    /// # Safety
+    /// `ring` is the one that they were registered with, and it receives only while this thread has entered it.
+    pub(super) unsafe fn unregister(self, ring: &IoUring) {
+        if ring.submitter().unregister_buf_ring(GROUP).is_ok() {
+            // SAFETY: `register` allocated it so. No receive is under way, and no later one can get a buffer.
+            unsafe { std::alloc::dealloc(self.memory.as_ptr().cast(), std::alloc::Layout::new::<Memory>()) };
+        }
+    }
+
+    pub(super) fn are_all_held(&self) -> bool {
+        self.held == BUFFERS
+    }
+
+    /// The buffer that the kernel hands over with a completion, if it does.
+    pub(super) fn take(&mut self, completion: &cqueue::Entry) -> Option<Filled> {
+        let id = cqueue::buffer_select(completion.flags())?;
+        let bytes = usize::try_from(completion.result()).unwrap_or(0);
+        assert!(id < BUFFERS && bytes <= BUFFER_BYTES, "the kernel fills what it was offered");
+        self.held += 1;
+        Some(Filled { id, unread: 0..bytes })
+    }
+
+    /// Moves as many bytes as fit, and returns their number.
+    pub(super) fn read(&self, filled: &mut Filled, to: &mut [u8]) -> usize {
+        // SAFETY: the memory lives as long as `self`, and the kernel leaves a held buffer alone.
+        let buffer = unsafe { &(*self.memory.as_ptr()).buffers[usize::from(filled.id)] };
+        let bytes = filled.len().min(to.len());
+        to[..bytes].copy_from_slice(&buffer[filled.unread.start..][..bytes]);
+        filled.unread.start += bytes;
+        bytes
+    }
+
+    /// Offers a buffer to the kernel again.
+    pub(super) fn give_back(&mut self, filled: Filled) {
+        let memory = self.memory.as_ptr();
+        // SAFETY: the memory lives as long as `self`. There are as many offers as buffers, so the one at the tail is not in use.
+        // The kernel reads offers only while this thread is in a system call, and only those before the tail.
+        unsafe {
+            let buffer = &raw mut (*memory).buffers[usize::from(filled.id)];
+            let offer = &mut (*memory).offers[usize::from(self.tail % BUFFERS)];
+            offer.set_addr(buffer.expose_provenance() as u64);
+            offer.set_len(BUFFER_BYTES as u32);
+            offer.set_bid(filled.id);
+            self.tail = self.tail.wrapping_add(1);
+            AtomicU16::from_ptr(BufRingEntry::tail(memory.cast()).cast_mut()).store(self.tail, Ordering::Release);
+        }
+        self.held -= 1;
+    }
+}
