@@ -9,6 +9,7 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -22,8 +23,9 @@ thread_local! {
     static LOAD: RefCell<Option<Rc<RefCell<ShardLoad>>>> = const { RefCell::new(None) };
 }
 
-/// How often groups that this node does not lead are checked again.
-const LOOK_AGAIN_NS: u64 = 10_000_000;
+/// How often groups that this node does not lead are checked again: less often if they are so many that it would be a load.
+const LOOK_AGAIN_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
+const LOOK_AGAIN_GROUP_NS: u64 = 50_000;
 /// How long a stopped load waits for what is outstanding.
 const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// An open loop looks at most this often for entries that are due.
@@ -197,7 +199,8 @@ impl ShardLoad {
     fn wake(&mut self, shard: &mut LocalShard<'_>) {
         let now_ns = shard.now_ns();
         if 0 < self.away_count && self.look_again_ns <= now_ns {
-            self.look_again_ns = now_ns + LOOK_AGAIN_NS;
+            let pause_ns = LOOK_AGAIN_GROUP_NS * self.away_count as u64;
+            self.look_again_ns = now_ns + pause_ns.clamp(*LOOK_AGAIN_NS.start(), *LOOK_AGAIN_NS.end());
             self.look(shard, now_ns);
         }
         if let Pace::Open(schedule) = self.pace {

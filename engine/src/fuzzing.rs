@@ -44,6 +44,7 @@ pub fn recode_messages(body: &[u8]) -> Option<Vec<u8>> {
         let start = range.start + RECORD_HEADER_BYTES;
         match decode_record(&header, body, start..start + record_body.len()).ok()? {
             Incoming::Message(message) => append_message(&mut out, header.uid, &placed(message, body)),
+            Incoming::Hint(hint) => crate::codec::wire::append_hint(&mut out, header.uid, hint),
             Incoming::Vote(vote, log_end) => append_vote(&mut out, header.uid, &vote, log_end),
             Incoming::State(state) => append_state(&mut out, header.uid, &state),
             Incoming::Checkpoint(message) => message.append(header.uid, &mut out),

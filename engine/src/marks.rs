@@ -9,6 +9,8 @@ synod_core::marks!(
         OutboxDrained,
         /// A peer was silent for too long: its connection is closed.
         PeerSilent,
+        /// The voters of a group that pauses are told what is chosen, and asked for no record.
+        HintSent,
         /// A peer has restarted.
         PeerRestarted,
         /// A peer is considered gone.

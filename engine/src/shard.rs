@@ -17,7 +17,7 @@ use synod_core::{Action, Body, MemberId, Message, RecordSeq, Replica, Slot, Vote
 use synod_wal::buf::BufPool;
 use synod_wal::index::Index;
 use synod_wal::ops::{DiskDone, DiskOp};
-use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records};
+use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, unchecked_uids};
 use synod_wal::writer::{WalError, WalEvent, Writer};
 
 use crate::api::groups::directory_number;
@@ -70,6 +70,7 @@ mod peers;
 pub(crate) mod pins;
 mod placement;
 pub(crate) mod points;
+mod prefetch;
 mod prepare;
 pub(crate) mod producers;
 mod proposals;
@@ -108,6 +109,7 @@ use moving::{Moves, Pass};
 use own_log::OwnLog;
 use placement::Placing;
 use points::Points;
+use prefetch::Work;
 use producers::Producers;
 use proposals::Proposals;
 use pulse::BEAT_NS;
@@ -199,6 +201,10 @@ pub(crate) struct Shard {
     /// Groups that are not [settled](announcements): those that every beat looks at, and those that wait until a time.
     beating: Vec<u32>,
     lingering: VecDeque<(u64, u32)>,
+    /// With more of them, they are treated as many.
+    pub(crate) unsettled_max: usize,
+    /// With fewer groups, none is [fetched ahead](prefetch).
+    pub(crate) prefetch_min: usize,
     reads: Reads,
     /// Groups whose voters are being changed.
     changing: Vec<u32>,
@@ -281,6 +287,8 @@ impl Shard {
             chosen: Vec::new(),
             beating: Vec::new(),
             lingering: VecDeque::new(),
+            prefetch_min: prefetch::GROUPS_MIN,
+            unsettled_max: announcements::UNSETTLED_MAX,
             reads: Reads::default(),
             changing: Vec::new(),
             cached: VecDeque::new(),
@@ -337,6 +345,16 @@ impl Shard {
             return self.made.place(id);
         }
         self.by_id.get((id / self.shard.1 as u64) as usize).copied().flatten()
+    }
+
+    /// The place of the group with this uid. If it was found `earlier` and is still there, that saves the search.
+    fn find_uid(&self, uid: u128, earlier: Option<u32>) -> Option<u32> {
+        let earlier = earlier.filter(|at| {
+            let group = &self.groups[*at as usize];
+            group.names.uid == uid && !group.still && !self.is_gone(*at)
+        });
+        debug_assert!(earlier.is_none() || earlier == self.by_uid.get(&uid).copied());
+        earlier.or_else(|| self.by_uid.get(&uid).copied())
     }
 
     /// Notes the place of a group of the config that is at home here.
@@ -609,7 +627,10 @@ impl Shard {
 
     fn on_records(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let votes = self.may_vote();
-        for record in Records::new(body) {
+        let groups = self.places_ahead(unchecked_uids(body));
+        let group = |step: usize| *groups.get(step)?;
+        for (step, record) in Records::new(body).enumerate() {
+            self.prefetch(Work::Event, step, group);
             let (header, record_body, range) = record.map_err(|_| wire::Malformed("a record"))?;
             let start = range.start + RECORD_HEADER_BYTES;
             let incoming = wire::decode_record(&header, body, start..start + record_body.len())?;
@@ -617,7 +638,7 @@ impl Shard {
                 self.on_named(peer, header.uid, replica)?;
                 continue;
             }
-            let Some(at) = self.by_uid.get(&header.uid).copied() else {
+            let Some(at) = self.find_uid(header.uid, group(step)) else {
                 if header.uid == wire::placement::GREETING {
                     self.on_greeting(peer);
                 }
@@ -628,7 +649,8 @@ impl Shard {
             match incoming {
                 _ if !self.is_counterpart(at, &self.peers[peer]) => {}
                 Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {}
-                Incoming::Vote(..) if !votes => {}
+                Incoming::Vote(..) | Incoming::Hint(_) if !votes => {}
+                Incoming::Hint(hint) => self.act(at, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Message(message) if self.withholds_message(at, peer, &message) => {}
                 Incoming::Vote(vote, _) if self.withholds_vote(at, peer, &vote) => {}
                 Incoming::Message(message) => {
@@ -661,8 +683,11 @@ impl Shard {
     fn on_acks(&mut self, peer: usize, body: &[u8]) -> Result<(), wire::Malformed> {
         let (log_end, acks) = Ack::decode_all(body)?;
         self.note_log_end(peer, log_end);
-        for ack in acks {
-            let Some(at) = self.by_uid.get(&ack.uid).copied() else { continue };
+        let groups = self.places_ahead(acks.clone().map(|ack| ack.uid));
+        let group = |step: usize| *groups.get(step)?;
+        for (step, ack) in acks.enumerate() {
+            self.prefetch(Work::Event, step, group);
+            let Some(at) = self.find_uid(ack.uid, group(step)) else { continue };
             let member = self.address(at, peer);
             let group = &mut self.groups[at as usize];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
@@ -765,19 +790,22 @@ impl Shard {
             let wal_us = ((self.now_ns - submitted_ns.min(self.now_ns)) / 1000) as u32;
             self.elections.write_ns = self.now_ns.saturating_sub(submitted_ns);
             self.measures.log_sync.record_weighted(self.now_ns.saturating_sub(submitted_ns), 1);
-            for (at, seq) in waits.marks {
-                self.groups[at as usize].durable = seq;
+            for (step, (at, seq)) in waits.marks.iter().copied().enumerate() {
+                self.prefetch(Work::Durable, step, |step| waits.marks.get(step).map(|(at, _)| *at));
                 let group = &mut self.groups[at as usize];
+                group.durable = seq;
                 for pending in &mut group.pending {
                     if pending.times.durable == 0 && pending.times.closed <= submitted_ns {
                         pending.times.durable = self.now_ns;
                     }
                 }
-                self.act(at, &[], |r, out| r.durable(seq, out));
+                if group.replica.awaits_durable() {
+                    self.act(at, &[], |r, out| r.durable(seq, out));
+                }
                 self.restore_machines(at);
             }
-            for (peer, at, vote) in waits.votes {
-                self.send_vote(peer, at, &vote, wal_us);
+            for (peer, at, vote) in &waits.votes {
+                self.send_vote(*peer, *at, vote, wal_us);
             }
         }
     }

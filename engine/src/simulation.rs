@@ -170,7 +170,8 @@ pub struct SimPlace {
     pub founders: Vec<(usize, Vec<(NodeId, u128)>)>,
     /// Size of a segment, in bytes; it may be smaller than a config allows.
     pub segment_bytes: u64,
-    /// Whether its memory, apart from the cache, is at most an eighth of the normal size.
+    /// Whether its memory, apart from the cache, is at most an eighth of the normal size. It is then
+    /// [crowded](SimShard::crowd) too.
     pub tight_memory: bool,
     /// If not 0, entries of more than twice this many bytes are cut into parts of this size; 0: as usual.
     pub part_bytes: usize,
@@ -340,7 +341,16 @@ impl SimShard {
             shard.elections.max = 1;
             shard.peers.iter_mut().for_each(|peer| peer.outbox = Outgoing::new(PEER_OUTBOX_BYTES_MAX / 2));
         }
-        Ok((Self { shard, seen, heard: Vec::new() }, recovery))
+        let mut shard = Self { shard, seen, heard: Vec::new() };
+        if tight_memory {
+            shard.crowd();
+        }
+        Ok((shard, recovery))
+    }
+
+    /// Has it treat its groups as a shard with thousands does, however few they are.
+    pub fn crowd(&mut self) {
+        (self.shard.unsettled_max, self.shard.prefetch_min) = (0, 0);
     }
 
     /// Sets the shard's clock, in nanoseconds, never 0. Call it before every event.

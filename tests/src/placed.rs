@@ -37,7 +37,7 @@ struct World {
 
 impl World {
     fn new(nodes: usize, seed: u64, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {
-        Self::with(Setup { seed, ..Setup::default() }, nodes, has_machines, configure)
+        Self::with(Setup { seed, crowded: seed % 3 == 2, ..Setup::default() }, nodes, has_machines, configure)
     }
 
     fn with(setup: Setup, nodes: usize, has_machines: bool, configure: impl Fn(&mut Config)) -> Self {

@@ -53,11 +53,21 @@ pub struct Setup {
     pub part_bytes: usize,
     /// Bytes of a checkpoint that a peer is asked for at once.
     pub pull_bytes: u32,
+    /// Whether their shards are [crowded](SimShard::crowd).
+    pub crowded: bool,
 }
 
 impl Default for Setup {
     fn default() -> Self {
-        Self { nodes: 3, seed: 77, segment_bytes: 1 << 20, machines: None, part_bytes: 0, pull_bytes: 1 << 20 }
+        Self {
+            nodes: 3,
+            seed: 77,
+            segment_bytes: 1 << 20,
+            machines: None,
+            part_bytes: 0,
+            pull_bytes: 1 << 20,
+            crowded: false,
+        }
     }
 }
 
@@ -283,6 +293,9 @@ impl Shards {
             node.disk.flush_tail(tail).unwrap();
         }
         node.disk.open();
+        if setup.crowded {
+            shard.crowd();
+        }
         shard.set_now(now_ns);
         shard.introduce(&node.known);
         shard.start(2);

@@ -86,6 +86,7 @@ tests! {
     elections_of_many_groups_share_frames,
     elections_of_many_groups_end_on_a_slow_machine,
     a_node_that_is_down_costs_no_message_per_group,
+    many_groups_that_pause_send_only_hints,
     a_frame_has_the_slots_of_1024_groups_at_most,
     groups_go_home_in_growing_numbers,
     who_has_no_vote_is_told_and_hardly_asks,

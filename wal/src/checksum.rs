@@ -7,7 +7,7 @@ pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
 
 /// The checksum of what `crc` covers, followed by `bytes`.
 #[allow(unsafe_code)]
-pub(crate) fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
+pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     // From this length on, the library works on three parts at once.
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < 768 && is_x86_feature_detected!("sse4.2") {

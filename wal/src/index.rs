@@ -75,6 +75,16 @@ impl Index {
         self.insert(uid, slot, place);
     }
 
+    /// Tells where the memory is that [`insert`](Self::insert) would touch, and its size: for a caller that fetches it ahead.
+    #[inline]
+    pub fn visit_place(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
+        let Some(slots) = self.groups.get(&uid) else { return };
+        visit(std::ptr::from_ref(slots).cast(), size_of::<Slots>());
+        if let Some((_, chunk)) = &slots.open {
+            visit(chunk.places.as_ptr().wrapping_add((slot % CHUNK_SLOTS) as usize).cast(), size_of::<Packed>());
+        }
+    }
+
     /// Where `slot` of `uid` lies.
     pub fn get(&self, uid: u128, slot: u64) -> Option<Place> {
         self.groups.get(&uid)?.get(slot)

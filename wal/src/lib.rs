@@ -50,6 +50,7 @@ pub mod segment;
 pub mod writer;
 
 pub use buf::{AlignedBuf, BufPool};
+pub use checksum::crc32c_append;
 pub use disk::{BlockingDisk, Disk, DiskConfig, FileSource, SyncMode, UringDisk, flush_tail};
 pub use frame::{
     FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameMeta, RecordSpan, SharedFrame,

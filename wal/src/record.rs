@@ -160,6 +160,16 @@ pub fn body_crc(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c_append(crc, part))
 }
 
+/// The uids that a run of records seems to have, found without any check: to get ready for what [`Records`] will yield.
+pub fn unchecked_uids(mut bytes: &[u8]) -> impl Iterator<Item = u128> {
+    std::iter::from_fn(move || {
+        let header = bytes.get(..RECORD_HEADER_BYTES)?;
+        let body_len = (u32_at(header, 4) as usize).min(RECORD_BODY_BYTES_MAX);
+        bytes = bytes.get(record_bytes(body_len)..)?;
+        Some(u128_at(header, 8))
+    })
+}
+
 /// Iterates over a run of records, as found in a frame or in a message. All checks are made before a record is yielded;
 /// after an error the iteration ends.
 #[derive(Debug, Clone)]

@@ -161,7 +161,7 @@ impl Observer {
 fn link(crc: u32, entry: &[u8]) -> u32 {
     const ODD: u32 = 0x9e37_79b1;
     let length = (entry.len() as u32).wrapping_add(1);
-    (crc32c::crc32c_append(crc, entry) ^ length).wrapping_mul(ODD)
+    (synod_wal::crc32c_append(crc, entry) ^ length).wrapping_mul(ODD)
 }
 
 /// An [`Observer`] as it was saved, not yet checked.

@@ -45,7 +45,7 @@ pub use epoch::EpochRun;
 #[doc(hidden)]
 pub use epoch::EpochRun as Epoch;
 pub use ids::{Ballot, MemberId, ReplicaId, Slot};
-pub use message::{Message, Vote};
+pub use message::{Hint, Message, Vote};
 pub use replica::{Config, Recovered, Replica, Timer};
 pub use replica::{acceptor, election, leader, reconfigure, transfer};
 pub use value::{Body, Payload, Value};

@@ -52,6 +52,12 @@ impl<P: Payload> Log<P> {
         self.entries.get(usize::try_from(at).ok()?)
     }
 
+    /// Tells where the last entry is, and the next one most likely.
+    pub(crate) fn visit_end(&self, visit: impl FnOnce(*const u8, usize)) {
+        let last = self.entries.back().map_or(self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
+        visit(last.cast(), 2 * size_of::<Entry<P>>());
+    }
+
     /// Puts a value at the end or over one that is not chosen yet.
     pub(crate) fn put(&mut self, slot: Slot, entry: Entry<P>) {
         assert!(slot > self.chosen, "slot {slot} is chosen and never written again");

@@ -154,3 +154,15 @@ pub enum Message<P> {
         stays: bool,
     },
 }
+
+/// What is chosen, as an Accept says it in passing: slots `first..=chosen`, by votes at `ballot`. Unlike a
+/// [`Message::Commit`], it asks for no record and no answer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Hint {
+    /// The leader's ballot.
+    pub ballot: Ballot,
+    /// The first slot that it proposed.
+    pub first: Slot,
+    /// Its chosen prefix.
+    pub chosen: Slot,
+}

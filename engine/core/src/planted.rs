@@ -204,6 +204,8 @@ bugs! {
     CrowdsAreImpatient,
     /// While a node is down, all groups repeat their announcements twice a second, however many they are.
     GroupsNeverLinger,
+    /// Each of many groups writes what is chosen to all logs in every short pause.
+    PausesAreRecorded,
 }
 
 #[cfg(feature = "planted")]

@@ -13,7 +13,7 @@ use crate::ids::{Ballot, MemberId, ReplicaId, Slot};
 use crate::leader::Leader;
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
-use crate::message::{Message, Vote};
+use crate::message::{Hint, Message, Vote};
 use crate::planted::{AnyBug, Bug, is, is_any};
 use crate::value::{Payload, Value};
 
@@ -102,20 +102,28 @@ pub(crate) enum Role<P> {
 
 /// One replica of one group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[repr(C)]
 pub struct Replica<P> {
-    pub(crate) config: Config,
+    // First what every slot needs: see `HOT_BYTES`.
+    pub(crate) role: Role<P>,
+    records: RecordSeq,
+    /// The chosen prefix that the last record carries.
+    pub(crate) chosen_recorded: Slot,
+    /// Every voter's durable log covers at least this chosen prefix.
+    pub(crate) low: Slot,
+    pub(crate) acceptor: Acceptor<P>,
+    pub(crate) electorate: Electorate,
+    pub(crate) following: Option<Following>,
+    pub(crate) learning: Option<Learning>,
     pub(crate) configuration: Configuration,
+    pub(crate) config: Config,
+
     /// The slot that holds the configuration.
     pub(crate) configured_at: Slot,
     /// The voters of the previous configuration.
     pub(crate) former: Vec<Voter>,
-    pub(crate) electorate: Electorate,
-    pub(crate) acceptor: Acceptor<P>,
-    pub(crate) role: Role<P>,
-    pub(crate) following: Option<Following>,
     /// The leader that a replica without a vote has heard of. It does not follow it.
     pub(crate) told_leader: Option<Ballot>,
-    pub(crate) learning: Option<Learning>,
     /// Which peer a replica without a vote asks next.
     pub(crate) peer_to_ask: usize,
     /// The peers that it asks; if none, all.
@@ -124,16 +132,16 @@ pub struct Replica<P> {
     pub(crate) sender_chosen: Slot,
     /// The highest round seen anywhere since the last try to lead.
     pub(crate) round_seen: u64,
-    records: RecordSeq,
-    /// The chosen prefix that the last record carries.
-    pub(crate) chosen_recorded: Slot,
-    /// Every voter's durable log covers at least this chosen prefix.
-    pub(crate) low: Slot,
 }
 
 pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
+    /// So many bytes at its start say whether it leads, follows or campaigns.
+    pub const ROLE_BYTES: usize = size_of::<Role<P>>();
+    /// So many bytes at its start are all of it that an ordinary slot touches.
+    pub const HOT_BYTES: usize = core::mem::offset_of!(Self, configured_at);
+
     /// How many slots it knows to be chosen elsewhere, and still has to learn.
     pub fn lag(&self) -> u64 {
         self.learning.map_or(0, |learning| learning.target.0.saturating_sub(self.log().chosen().0))
@@ -183,6 +191,18 @@ impl<P: Payload> Replica<P> {
     /// The slots in memory.
     pub fn log(&self) -> &Log<P> {
         &self.acceptor.log
+    }
+
+    /// Tells where the memory outside of this struct is that the next slot is likely to touch, and its size: for a caller
+    /// with so many replicas that it fetches them ahead.
+    #[inline]
+    pub fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
+        visit(self.configuration.voters.as_ptr().cast(), size_of_val(&self.configuration.voters[..]));
+        visit(self.electorate.voters.as_ptr().cast(), 1);
+        self.log().visit_end(&mut visit);
+        if let Role::Leader(leader) = &self.role {
+            leader.visit_heap(visit);
+        }
     }
 
     /// The highest ballot promised here.
@@ -309,6 +329,13 @@ impl<P: Payload> Replica<P> {
         }
     }
 
+    /// Takes a hint. Whatever it does not help with is left to the Commit that follows.
+    pub fn receive_hint(&mut self, from: MemberId, hint: Hint, out: Out<'_, P>) {
+        if self.has_vote_of(from) {
+            self.on_commit(hint.ballot, hint.first, hint.chosen, out);
+        }
+    }
+
     /// Takes a vote.
     pub fn receive_vote(&mut self, from: MemberId, vote: Vote<P>, out: Out<'_, P>) {
         if let Vote::Prepare { version, .. } = &vote
@@ -329,6 +356,11 @@ impl<P: Payload> Replica<P> {
             }
             Vote::Accepted { ballot, up_to, stable } => self.on_accepted(from, ballot, up_to, stable, out),
         }
+    }
+
+    /// Whether [`Replica::durable`] may have any effect now.
+    pub fn awaits_durable(&self) -> bool {
+        !matches!(self.role, Role::Follower)
     }
 
     /// Record `seq` and all before it are durable.

@@ -99,6 +99,14 @@ impl Entries {
         [scratch, &self.bytes]
     }
 
+    /// Hands `f` the [`parts`](Self::parts). For one entry, that allocates nothing.
+    pub(crate) fn with_parts<R>(&self, f: impl FnOnce(&[&[u8]]) -> R) -> R {
+        match self.ends[..] {
+            [end] => f(&[[1, end].map(u32::to_le_bytes).as_flattened(), &self.bytes]),
+            _ => f(&self.parts(&mut Vec::new())),
+        }
+    }
+
     /// The entries in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         let mut start = 0;

@@ -71,7 +71,8 @@ impl ShardMap {
 
     /// The shard of a home.
     pub(crate) fn shard_of(&self, home: u64) -> usize {
-        (home % self.shards) as usize
+        // This is asked several times for each slot, and a division is slow.
+        (if self.shards.is_power_of_two() { home & (self.shards - 1) } else { home % self.shards }) as usize
     }
 
     /// The directories that are on a shard.

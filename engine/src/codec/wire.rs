@@ -4,7 +4,7 @@
 //! the record in the leader's log. [`ACKS`] is a list of fixed-size acknowledgements. [`HEARTBEAT`], [`HEARTBEAT_ACK`] and
 //! [`LANE`] concern the pair of shards, not a group. Everything that comes in is checked here: whatever is decoded is valid.
 
-use synod_core::{Ballot, Body, Message, Slot, Value, Vote};
+use synod_core::{Ballot, Body, Hint, Message, Slot, Value, Vote};
 use synod_wal::record::{RecordHeader, body_crc};
 
 use crate::api::batch::Batch;
@@ -290,6 +290,7 @@ pub(crate) fn append_vote(out: &mut Vec<u8>, uid: u128, vote: &Vote<Payload>, lo
 #[derive(Debug)]
 pub(crate) enum Incoming {
     Message(Message<Payload>),
+    Hint(Hint),
     /// A vote, and the end of the durable log that it rests on; 0 if it does not say.
     Vote(Vote<Payload>, u64),
     /// The effects of a group's chosen slots, for a replica that lacks them.
@@ -303,6 +304,12 @@ pub(crate) enum Incoming {
         slot: Slot,
         chain: u32,
     },
+}
+
+/// Appends a hint. A release that knows none takes it for a Commit.
+pub(crate) fn append_hint(out: &mut Vec<u8>, uid: u128, hint: Hint) {
+    let Hint { ballot, first, chosen } = hint;
+    append_record(out, &plain_header(kind::COMMIT, uid, [0, ballot.pack(), 0, first.0, chosen.0, 0, 1]), &[]);
 }
 
 /// Appends the chained checksum of the apply state after a slot.
@@ -374,6 +381,7 @@ pub(crate) fn decode_record(
         kind::PRE_VOTE_REPLY => Message::PreVoteReply { ballot, granted: d == 1, promised: Ballot::unpack(c) },
         kind::EXPECTED => Message::Expected { ballot, next: Slot(a) },
         kind::REJECT => Message::Reject { ballot, promised: Ballot::unpack(c) },
+        kind::COMMIT if g == 1 => return Ok(Incoming::Hint(Hint { ballot, first: Slot(d), chosen: Slot(e) })),
         kind::COMMIT => Message::Commit { ballot, first: Slot(d), chosen: Slot(e), low: Slot(c), stalled: f == 1 },
         kind::LEARN_REQUEST => {
             let bytes = u32::try_from(c).map_err(|_| Malformed("the length of an answer"))?;
@@ -435,7 +443,7 @@ impl Ack {
     }
 
     /// The content of a frame's body: the end of the durable log that the votes rest on, and the acknowledgements.
-    pub(crate) fn decode_all(body: &[u8]) -> Result<(u64, impl Iterator<Item = Self> + '_), Malformed> {
+    pub(crate) fn decode_all(body: &[u8]) -> Result<(u64, impl Iterator<Item = Self> + Clone + '_), Malformed> {
         let (log_end, acks) = body.split_first_chunk::<8>().ok_or(Malformed("the end of the log"))?;
         let (acks, rest) = acks.as_chunks::<ACK_BYTES>();
         if !rest.is_empty() {

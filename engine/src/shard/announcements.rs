@@ -1,5 +1,8 @@
 //! A leader announces what is chosen until the logs of all voters say so. Then the group is *settled*, and silent.
 //!
+//! Settling costs a record in each log, and three messages for each follower. Where many groups get an entry now and then, that
+//! would be more than the entries cost. So they send only a [`Hint`](synod_core::Hint) at first, and settle if the pause lasts.
+//!
 //! While a node is down, none of its groups settles. If there are many, they *linger*: they take turns to repeat their
 //! announcements, so the cost does not grow with their number.
 
@@ -7,11 +10,17 @@ use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Shard;
 use super::pulse::BEAT_NS;
+use crate::codec::wire;
+use crate::marks::{Mark, mark};
 
 /// Beats after which a group that is not settled is announced again.
 const ANNOUNCE_AGAIN_BEATS: u32 = 25;
-/// With more groups that are not settled, they linger.
-const UNSETTLED_MAX: usize = 250;
+/// Beats without a chosen slot after which a group's voters are told what is chosen.
+const PAUSE_BEATS: u32 = 2;
+/// Those after which one of many groups settles.
+const SETTLE_BEATS: u32 = 12;
+/// More groups that are not settled are many.
+pub(super) const UNSETTLED_MAX: usize = 250;
 
 impl Shard {
     /// Has the next beats look at this group until all its voters know everything that is chosen.
@@ -28,36 +37,47 @@ impl Shard {
 
     /// Called on beats.
     pub(super) fn announce(&mut self) {
-        let are_many = self.beating.len() + self.lingering.len() > UNSETTLED_MAX && !is_any(AnyBug::GroupsNeverLinger);
+        let are_many = self.beating.len() + self.lingering.len() > self.unsettled_max;
+        let settle_beats = if are_many && !is_any(AnyBug::PausesAreRecorded) { SETTLE_BEATS } else { PAUSE_BEATS };
         let rolled = std::mem::take(&mut self.rolled);
+        self.prefetch_beating();
         let mut beating = std::mem::take(&mut self.beating);
         beating.retain(|at| {
             let group = &mut self.groups[*at as usize];
             let Some(beats) = &mut group.beats else { return false };
             *beats += 1;
-            if *beats < 2 {
+            let (beats, pauses) = (*beats, *beats == PAUSE_BEATS);
+            if beats >= PAUSE_BEATS && !group.replica.leads() {
+                group.beats = None;
+                return false;
+            }
+            if beats < settle_beats {
                 // A busy group's Accepts carry what is chosen, but not what all voters have. Without that, the voters' logs
                 // only grow.
                 group.busy_beats += 1;
-                let due = rolled || group.busy_beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
+                // Many take turns: all at once would hold up the commits.
+                let turn = group.busy_beats.wrapping_add(if are_many { *at } else { 0 });
+                let due = rolled || turn.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
                     self.act(*at, &[], |r, out| {
                         r.heartbeat(false, out);
                     });
                     self.tell_learners(*at);
+                } else if pauses && !group.dirty {
+                    self.send_hint(*at);
                 }
                 return true;
             }
             let again = beats.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
-            if again && are_many && group.replica.log().last() == group.replica.log().chosen() {
+            let is_drained = group.replica.log().last() == group.replica.log().chosen();
+            if again && are_many && is_drained && !is_any(AnyBug::GroupsNeverLinger) {
                 group.beats = None;
                 self.linger(*at);
                 return false;
             }
-            let falls_silent = *beats == 2;
             let mut settled = false;
             self.act(*at, &[], |r, out| settled = r.heartbeat(again, out));
-            if falls_silent {
+            if pauses || beats == settle_beats {
                 self.tell_learners(*at);
             }
             if settled {
@@ -69,6 +89,19 @@ impl Shard {
         beating.append(&mut self.beating);
         self.beating = beating;
         self.announce_lingering();
+    }
+
+    fn send_hint(&mut self, at: u32) {
+        let group = &self.groups[at as usize];
+        let Some(hint) = group.replica.hint().filter(|_| !group.still) else { return };
+        mark(Mark::HintSent);
+        let (uid, now_us) = (group.names.uid, self.now_us());
+        for voter in 0..group.replica.members().len() {
+            if let Some(peer) = self.peer_of(at, self.groups[at as usize].replica.members()[voter]) {
+                self.peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
+            }
+        }
+        self.tell_learners(at);
     }
 
     fn linger(&mut self, at: u32) {

@@ -4,7 +4,8 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot, Value};
 
 use super::Shard;
-use super::group::{GroupKind, Reply};
+use super::group::{GroupKind, Reply, rewind};
+use super::prefetch::Work;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
@@ -28,7 +29,9 @@ impl Shard {
     }
 
     pub(super) fn apply_chosen(&mut self) {
-        while let Some(at) = self.chosen.pop() {
+        for step in 0.. {
+            self.prefetch(Work::Apply, step, |later| self.chosen.iter().rev().nth(later - step).copied());
+            let Some(at) = self.chosen.pop() else { return };
             self.groups[at as usize].chosen = false;
             let chosen = self.groups[at as usize].replica.log().chosen();
             while self.groups[at as usize].apply.slot < chosen {
@@ -84,13 +87,13 @@ impl Shard {
             self.note_applied(at, 0, u64::from(payload.header().bytes));
         }
         self.note_chain(at);
-        let group = &mut self.groups[at as usize];
-        let session_mark = group.kind.session_mark();
-        let mut told = Vec::new();
-        while let Some(pending) = group.pending.front()
+        let session_mark = self.groups[at as usize].kind.session_mark();
+        while let Some(pending) = self.groups[at as usize].pending.front()
             && pending.slot <= slot
         {
-            let pending = group.pending.pop_front().expect("it is the front");
+            let queue = &mut self.groups[at as usize].pending;
+            let pending = queue.pop_front().expect("it is the front");
+            rewind(queue);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
             pending.times.record(&mut self.phases, now_ns, u64::from(pending.entries));
@@ -115,11 +118,8 @@ impl Shard {
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
                 first += u64::from(count);
-                told.push((run, outcome));
+                self.note_outcome(at, run, outcome);
             }
-        }
-        for (run, outcome) in told {
-            self.note_outcome(at, run, outcome);
         }
     }
 

@@ -87,11 +87,21 @@ struct Served {
 
 /// A group's checkpoints, and what is under way with them.
 #[derive(Default)]
+#[repr(C)]
 pub(crate) struct GroupCheckpoints {
-    /// Whole and durable, the newest last.
-    pub(crate) kept: VecDeque<Kept>,
+    // First what each slot needs, in one cache line.
     /// Its machine takes checkpoints.
     pub(crate) taken: bool,
+    /// Applied since the last one was taken.
+    entries: u64,
+    bytes: u64,
+    /// Scales all thresholds, in thousandths, so that groups with equal loads do not all write at once.
+    scale: u64,
+    /// The machine is to be restored from the newest checkpoint once this record is durable.
+    pub(super) restore: Option<RecordSeq>,
+
+    /// Whole and durable, the newest last.
+    pub(crate) kept: VecDeque<Kept>,
     /// One is being written.
     pub(super) writing: bool,
     /// One is wanted, and the group is in the shard's queue for it.
@@ -99,19 +109,12 @@ pub(crate) struct GroupCheckpoints {
     waiters: Vec<CheckpointReply>,
     /// How many of the waiters, from the first on, asked before the checkpoint that is now being written was taken.
     asked_before: usize,
-    /// Applied since the last one was taken.
-    entries: u64,
-    bytes: u64,
     taken_ns: u64,
     not_before_ns: u64,
-    /// Scales all thresholds, in thousandths, so that groups with equal loads do not all write at once.
-    scale: u64,
     /// The peers that catch up from one of them.
     served: BTreeMap<usize, Served>,
     /// The store has the machine, to restore it.
     pub(crate) away: bool,
-    /// The machine is to be restored from the newest checkpoint once this record is durable.
-    pub(super) restore: Option<RecordSeq>,
     /// The log no longer has what the machine needs, and there is no checkpoint: a peer must provide one.
     pub(crate) lacks: bool,
     /// The checkpoint that is being fetched.

@@ -68,7 +68,7 @@ impl Waits {
     /// Adds a vote. While a disk hangs, candidates and leaders ask again and again, so votes that newer ones replace are
     /// dropped before the list grows.
     pub(crate) fn push_vote(&mut self, peer: u16, group: u32, vote: Vote<Payload>) {
-        if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN {
+        if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN + self.marks.len() {
             self.drop_replaced();
         }
         self.votes.push((peer, group, vote));
@@ -96,7 +96,7 @@ impl Waits {
     }
 }
 
-/// Shorter lists of votes are left alone.
+/// A list is left alone unless it has so many more votes than the frame has records.
 const VOTES_MIN: usize = 256;
 
 /// A frame in flight.

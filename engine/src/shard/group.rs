@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 
+use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, RecordSeq, Replica, Slot, Timer};
 use synod_wal::record::RecordHeader;
@@ -67,32 +68,35 @@ pub(crate) struct Run {
     pub(crate) handle: Option<u64>,
 }
 
+/// The runs of a batch. Where there are many groups, most batches have one.
+pub(crate) type Runs = SmallVec<[Run; 1]>;
+
 /// A batch that still takes entries.
 #[derive(Default)]
 pub(crate) struct OpenBatch {
     pub(crate) entries: Entries,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Runs,
     /// A batch of a session has no other entries.
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) opened_ns: u64,
     /// A large entry, which has the batch to itself.
-    pub(crate) large: Option<LargeEntry>,
+    pub(crate) large: Option<Box<LargeEntry>>,
 }
 
 impl OpenBatch {
     /// How many bytes it counts for in the queue.
     pub(crate) fn weight(&self) -> usize {
-        self.large.as_ref().map_or(self.entries.body_bytes() - 4, LargeEntry::weight)
+        self.large.as_deref().map_or(self.entries.body_bytes() - 4, LargeEntry::weight)
     }
 
     /// The most bytes that its next slot's body can have.
     pub(crate) fn next_bytes(&self) -> usize {
-        self.large.as_ref().map_or(self.entries.body_bytes(), LargeEntry::weight)
+        self.large.as_deref().map_or(self.entries.body_bytes(), LargeEntry::weight)
     }
 
     /// Whether a part of it is in a slot already.
     pub(crate) fn has_begun(&self) -> bool {
-        self.large.as_ref().is_some_and(LargeEntry::has_begun)
+        self.large.as_deref().is_some_and(LargeEntry::has_begun)
     }
 }
 
@@ -100,7 +104,7 @@ impl OpenBatch {
 pub(crate) struct Pending {
     pub(crate) slot: Slot,
     pub(crate) origin: Ballot,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Runs,
     pub(crate) entries: u32,
     pub(crate) bytes: usize,
     pub(crate) acks: usize,
@@ -164,63 +168,89 @@ pub(crate) struct Lacking {
     pub(crate) nearest: u64,
 }
 
+/// The fields are laid out by who uses them, so that a loop over many groups [fetches](super::prefetch) only a part of each.
+#[repr(C, align(64))]
 pub(crate) struct Group {
+    // For proposals.
+    pub(crate) open: VecDeque<OpenBatch>,
+    pub(crate) open_bytes: usize,
+    /// It is being handed over to another node.
+    pub(crate) transfer: Option<Transfer>,
+
+    // For every event.
     pub(crate) names: GroupNames,
+    /// Disk space that the log has used for its values, as [`Anchor::written`](crate::state::anchors::Anchor) counts it, and up
+    /// to which slot.
+    pub(crate) written: u64,
+    pub(crate) counted: Slot,
     pub(crate) kind: GroupKind,
     /// It is being dropped: it takes no proposals.
     pub(crate) ending: bool,
-    pub(crate) replica: Replica<Payload>,
-    pub(crate) apply: ApplyState,
-    pub(crate) machine: Option<Box<dyn StateMachine>>,
     /// The machine may replace or refuse entries before they are proposed.
     pub(crate) prepares: bool,
-    /// The index that the machine gets next.
-    pub(crate) machine_next: u64,
-    /// Entries that others have trimmed and that this replica lacks.
-    pub(crate) lacking: Lacking,
+    /// It is about to leave for another shard: it neither sends nor receives.
+    pub(crate) still: bool,
+    /// In the shard's list of groups with open batches.
+    pub(crate) dirty: bool,
+    /// In the shard's list of groups with chosen slots to apply.
+    pub(crate) chosen: bool,
+    /// In the shard's list of groups that [linger](super::announcements).
+    pub(crate) lingers: bool,
     /// A read for the machine is under way.
     pub(crate) feeding: bool,
-    /// The first slot of a large entry that is being put together for it.
-    pub(crate) gathers_from: Option<Slot>,
-    /// The machine's answers for proposers that wait for them.
-    pub(crate) answers: Answers,
-    /// Outcomes that are reported once the machine has passed their indexes.
-    pub(crate) held: VecDeque<(u64, Run, Outcome)>,
+    pub(crate) election: Election,
+    /// In the shard's list of groups that the next beat looks at, with the beats since it was put there.
+    pub(crate) beats: Option<u32>,
+    /// The beats that found it busy.
+    pub(crate) busy_beats: u32,
+    pub(crate) timer: (Timer, Option<u64>),
+    /// Its place among the shard's timers: at its deadline or before.
+    pub(crate) timer_queued: Option<u64>,
+    /// The leader that the listener was last told about.
+    pub(crate) told_leader: Option<synod_core::Ballot>,
+    pub(crate) appended: RecordSeq,
+    pub(crate) durable: RecordSeq,
+    /// The frame with the group's last record.
+    pub(crate) last_frame: u64,
     /// The last slot with a record.
     pub(crate) last_recorded: Slot,
     /// The lowest slot that got another record in a frame that may not be durable, and the last such frame. Until that is
     /// durable, the value cannot be read back.
     pub(crate) recorded_again: Option<(Slot, u64)>,
-    pub(crate) open: VecDeque<OpenBatch>,
-    pub(crate) open_bytes: usize,
     pub(crate) pending: VecDeque<Pending>,
-    pub(crate) appended: RecordSeq,
-    pub(crate) durable: RecordSeq,
-    /// The frame with the group's last record.
-    pub(crate) last_frame: u64,
-    pub(crate) timer: (Timer, Option<u64>),
-    /// Its place among the shard's timers: at its deadline or before.
-    pub(crate) timer_queued: Option<u64>,
-    pub(crate) election: Election,
+    pub(crate) replica: Replica<Payload>,
+
+    // For applying.
+    pub(crate) apply: ApplyState,
+    pub(crate) machine: Option<Box<dyn StateMachine>>,
+    /// The index that the machine gets next.
+    pub(crate) machine_next: u64,
+    /// The first slot of a large entry that is being put together for it.
+    pub(crate) gathers_from: Option<Slot>,
+    /// Entries that took effect and are still in the log.
+    pub(crate) indexes: Indexes,
+    pub(crate) agreement: Agreement,
+    /// Outcomes that are reported once the machine has passed their indexes.
+    pub(crate) held: VecDeque<(u64, Run, Outcome)>,
+    pub(crate) waiters: Vec<ReadRequest>,
+    pub(crate) checkpoints: GroupCheckpoints,
+
+    // Seldom used.
+    /// Entries that others have trimmed and that this replica lacks.
+    pub(crate) lacking: Lacking,
+    /// The machine's answers for proposers that wait for them.
+    pub(crate) answers: Answers,
     /// How its replica asks for what it lacks.
     pub(crate) asking: Asking,
-    pub(crate) agreement: Agreement,
     /// A change of its voters under way.
     pub(crate) change: Option<Box<PendingChange>>,
     /// The peer whose leadership this replica follows.
     pub(crate) follows: Option<usize>,
-    pub(crate) waiters: Vec<ReadRequest>,
-    /// Entries that took effect and are still in the log.
-    pub(crate) indexes: Indexes,
     /// Slots up to here are gone from the log.
     pub(crate) gone: Slot,
     /// Where its log can begin: at its summaries, and before the copies at the log's end.
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
-    /// Disk space that the log has used for its values, as [`Anchor::written`](crate::state::anchors::Anchor) counts it, and up
-    /// to which slot.
-    pub(crate) written: u64,
-    pub(crate) counted: Slot,
     /// All values up to here were copied to the log's end.
     pub(crate) kept_to: Slot,
     /// A cached result: for a segment and the copies up to a slot, the last slot whose copy is in that segment.
@@ -237,20 +267,8 @@ pub(crate) struct Group {
     pub(crate) stay: u64,
     /// Its nodes, unless it is on all.
     pub(crate) placed: Option<Box<Placed>>,
-    /// It is about to leave for another shard: it neither sends nor receives.
-    pub(crate) still: bool,
     /// It makes no promise before this time, as it was bound to a leader on its old shard.
     pub(crate) promises_from_ns: u64,
-    /// In the shard's list of groups with open batches.
-    pub(crate) dirty: bool,
-    /// In the shard's list of groups with chosen slots to apply.
-    pub(crate) chosen: bool,
-    /// In the shard's list of groups that the next beat looks at, with the beats since it was put there.
-    pub(crate) beats: Option<u32>,
-    /// In the shard's list of groups that [linger](super::announcements).
-    pub(crate) lingers: bool,
-    /// The beats that found it busy.
-    pub(crate) busy_beats: u32,
     pub(crate) elections: u64,
     /// How many more times its election is begun early, because this node would like to lead it.
     pub(crate) early_tries: u32,
@@ -260,17 +278,12 @@ pub(crate) struct Group {
     pub(crate) binding: Option<Binding>,
     /// What voters have confirmed, if this replica leads.
     pub(crate) tenure: Tenure,
-    /// It is being handed over to another node.
-    pub(crate) transfer: Option<Transfer>,
     /// Set if a user has sent the group here: the boot of the node that prefers it at that time, as far as it was known.
     pub(crate) sent_here: Option<u64>,
     /// In the shard's list of groups that another node prefers to lead.
     pub(crate) stray: bool,
-    /// The leader that the listener was last told about.
-    pub(crate) told_leader: Option<synod_core::Ballot>,
     /// The node that should lead it if possible; 0 for none.
     pub(crate) preferred: u64,
-    pub(crate) checkpoints: GroupCheckpoints,
 }
 
 /// What a group has under way: see [`Group::under_way`].
@@ -588,8 +601,16 @@ impl Group {
             shared && batch.entries.has_room(entries, bytes, entries_max)
         };
         if !self.open.back().is_some_and(fits) {
+            rewind(&mut self.open);
             self.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
         }
         self.open.back_mut().expect("there is one now")
+    }
+}
+
+/// Has an empty queue begin at the start of its memory again, so that it keeps to the same cache lines.
+pub(super) fn rewind<T>(queue: &mut VecDeque<T>) {
+    if queue.is_empty() {
+        queue.clear();
     }
 }

@@ -225,8 +225,13 @@ impl Shard {
         };
         let weight = large.weight();
         let session = self.session_here(at, session);
-        let batch =
-            OpenBatch { runs: vec![run], session, opened_ns: self.now_ns, large: Some(large), ..Default::default() };
+        let batch = OpenBatch {
+            runs: [run].into(),
+            session,
+            opened_ns: self.now_ns,
+            large: Some(Box::new(large)),
+            ..Default::default()
+        };
         self.groups[at as usize].open.push_back(batch);
         self.note_dirty(at, weight);
         Ok(())
@@ -282,7 +287,7 @@ impl Shard {
         };
         let bytes = range.len();
         let payload = Payload::new(header, Place::Part(Rc::clone(&large.bytes), range));
-        let (opened, mut runs) = (batch.opened_ns, Vec::new());
+        let (opened, mut runs) = (batch.opened_ns, Default::default());
         if part.is_last() {
             runs = std::mem::take(&mut batch.runs);
             let weight = large.weight();

@@ -7,6 +7,7 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
 
 use super::Shard;
+use super::prefetch::Work;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
@@ -139,7 +140,8 @@ impl Shard {
     }
 
     fn release_values(&mut self, held: &[(u32, Slot)]) {
-        for (at, slot) in held {
+        for (step, (at, slot)) in held.iter().enumerate() {
+            self.prefetch(Work::Release, step, |step| held.get(step).map(|(at, _)| *at));
             let group = &mut self.groups[*at as usize];
             if let Some((lowest, frame)) = group.recorded_again
                 && *slot >= lowest

@@ -11,6 +11,7 @@ use synod_wal::record::body_crc;
 use super::Shard;
 use super::frames::{Flying, Held};
 use super::group::{OpenBatch, Pending, Reply, Run};
+use super::prefetch::Work;
 use super::rounds::Rounds;
 use super::transfer::Transfer;
 use crate::api::batch::Entries;
@@ -198,6 +199,7 @@ impl Shard {
             let frame = Rc::clone(&filling.frame);
             let used = frame.with_bytes(<[u8]>::len) as u64;
             let (sequence, generation, offset) = self.writer.append(Rc::clone(&frame), alone, &mut self.disk_ops);
+            self.prefetch_places(&filling.held);
             let counts = |held: &&Held| held.counts && held.slot > self.groups[held.group as usize].counted;
             let values = filling.held.iter().filter(counts).count();
             let padding = padding(frame.sealed_bytes().len() as u64, used, values);
@@ -241,14 +243,15 @@ impl Shard {
     }
 
     fn close_batches(&mut self) {
-        let mut dirty = std::mem::take(&mut self.proposals.dirty);
+        let dirty = std::mem::take(&mut self.proposals.dirty);
         let mut again = Vec::new();
         let mut parts = 0;
         let slots_max = self.proposals.slots + SLOTS_PER_FRAME_MAX;
-        dirty.retain(|at| {
+        let waits = |&(step, at): &(usize, &u32)| {
             if self.proposals.slots >= slots_max {
                 return true;
             }
+            self.prefetch(Work::Close, step, |step| dirty.get(step).copied());
             let part_waits = parts >= PARTS_PER_FRAME_MAX || self.part_waits(*at);
             let group = &mut self.groups[*at as usize];
             let Some(batch) = group.open.front() else {
@@ -287,7 +290,8 @@ impl Shard {
                 again.push(*at);
             }
             false
-        });
+        };
+        let mut dirty: Vec<u32> = dirty.iter().enumerate().filter(waits).map(|(_, at)| *at).collect();
         dirty.append(&mut again);
         dirty.append(&mut self.proposals.dirty);
         self.proposals.dirty = dirty;
@@ -299,8 +303,7 @@ impl Shard {
         group.open_bytes -= entries.body_bytes() - 4;
         self.proposals.dirty_bytes -= entries.body_bytes() - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
-        let mut scratch = Vec::new();
-        let crc = body_crc(&entries.parts(&mut scratch));
+        let crc = entries.with_parts(body_crc);
         let count = entries.len() as u32;
         let header =
             BatchHeader { entries: count, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };

@@ -5,6 +5,7 @@
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
+use synod_wal::crc32c_append;
 use synod_wal::record::body_crc;
 
 use crate::api::keep::Keep;
@@ -146,7 +147,7 @@ impl ApplyState {
         // At most 1024, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
         link[20..].copy_from_slice(&crc.to_le_bytes());
-        self.chain = crc32c::crc32c_append(self.chain, &link);
+        self.chain = crc32c_append(self.chain, &link);
         effect
     }
 

@@ -89,11 +89,24 @@ impl Payload {
         }
     }
 
+    /// Tells where the handle's own memory is, and its size.
+    pub(crate) fn visit_heap(&self, visit: impl FnOnce(*const u8, usize)) {
+        // The counts lie before the value.
+        const COUNTS: usize = 2 * size_of::<usize>();
+        visit(Rc::as_ptr(&self.0).cast::<u8>().wrapping_sub(COUNTS), COUNTS + size_of::<Inner>());
+    }
+
+    /// Where the body is, once it is in the log.
+    pub(crate) fn framed_body(&self) -> Option<*const [u8]> {
+        let Place::Framed(frame, span) = &*self.0.place.borrow() else { return None };
+        Some(frame.with_bytes(|bytes| &raw const bytes[span.body_start as usize..span.body_end as usize]))
+    }
+
     /// Hands the body to `f`, as one or two pieces. `received` is the receive buffer being handled.
     pub(crate) fn with_parts<R>(&self, received: &[u8], f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match &*self.0.place.borrow() {
             Place::Received(range) => f(&[&received[range.clone()]]),
-            Place::Closed(entries) => f(&entries.parts(&mut Vec::new())),
+            Place::Closed(entries) => entries.with_parts(f),
             Place::Part(entry, range) => f(&[&entry[range.clone()]]),
             Place::Framed(frame, span) => {
                 frame.with_bytes(|bytes| f(&[&bytes[span.body_start as usize..span.body_end as usize]]))

@@ -6,6 +6,7 @@ use synod_wal::record::Records;
 
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
+use crate::sim::machine::Kind;
 
 /// Wire frame kind: records.
 const RECORDS: u8 = 3;
@@ -152,6 +153,32 @@ fn a_node_that_is_down_costs_no_message_per_group() {
     }
 }
 
+/// Each of many groups gets an entry now and then. Followers apply it within the pause, but only a long pause is recorded.
+fn many_groups_that_pause_send_only_hints() {
+    const GROUPS: u64 = 300;
+    const ROUNDS: u64 = 5;
+    let setup = Setup { segment_bytes: 16 << 20, machines: Some(Kind::InMemory), ..Setup::default() };
+    let mut world = Shards::new(setup).configured(|config| config.groups = GROUPS);
+    (0..3).for_each(|node| world.start(node));
+    world.run_until(5000, |world| are_led(world, GROUPS));
+    world.run(1000);
+    let low = world.shard(0).low(1).expect("it has the group");
+    let mut sent = 0;
+    for round in 1..=ROUNDS {
+        (1..=GROUPS).for_each(|group| drop(world.submit(group, 0, b"entry")));
+        sent += records_within(&mut world, 100) as u64;
+        assert_eq!([0, 1, 2].map(|node| world.machine_index(node)), [round; 3]);
+    }
+    // For each follower an Accept and a hint, and twice a second a Commit.
+    let pairs = 2 * GROUPS * ROUNDS;
+    assert!((2 * pairs..=5 * pairs / 2).contains(&sent), "{sent} records for {pairs} Accepts");
+    world.run(1000);
+    for (group, node) in (1..=GROUPS).flat_map(|group| (0..3).map(move |node| (group, node))) {
+        assert_eq!(world.shard(node).low(group), Some(low + ROUNDS), "group {group} on node {}", node + 1);
+    }
+    assert_eq!(records_within(&mut world, 1000), 0, "all have settled");
+}
+
 /// Followers work on the first frame while the leader fills the second.
 fn a_frame_has_the_slots_of_1024_groups_at_most() {
     const GROUPS: u64 = 1100;
@@ -212,6 +239,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules! {
     elections_of_many_groups_share_frames,
     elections_of_many_groups_end_on_a_slow_machine shows CrowdsAreImpatient,
     a_node_that_is_down_costs_no_message_per_group shows GroupsNeverLinger,
+    many_groups_that_pause_send_only_hints shows PausesAreRecorded,
     a_frame_has_the_slots_of_1024_groups_at_most,
     groups_go_home_in_growing_numbers,
     who_has_no_vote_is_told_and_hardly_asks,

@@ -183,6 +183,9 @@ impl World {
                 self.restarted(node, shard, &sim, last)?;
             }
             self.nodes[node].acknowledged[shard] = recovery.next_sequence - 1;
+            if self.plan.seed % 4 == 3 {
+                sim.crowd();
+            }
             sim.introduce(&self.nodes[node].known);
             shards.push(sim);
             stores.push((store, VecDeque::new()));

@@ -1,6 +1,7 @@
 //! Codecs: golden bytes, round trips, and arbitrary bytes.
 
 use proptest::prelude::*;
+use synod_wal::record::unchecked_uids;
 use synod_wal::{
     AlignedBuf, End, FRAME_BYTES_MAX, Frame, FrameError, FrameHeader, FrameMeta, RECORD_BODY_BYTES_MAX,
     RECORD_HEADER_BYTES, RecordError, RecordHeader, Records, SegmentError, SegmentHeader, SharedFrame, body_crc,
@@ -252,6 +253,7 @@ proptest! {
         let run = &frame.bytes()[64..64 + header.body_len as usize];
         let read: Vec<_> = Records::new(run).collect::<Result<_, _>>().expect("just sealed");
         prop_assert_eq!(read.len(), records.len());
+        prop_assert!(unchecked_uids(run).eq(records.iter().map(|(header, _)| header.uid)));
         for ((read, span), (header, body)) in read.iter().zip(spans).zip(&records) {
             prop_assert_eq!((&read.0, read.1), (header, body.as_slice()));
             prop_assert_eq!((read.2.start + 64, read.2.end + 64), (span.start as usize, span.end as usize));
@@ -261,7 +263,9 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_break_the_record_decoder(bytes in nearly(valid_frame()[64..].to_vec())) {
         let _ = RecordHeader::decode(&bytes);
-        for (header, body, range) in Records::new(&bytes).flatten() {
+        let uids: Vec<u128> = unchecked_uids(&bytes).collect();
+        for (at, (header, body, range)) in Records::new(&bytes).flatten().enumerate() {
+            prop_assert_eq!(uids[at], header.uid);
             prop_assert!(range.end <= bytes.len());
             prop_assert_eq!(header.check_body(body), Ok(()));
         }

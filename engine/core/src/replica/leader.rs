@@ -17,7 +17,7 @@ use crate::action::{Action, Record, RecordSeq};
 use crate::configuration::{Configuration, Electorate};
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::marks::{Mark, mark};
-use crate::message::Message;
+use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role, VOTERS_MAX};
 use crate::value::{Body, Payload, Value};
@@ -103,6 +103,12 @@ impl Leader {
         Message::Commit { ballot: self.ballot, first: self.first, chosen, low, stalled: self.stalls > 0 }
     }
 
+    /// See [`Replica::visit_heap`].
+    pub(crate) fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
+        visit(self.peers.as_ptr().cast(), size_of_val(&self.peers[..]));
+        visit(self.own.as_slices().0.as_ptr().cast(), 1);
+    }
+
     /// Whether proposals are taken: what was adopted is chosen, and no change of the configuration is in progress.
     pub(crate) fn takes_proposals(&self) -> bool {
         self.open && self.next.is_none() && !self.last
@@ -122,7 +128,8 @@ impl Leader {
         if is(Bug::WitnessesAloneChoose) && self.peers.iter().any(|peer| peer.witness) {
             return acked.max(self.acked_by(1, |peer| peer.witness));
         }
-        acked.min(self.borne(quorum))
+        // Without witnesses, whatever a quorum has is borne.
+        if self.peers.iter().any(|peer| peer.witness) { acked.min(self.borne(quorum)) } else { acked }
     }
 
     /// The highest slot acknowledged by this many of the voters for which `counts` is true.
@@ -325,6 +332,10 @@ impl<P: Payload> Replica<P> {
             own.stable = own.stable.max(chosen);
             advanced = true;
         }
+        if leader.own.is_empty() {
+            // The next vote then takes the same place in memory.
+            leader.own.clear();
+        }
         if advanced {
             self.update_low();
             self.count_votes(out);
@@ -432,6 +443,13 @@ impl<P: Payload> Replica<P> {
                 }
             }
         }
+    }
+
+    /// What a leader with nothing in flight can tell the other voters for [`Replica::receive_hint`].
+    pub fn hint(&self) -> Option<Hint> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let chosen = self.log().chosen();
+        (self.log().last() == chosen).then_some(Hint { ballot: leader.ballot, first: leader.first, chosen })
     }
 
     /// For a group that has gone quiet: announces what the peers have not been told, and makes the leader's own chosen

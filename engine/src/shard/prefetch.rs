@@ -1,0 +1,187 @@
+//! Fetches groups into the processor's cache shortly before a loop comes to them.
+//!
+//! Thousands of busy groups do not fit into that cache. Without this, a slot waits for memory again and again; with it, many
+//! fetches are under way at once. Nothing here changes what the shard does. Only x86-64 processors are asked to fetch.
+
+use std::collections::VecDeque;
+use std::mem::offset_of;
+
+use synod_core::{Body, Replica};
+
+use super::Shard;
+use super::frames::Held;
+use super::group::Group;
+use crate::state::payload::Payload;
+
+/// With fewer groups, all are in the cache anyway.
+pub(super) const GROUPS_MIN: usize = 128;
+/// An address is known only once what holds it has arrived. So a group is fetched in stages, this many groups apart.
+const STAGE_GROUPS: usize = 3;
+const LINE_BYTES: usize = 64;
+/// The processor fetches the rest of a longer batch by itself.
+const BATCH_BYTES_MAX: usize = 256;
+
+/// Where those parts of a group's replica end that say what it is, and that an ordinary event touches.
+const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
+const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
+
+/// What a loop does with each group.
+#[derive(Clone, Copy)]
+pub(super) enum Work {
+    /// Hands its replica an event.
+    Event,
+    /// Tells it that its records are durable, which means little to a follower.
+    Durable,
+    /// Closes its open batch into a slot.
+    Close,
+    /// Applies its next slot.
+    Apply,
+    /// Drops its oldest value from memory.
+    Release,
+}
+
+impl Work {
+    fn stages(self) -> usize {
+        match self {
+            Self::Event => 2,
+            Self::Durable | Self::Close | Self::Release => 3,
+            Self::Apply => 4,
+        }
+    }
+}
+
+impl Shard {
+    /// To be called by a loop before each of its steps, counted from 0. `group` gives the place of the group in a later step.
+    #[inline]
+    pub(super) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<u32>) {
+        if self.groups.len() < self.prefetch_min {
+            return;
+        }
+        for stage in 0..work.stages() {
+            let last = step + (work.stages() - 1 - stage) * STAGE_GROUPS + 1;
+            for at in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
+                self.groups[at as usize].prefetch(work, stage);
+            }
+        }
+    }
+
+    /// Fetches the counters of all groups that the next beat looks at.
+    pub(super) fn prefetch_beating(&self) {
+        self.beating.iter().for_each(|at| fetch_one(&self.groups[*at as usize].beats));
+    }
+
+    /// Fetches what noting the places of a frame's values needs. These loops are so short that their reads overlap.
+    pub(super) fn prefetch_places(&self, held: &[Held]) {
+        if self.groups.len() < self.prefetch_min {
+            return;
+        }
+        for of in held {
+            self.groups[of.group as usize].fetch_fields(offset_of!(Group, names), offset_of!(Group, ending));
+        }
+        for of in held {
+            self.index.visit_place(self.groups[of.group as usize].names.uid, of.slot.0, fetch);
+        }
+    }
+
+    /// The places of the groups that a peer's frame is about, in its order; none if the shard fetches nothing.
+    pub(super) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<u32>> {
+        if self.groups.len() < self.prefetch_min {
+            return Vec::new();
+        }
+        uids.map(|uid| self.by_uid.get(&uid).copied()).collect()
+    }
+}
+
+impl Group {
+    /// Fetches the fields between two offsets.
+    #[inline(always)]
+    fn fetch_fields(&self, from: usize, to: usize) {
+        fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
+    }
+
+    #[inline(always)]
+    fn prefetch(&self, work: Work, stage: usize) {
+        let fields = |from, to| self.fetch_fields(from, to);
+        let log = self.replica.log();
+        let payload = |slot| match &log.get(slot)?.value.body {
+            Body::Batch(payload) => Some(payload),
+            _ => None,
+        };
+        match (work, stage) {
+            (Work::Event, 0) => fields(offset_of!(Self, names), HOT_END),
+            (Work::Durable, 0) => {
+                fields(offset_of!(Self, names), ROLE_END);
+                fetch_one(&self.checkpoints.restore);
+            }
+            (Work::Durable, _) if self.pending.is_empty() => {}
+            (Work::Durable, 1) => fields(ROLE_END, HOT_END),
+            (Work::Event | Work::Durable, _) => {
+                self.replica.visit_heap(fetch);
+                self.pending.front().into_iter().for_each(fetch_one);
+            }
+            (Work::Close, 0) => fields(0, HOT_END),
+            (Work::Close, 1) => {
+                self.replica.visit_heap(fetch);
+                self.open.front().into_iter().for_each(fetch_one);
+                fetch_end(&self.pending);
+            }
+            (Work::Close, _) => {
+                if let Some(batch) = self.open.front() {
+                    batch.entries.ends.first().into_iter().for_each(fetch_one);
+                    fetch(batch.entries.bytes.as_ptr(), batch.entries.bytes.len().min(BATCH_BYTES_MAX));
+                }
+            }
+            (Work::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
+            (Work::Apply, 1) => {
+                log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
+                self.pending.front().into_iter().for_each(fetch_one);
+                fetch_end(&self.indexes);
+                self.machine.iter().for_each(|machine| fetch(std::ptr::from_ref(&**machine).cast(), 1));
+            }
+            (Work::Apply, 2) => {
+                payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
+            }
+            (Work::Apply, _) => {
+                if let Some(body) = payload(self.apply.slot.next()).and_then(|payload| payload.framed_body()) {
+                    fetch(body.cast(), body.len().min(BATCH_BYTES_MAX));
+                }
+            }
+            (Work::Release, 0) => {
+                fetch_one(log);
+                fetch_one(&self.recorded_again);
+            }
+            (Work::Release, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
+            (Work::Release, _) => payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch)),
+        }
+    }
+}
+
+/// Fetches the place where the next item will most likely go.
+fn fetch_end<T>(queue: &VecDeque<T>) {
+    let (front, back) = queue.as_slices();
+    fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
+}
+
+#[inline(always)]
+fn fetch_one<T>(item: &T) {
+    fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
+}
+
+/// Asks the processor for the cache lines of so many bytes, without waiting for them.
+#[inline(always)]
+#[allow(unsafe_code)]
+fn fetch(start: *const u8, bytes: usize) {
+    let skew = start.addr() % LINE_BYTES;
+    let mut offset = 0;
+    while offset < skew + bytes {
+        let line = start.wrapping_sub(skew).wrapping_add(offset);
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores an address that is not valid.
+        unsafe {
+            std::arch::x86_64::_mm_prefetch(line.cast(), std::arch::x86_64::_MM_HINT_T1);
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = line;
+        offset += LINE_BYTES;
+    }
+}
