@@ -97,8 +97,11 @@ impl Shard {
         }
         let oldest = self.writer.oldest()?;
         let window = self.window();
+        // One group for each reason: the one that never ends may be any of them.
+        let mut reasons = Vec::new();
         let held = self.groups.iter().enumerate().filter_map(|(at, group)| {
-            let why = self.keeps(at, oldest.generation, window)?;
+            let why = self.keeps(at, oldest.generation, window).filter(|why| !reasons.contains(why))?;
+            reasons.push(why);
             let (slot, begin) = (self.last_in(group, oldest.generation).0, self.begin_without(at, oldest.generation));
             let (low, consumed, covered) = (group.replica.low().0, group.consumed().0, group.checkpoints.slot().0);
             let (id, gone, progress) = (group.names.id, group.gone, group.replica.progress());
@@ -109,10 +112,14 @@ impl Shard {
                 group.beats
             ))
         });
-        let held = held.take(2).collect::<Vec<_>>().join(", ");
+        let held = held.collect::<Vec<_>>().join(", ");
         Some(format!(
-            "refuses; segment {} sealed {}, cleaning {:?}: {held}",
-            oldest.generation, oldest.sealed, self.cleaning
+            "refuses; segment {} sealed {}, {} bytes, {:?}, cleaning {:?}: {held}",
+            oldest.generation,
+            oldest.sealed,
+            self.writer.bytes_live(),
+            self.retention.promised,
+            self.cleaning
         ))
     }
 }

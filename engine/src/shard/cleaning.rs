@@ -6,8 +6,8 @@
 //! the log (`crate::state::kept`).
 //!
 //! Invariants: the index points to a copy only once it is durable, and the segment goes only then, so a crash at any time
-//! leaves one whole copy. While there is room, copies are made only where little of what they free still counts, and the disk is
-//! left to others for at least three quarters of the time.
+//! leaves one whole copy. While there is room, copies are made only where little of what they free still counts, and a disk that
+//! works is left to others for at least three quarters of the time.
 
 use std::collections::VecDeque;
 
@@ -33,6 +33,9 @@ const LOT_RECORDS: usize = 1024;
 /// How many bytes the log must have written for each byte that is copied, the copy included. Otherwise groups that all keep
 /// their entries would be copied round and round in a log in which nothing is freed.
 const COST: i64 = 3;
+/// The longest pause after a lot. One that seems to have taken hours was cut in two by a machine that slept or a disk that
+/// hung, and the log would fill during a pause to match.
+const PAUSE_NS_MAX: u64 = 1_000_000_000;
 /// How long to wait before the next try after a copy failed.
 const AGAIN_NS: u64 = 5_000_000_000;
 
@@ -217,7 +220,7 @@ impl Shard {
             }
         }
         let is_full = self.writer.bytes_over_limit() || self.writer.starved().is_some();
-        let pause_ns = if is_full { 0 } else { 3 * (self.now_ns - since_ns) };
+        let pause_ns = if is_full { 0 } else { (3 * (self.now_ns - since_ns)).min(PAUSE_NS_MAX) };
         self.cleaning.again_ns = self.now_ns + pause_ns;
         if self.cleaning.queue.is_empty() {
             self.look_soon();
@@ -363,5 +366,26 @@ impl Shard {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::started_with;
+
+    #[test]
+    fn copying_pauses_three_times_as_long_as_it_took_unless_the_machine_slept_meanwhile() {
+        let pause_after = |took_ns: u64| {
+            let mut shard = started_with(1);
+            let lot = Lot { items: Vec::new(), ended: Vec::new(), since_ns: shard.now_ns, frame: Some(0) };
+            shard.cleaning.lot = Some(lot);
+            shard.now_ns += took_ns;
+            shard.clean();
+            assert!(!shard.cleaning.is_any());
+            shard.cleaning.again_ns - shard.now_ns
+        };
+        assert_eq!(pause_after(2_000_000), 6_000_000);
+        assert_eq!(pause_after(3_600_000_000_000), PAUSE_NS_MAX);
     }
 }
