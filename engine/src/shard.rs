@@ -793,6 +793,7 @@ impl Shard {
             for (step, (at, seq)) in waits.marks.iter().copied().enumerate() {
                 self.prefetch(Work::Durable, step, |step| waits.marks.get(step).map(|(at, _)| *at));
                 let group = &mut self.groups[at as usize];
+                assert!(seq <= group.appended, "a record that was never appended cannot be durable");
                 group.durable = seq;
                 for pending in &mut group.pending {
                     if pending.times.durable == 0 && pending.times.closed <= submitted_ns {
