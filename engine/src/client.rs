@@ -6,6 +6,7 @@
 mod appender;
 mod connector;
 pub mod log_requests;
+mod orders;
 pub(crate) mod placement;
 pub mod protocol;
 pub(crate) mod roles;
@@ -19,11 +20,10 @@ use synod_transport::hello::{Hello, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_
 use synod_transport::net::listen::DialError;
 
 use crate::api::batch::Entries;
-use crate::api::groups::GroupError;
 use crate::api::groups::{directory_number, name_of};
 use crate::api::keep::Keep;
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
-use crate::api::membership::{Membership, MembershipChange};
+use crate::api::membership::Membership;
 use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::clock::time_text;
@@ -96,6 +96,12 @@ impl ClientError {
     /// Whether the node does not know the request yet.
     pub fn is_older_release(&self) -> bool {
         matches!(self, Self::Failed(text) if text.ends_with(OLDER_RELEASE))
+    }
+
+    /// Whether a node has proposed a change of groups, placement or voters, and cannot tell what became of it. Usually it has
+    /// lost its leadership in between.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Failed(text) if text.contains("was proposed, but its outcome is unknown"))
     }
 }
 
@@ -614,94 +620,6 @@ impl Client {
         }
     }
 
-    /// Tells the leader of a group to change who votes, provided the voters are still those of `version`. It may take as long
-    /// as any call of this client.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or it does not make the change: the text says why.
-    pub fn change_membership(
-        &mut self,
-        group: GroupId,
-        version: u64,
-        change: MembershipChange,
-    ) -> Result<Membership, ClientError> {
-        let (leader, _) = self.leader(group)?;
-        let request = Request::ChangeMembership { group, version, change, wait_ms: milliseconds(self.timeout) };
-        match self.call(leader, &request, self.timeout.saturating_add(ANSWER_TIME))? {
-            ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
-            reply => membership(leader, reply),
-        }
-    }
-
-    /// Creates a group with a replica on every node, of which `phase_2` choose a value; 0 means a majority.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or the group is not created: the text says why.
-    pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })
-    }
-
-    /// Drops a group that was created at run time or placed, and everything in it.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or it is not dropped yet: the text says why.
-    pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::DropGroup { group, wait_ms })
-    }
-
-    /// Moves a group to another shard on every node. Once this is ordered, each node follows by itself.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or the move is not ordered: the text says why.
-    pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
-            let is_busy = matches!(&error, ClientError::Failed(text) if text.contains(&GroupError::Busy.to_string()));
-            match self.locate(group) {
-                Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
-                    "group {group} is placed on nodes, so it stays on the shard of its directory"
-                )),
-                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
-                    "groups move between shards only while all nodes have the same number of them".into(),
-                ),
-                _ => error,
-            }
-        })
-    }
-
-    /// Whether the nodes that answer have different numbers of shards.
-    fn has_mixed_shards(&mut self) -> bool {
-        let members = self.cluster.members.clone();
-        let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
-        counts.next().is_some_and(|first| counts.any(|count| count != first))
-    }
-
-    /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
-    fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
-        let start = Instant::now();
-        let mut last = String::from("no node leads the directory");
-        let mut lost = false;
-        while start.elapsed() < self.timeout {
-            for member in self.cluster.members.clone() {
-                let left = self.timeout.saturating_sub(start.elapsed());
-                match self.call(member.node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME)) {
-                    Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
-                    Ok(ReplyV1::Failed { text }) if lost => {
-                        return Err(ClientError::Failed(format!(
-                            "{text} (an earlier answer to this order was lost: it may have been carried out)"
-                        )));
-                    }
-                    Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
-                    Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
-                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
-                    Ok(reply) => return Err(ClientError::Failed(format!("node {} answered {reply:?}", member.node))),
-                    Err(error) => (lost, last) = (true, error.to_string()),
-                }
-            }
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        Err(ClientError::NoLeader { group, waited: start.elapsed(), last })
-    }
-
     /// The groups that were created at run time, by number, as a node knows them.
     ///
     /// # Errors
@@ -959,23 +877,6 @@ impl Client {
             ReplyV1::Point { index, .. } => Ok(index),
             ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),
             reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
-        }
-    }
-
-    /// Makes the leader of a group hand it over to a node.
-    ///
-    /// # Errors
-    /// When there is no leader, or the other node does not take over in time.
-    pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
-        let (leader, _) = self.leader(group)?;
-        let request = Request::Transfer { group, to, timeout_ms: milliseconds(timeout) };
-        match self.call(leader, &request, timeout.saturating_add(ANSWER_TIME))? {
-            ReplyV1::Done => Ok(()),
-            ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {leader}: {text}"))),
-            ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } => Err(ClientError::Failed(format!(
-                "node {leader} led group {group} until now: another election came between; try again"
-            ))),
-            reply => Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
         }
     }
 

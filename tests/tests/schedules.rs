@@ -64,6 +64,7 @@ tests! {
     an_entry_is_void_without_the_one_before_it,
     a_change_of_voters_waits_for_what_was_proposed_before_it,
     one_who_knows_older_voters_is_promised_nothing,
+    a_change_of_voters_that_is_lost_with_its_leader_is_answered,
     a_node_that_is_introduced_under_load_becomes_a_voter,
     introductions_reach_who_was_away_and_one_of_them_counts,
     what_the_log_counts_on_a_checkpoint_for_is_in_it,

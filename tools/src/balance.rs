@@ -8,6 +8,7 @@ use synod::placement::{Layout, Load, Move, NodeLayout, Order, plan};
 use synod::{GroupId, MembershipChange, NodeId, directory_group};
 
 use crate::error::ToolError;
+use crate::orders::insist;
 use crate::placement::{PAUSE, list, moved, still_moving};
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
@@ -81,7 +82,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     for directory in 0..layout.directories {
         for (node, drained) in args.marks() {
-            client.place(&Order::Drain { directory, node, drained })?;
+            insist(args.timeout(), |_| false, || client.place(&Order::Drain { directory, node, drained }))?;
         }
         drain_directory(&mut client, &layout, directory)?;
     }
@@ -98,6 +99,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 }
 
 impl Args {
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout.into())
+    }
+
     /// The nodes to drain, and those to open again.
     fn marks(&self) -> impl Iterator<Item = (NodeId, bool)> {
         self.undrain.iter().map(|node| (*node, false)).chain(self.drain.iter().map(|node| (*node, true)))
@@ -182,7 +187,7 @@ fn carry_out(
             && free <= Instant::now()
             && let Some(step) = moves.pop_front()
         {
-            let Some(version) = order(client, &step)? else {
+            let Some(version) = order(client, &step, args.timeout())? else {
                 // Somebody else has moved it, so the plan is out of date.
                 moves.clear();
                 break;
@@ -206,7 +211,7 @@ fn carry_out(
         }
         waiting.note(moving.len() < before, !moving.is_empty());
         progress.update(|| format!("{} moving, {} to go", moving.len(), moves.len()));
-        if let Some(group) = moving.keys().next().filter(|_| got_on.elapsed().as_secs() >= args.timeout.into()) {
+        if let Some(group) = moving.keys().next().filter(|_| got_on.elapsed() >= args.timeout()) {
             return Err(still_moving(*group));
         }
     }
@@ -214,16 +219,17 @@ fn carry_out(
 }
 
 /// Gives the group's new version; `None` if it no longer has the one that the move starts from.
-fn order(client: &mut Client, step: &Move) -> Result<Option<u64>, ToolError> {
+fn order(client: &mut Client, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
     // The version makes it safe to repeat, as after a change of leaders.
-    let placed = client.place(&order).or_else(|_| {
+    let mut place = || insist(limit, |_| false, || client.place(&order));
+    let placed = place().or_else(|_| {
         std::thread::sleep(SAMPLE);
-        client.place(&order)
+        place()
     });
     match placed {
         Err(_) if client.locate(step.group)?.is_none_or(|now| now.version != step.version) => Ok(None),
-        placed => Ok(Some(placed?)),
+        placed => Ok(placed?),
     }
 }
 

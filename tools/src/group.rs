@@ -1,12 +1,13 @@
 //! `synod group`: groups that are created and dropped while the cluster runs, moving groups between nodes and shards, and how
 //! long their logs keep entries.
 
-use synod::GroupId;
 use synod::client::Client;
 use synod::client::protocol::MadeGroupV1;
 use synod::placement::Order;
+use synod::{GroupError, GroupId};
 
 use crate::error::ToolError;
+use crate::orders::insist;
 use crate::placement::{self, Where};
 use crate::target::{ClusterFile, Target, made_groups};
 use crate::terminal::say;
@@ -149,11 +150,17 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Create(Create { target, phase_2, keep, on }) => {
             let mut client = target.client()?;
             let waiting = orders(&client, format!("to make group {}", target.group));
+            let exists = |text: &str| text.starts_with(&GroupError::Exists(target.group).to_string());
             match on.replicas() {
                 Some(replicas) => {
-                    place(&mut client, target, &Order::Create { group: target.group, replicas, phase_2: *phase_2 })?
+                    let order = Order::Create { group: target.group, replicas, phase_2: *phase_2 };
+                    let version = insist(target.timeout(), exists, || client.place(&order))?;
+                    show_placed(&mut client, target, version.unwrap_or(0))?;
                 }
-                None => show(&[client.create_group(target.group, *phase_2)?]),
+                None => match insist(target.timeout(), exists, || client.create_group(target.group, *phase_2))? {
+                    Some(made) => show(&[made]),
+                    None => say(format_args!("group {} is created\n", target.group)),
+                },
             }
             drop(waiting);
             if let Some(keep) = keep {
@@ -173,28 +180,37 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
-            place(&mut client, target, &Order::Place { group: target.group, replicas, force: *force })?;
+            let order = Order::Place { group: target.group, replicas, force: *force };
+            let version = loop {
+                match insist(target.timeout(), |text| text.contains("is moving already"), || client.place(&order))? {
+                    Some(version) => break version,
+                    // It may be somebody else's move, so the order is given again after it.
+                    None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
+                }
+            };
+            show_placed(&mut client, target, version)?;
         }
         Action::Drop(target) => {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to drop group {}", target.group));
-            let MadeGroupV1 { group, uid, .. } = client.drop_group(target.group)?;
-            say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
+            let is_gone = |text: &str| text.starts_with(&GroupError::UnknownGroup(target.group).to_string());
+            let dropped = insist(target.timeout(), is_gone, || client.drop_group(target.group))?;
+            let uid = dropped.map_or_else(String::new, |made| format!(", uid {:032x},", made.uid));
+            say(format_args!("group {}{uid} is dropped\n", target.group));
         }
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to move group {}", target.group));
-            let MadeGroupV1 { group, .. } = client.place_group(target.group, *to_shard)?;
-            say(format_args!("group {group} goes to shard {to_shard} on every node\n"));
+            insist(target.timeout(), |_| false, || client.place_group(target.group, *to_shard))?;
+            say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
         Action::List(list) => show(&made_groups(&list.cluster.read()?)?),
     }
     Ok(())
 }
 
-/// Gives an order for a group, and waits until it is carried out.
-fn place(client: &mut Client, target: &Target, order: &Order) -> Result<(), ToolError> {
-    let version = client.place(order)?;
+/// Says where a group is, once the order of this version is carried out.
+fn show_placed(client: &mut Client, target: &Target, version: u64) -> Result<(), ToolError> {
     let layout = placement::wait(client, (target.group, version), target.timeout())?;
     say(format_args!("group {} is on nodes {}\n", target.group, placement::list(&layout.nodes)));
     Ok(())

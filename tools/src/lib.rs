@@ -23,6 +23,7 @@ mod local;
 mod lock;
 mod member;
 mod meta;
+mod orders;
 mod placement;
 mod read;
 mod reader;

@@ -69,7 +69,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
     /// First wait, for at most so many seconds, until you can stop any one node: all nodes are up, every group has a
-    /// leader, and no node lacks entries
+    /// leader, and no node lacks entries or still waits to get its vote back
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
     /// Show a line for each node instead: its release, certificate and status page, and how it writes its log
@@ -125,7 +125,7 @@ fn wait(client: &mut Client, cluster: &Cluster, survey: &mut Survey, patience: D
         // Newly chosen entries need a moment to reach all nodes, so a node only has to have what was chosen at the
         // previous look.
         let before = std::mem::replace(survey, Survey::take(client, cluster));
-        let lacks = survey.lacks(cluster, &before)?;
+        let lacks = survey.lacks(cluster, &before).or_else(|| survey.lacks_vote(client))?;
         if patience <= start.elapsed() {
             return Some(lacks);
         }

@@ -1,10 +1,10 @@
 //! What all nodes of a cluster say about themselves.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use synod::client::protocol::GroupInfoV1;
+use synod::client::protocol::{GroupInfoV1, ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeInfo};
 use synod::placement::Layout;
 use synod::{Cluster, GroupId, NodeId, directory_group};
@@ -119,6 +119,27 @@ impl Survey {
             let behind = |node| Some((node, chosen.checked_sub(self.group(node, group)?.applied_slot)?));
             let (node, slots) = of_nodes().filter_map(behind).find(|(_, slots)| *slots > 0)?;
             Some(format!("node {node} lacks {slots} slot{} of group {group}", if slots == 1 { "" } else { "s" }))
+        })
+    }
+
+    /// Which node is a voter of a group, but cannot vote yet: it has a new log, and waits for the vote of its lost one.
+    pub(crate) fn lacks_vote(&self, client: &mut Client) -> Option<String> {
+        let mut without = BTreeMap::<GroupId, Vec<NodeId>>::new();
+        for up in self.answers() {
+            // A placed group lacks a copy then.
+            let learns = up.groups.iter().filter(|info| !info.votes && self.layout.group(info.group).is_none());
+            learns.for_each(|info| without.entry(info.group).or_default().push(up.node));
+        }
+        without.into_iter().find_map(|(group, nodes)| {
+            let leader = self.leader(group)?;
+            match client.call(leader, &Request::Membership { group }, PATIENCE) {
+                Ok(ReplyV1::Membership { voters, .. }) => {
+                    let node = nodes.into_iter().find(|node| voters.contains(node))?;
+                    Some(format!("node {node} has no vote in group {group} yet"))
+                }
+                Ok(_) => None,
+                Err(_) => Some(format!("node {leader} does not answer")),
+            }
         })
     }
 

@@ -5,7 +5,7 @@
 //! the old ones are no longer needed then.
 
 use synod_core::replica::VOTERS_MAX;
-use synod_core::{Configuration, Quorums, ReplicaId};
+use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
 
 use super::Shard;
 use super::elections::QUORUM_LOST_NS;
@@ -35,8 +35,8 @@ enum Stage {
     Waits,
     /// The group is placed, so its directory is asked for these voters.
     Wished(Move),
-    /// This configuration is proposed.
-    Proposed(Configuration),
+    /// This configuration is proposed, in this epoch.
+    Proposed(Configuration, Ballot),
     /// It governs.
     Governs(Configuration),
 }
@@ -245,12 +245,13 @@ impl Shard {
             _ => None,
         };
         let Some(next) = next.filter(|next| self.works(at, next)) else { return };
+        let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
         self.act(at, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
         let group = &mut self.groups[at as usize];
         if proposed && let Some(pending) = &mut group.change {
             tracing::info!(group = group.names.id, change = ?pending.change, "a change of voters is proposed");
-            pending.stage = Stage::Proposed(next);
+            pending.stage = Stage::Proposed(next, epoch);
         }
     }
 
@@ -282,7 +283,7 @@ impl Shard {
                 let wish = wish.clone();
                 self.tell_directory(wish.group, PlacementMessage::Wish(wish));
             }
-            Stage::Proposed(_) | Stage::Governs(_) => {}
+            Stage::Proposed(..) | Stage::Governs(_) => {}
         }
     }
 
@@ -297,7 +298,7 @@ impl Shard {
         let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
         let governing = group.replica.configuration();
         let pending = group.change.as_mut().expect("it is followed");
-        if let Stage::Proposed(next) = &pending.stage
+        if let Stage::Proposed(next, _) = &pending.stage
             && governing.version >= next.version
         {
             if governing != next {
@@ -317,6 +318,8 @@ impl Shard {
                 let wish = wish.clone();
                 self.outcome_of_wish(at, &wish).or(late.then_some(Err(MembershipError::Unknown)))
             }
+            // The next leader has begun without it, so waiting would only use up the caller's time.
+            Stage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
             Stage::Waits if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
             Stage::Waits if late => {
                 let (change, configuration) = (pending.change, governing.clone());

@@ -1,5 +1,7 @@
 //! Changes of the voters.
 
+use synod::MembershipError;
+
 use super::{Schedule, schedules};
 use crate::shards::{Setup, Shards};
 
@@ -68,8 +70,23 @@ fn one_who_knows_older_voters_is_promised_nothing() {
     assert!(matches!(*second.lock().unwrap(), Some(Ok(_))), "node 1's leadership was ended by it");
 }
 
+/// Node 1 proposes a change of voters that reaches nobody, and another node is elected. The caller need not wait for its time-out.
+fn a_change_of_voters_that_is_lost_with_its_leader_is_answered() {
+    let mut world = Shards::new(Setup { nodes: 4, ..Setup::default() }).led();
+    world.run(200);
+    world.cut_off(0);
+    let change = world.remove_voter(0, 4, 60_000);
+    world.run_until(5000, |world| (1..4).any(|at| world.leads(at)));
+    assert!(change.lock().unwrap().is_none(), "node 1 cannot know yet");
+    world.held.clear();
+    world.run_until(5000, |_| change.lock().unwrap().is_some());
+    assert_eq!(*change.lock().unwrap(), Some(Err(MembershipError::Unknown)));
+    assert_eq!(world.info(0).configuration, 0);
+}
+
 /// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,
     one_who_knows_older_voters_is_promised_nothing shows OldConfigurationsVote,
+    a_change_of_voters_that_is_lost_with_its_leader_is_answered,
 };

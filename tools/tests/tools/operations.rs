@@ -82,7 +82,9 @@ fn the_page_for_operators_does_what_it_says() {
     let script: String = blocks.iter().enumerate().map(commands).collect();
     let dir = temporary();
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("set -e\nexec 2>&1\n{script}")]).current_dir(dir.path()).process_group(0);
+    // In a file, so that a failure shows the output and not the whole script.
+    std::fs::write(dir.path().join("page.sh"), format!("set -e\nexec 2>&1\n{script}")).unwrap();
+    shell.arg("page.sh").current_dir(dir.path()).process_group(0);
     let tools = Path::new(SYNOD).parent().unwrap().display();
     shell.env("PATH", format!("{tools}:{}", std::env::var("PATH").unwrap()));
     let mut shell = Running::spawn(shell, |_| ());

@@ -136,9 +136,13 @@ impl Running {
             if of(self).text().contains(text) {
                 return;
             }
-            let (out, err) = (self.stdout.text(), self.stderr.text());
-            assert!(!over, "{} ended without {text:?}: {out}\n{err}", self.name);
-            assert!(start.elapsed() < PATIENCE, "{} does not say {text:?}: {out}\n{err}", self.name);
+            if over || PATIENCE <= start.elapsed() {
+                let (out, err) = (self.stdout.text(), self.stderr.text());
+                // First, since a report may cut a long message.
+                let last = out.lines().chain(err.lines()).last().unwrap_or_default();
+                let what = if over { "ended without" } else { "does not say" };
+                panic!("{what} {text:?}, after {last:?}:\n{}\n{out}\n{err}", self.name);
+            }
             std::thread::sleep(PAUSE);
         }
     }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::cluster::TestCluster;
-use crate::process::{arg, run};
+use crate::process::{PATIENCE, arg, run};
 
 /// Appends lines one by one, so that each has its own frame.
 fn append_lines(cluster: &TestCluster, group: u64, numbers: std::ops::Range<u64>) -> Vec<u8> {
@@ -76,6 +76,9 @@ fn a_replacement_gets_the_votes_of_the_lost_directory() {
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     run(&["init", "--replace", "--config", arg(&cluster.config_file(2))]).success();
     cluster.serve(2);
+    cluster.wait_whole();
+    let info = cluster.client().group_info(2, 1, PATIENCE).unwrap().unwrap();
+    assert!(info.votes, "`status --wait` says that any node can be stopped");
     check_votes(&mut cluster, 2, 3, all);
 }
 

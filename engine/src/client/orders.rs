@@ -1,0 +1,298 @@
+//! The calls of a [`Client`] that change voters, leaders and groups.
+//!
+//! A leader may change at any time: a disk that stalls for half a second is enough. So an order that has certainly changed
+//! nothing goes to the next leader, and so does one that cannot take effect twice.
+
+use std::time::{Duration, Instant};
+
+use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
+use super::{ANSWER_TIME, Client, ClientError, membership, milliseconds};
+use crate::api::groups::GroupError;
+use crate::api::membership::{Membership, MembershipChange, MembershipError};
+use crate::api::outcome::{GroupId, NodeId};
+
+/// The pause before an order is given again.
+const PAUSE: Duration = Duration::from_millis(50);
+
+impl Client {
+    /// Tells the leader of a group to change who votes, provided the voters are still those of `version`. If the leader changes
+    /// meanwhile, the next one is told. It may take as long as any call of this client.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or it does not make the change: the text says why.
+    pub fn change_membership(
+        &mut self,
+        group: GroupId,
+        version: u64,
+        change: MembershipChange,
+    ) -> Result<Membership, ClientError> {
+        let (mut leader, _) = self.leader(group)?;
+        let start = Instant::now();
+        // An earlier try may have taken effect. The version keeps a later one from doing so again.
+        let mut lost = false;
+        loop {
+            let left = self.timeout.saturating_sub(start.elapsed());
+            let request = Request::ChangeMembership { group, version, change, wait_ms: milliseconds(left) };
+            match self.call(leader, &request, left.saturating_add(ANSWER_TIME)) {
+                Ok(ReplyV1::Rejected { rejection: RejectionV1::NotLeader | RejectionV1::Stopping, .. }) => {}
+                Ok(ReplyV1::Failed { text }) if text == MembershipError::Unknown.to_string() => lost = true,
+                Ok(ReplyV1::Failed { text }) if lost && text == MembershipError::Busy.to_string() => {}
+                Ok(ReplyV1::Failed { text }) if lost => {
+                    let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
+                    return now.ok_or_else(|| after_lost_answer(text));
+                }
+                Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
+                Ok(reply) => return membership(leader, reply),
+                Err(ClientError::Connection { .. }) => lost = true,
+                Err(error) => return Err(error),
+            }
+            std::thread::sleep(PAUSE);
+            let next = (start.elapsed() < self.timeout).then(|| self.leader(group));
+            leader = match next {
+                Some(Ok((next, _))) => next,
+                _ if lost => return Err(ClientError::Failed(MembershipError::Unknown.to_string())),
+                Some(Err(error)) => return Err(error),
+                None => {
+                    let last = format!("node {leader} no longer leads");
+                    return Err(ClientError::NoLeader { group, waited: start.elapsed(), last });
+                }
+            };
+        }
+    }
+
+    /// Makes the leader of a group hand it over to a node. If a third node is elected meanwhile, that one is told.
+    ///
+    /// # Errors
+    /// When there is no leader, or the other node does not take over in time.
+    pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
+        let (mut leader, _) = self.leader(group)?;
+        let start = Instant::now();
+        loop {
+            let left = timeout.saturating_sub(start.elapsed());
+            let request = Request::Transfer { group, to, timeout_ms: milliseconds(left) };
+            match self.call(leader, &request, left.saturating_add(ANSWER_TIME))? {
+                ReplyV1::Done => return Ok(()),
+                ReplyV1::Failed { text } => return Err(ClientError::Failed(format!("node {leader}: {text}"))),
+                ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } if start.elapsed() < timeout => {}
+                ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } => {
+                    return Err(ClientError::Failed(format!(
+                        "node {leader} led group {group} until now: another election came between; try again"
+                    )));
+                }
+                reply => return Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+            }
+            std::thread::sleep(PAUSE);
+            (leader, _) = self.leader(group)?;
+        }
+    }
+
+    /// Creates a group with a replica on every node, of which `phase_2` choose a value; 0 means a majority.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or the group is not created: the text says why.
+    pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
+        self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })
+    }
+
+    /// Drops a group that was created at run time or placed, and everything in it.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or it is not dropped yet: the text says why.
+    pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
+        self.order(group, |wait_ms| Request::DropGroup { group, wait_ms })
+    }
+
+    /// Moves a group to another shard on every node. Once this is ordered, each node follows by itself.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or the move is not ordered: the text says why.
+    pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
+        self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
+            let is_busy = matches!(&error, ClientError::Failed(text) if text.contains(&GroupError::Busy.to_string()));
+            match self.locate(group) {
+                Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
+                    "group {group} is placed on nodes, so it stays on the shard of its directory"
+                )),
+                _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
+                    "groups move between shards only while all nodes have the same number of them".into(),
+                ),
+                _ => error,
+            }
+        })
+    }
+
+    /// Whether the nodes that answer have different numbers of shards.
+    fn has_mixed_shards(&mut self) -> bool {
+        let members = self.cluster.members.clone();
+        let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
+        counts.next().is_some_and(|first| counts.any(|count| count != first))
+    }
+
+    /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
+    fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
+        let start = Instant::now();
+        let mut last = String::from("no node leads the directory");
+        let mut lost = false;
+        while start.elapsed() < self.timeout {
+            for member in self.cluster.members.clone() {
+                let left = self.timeout.saturating_sub(start.elapsed());
+                match self.call(member.node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME)) {
+                    Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
+                    Ok(ReplyV1::Failed { text }) if text == GroupError::Superseded.to_string() => last = text,
+                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_answer(text)),
+                    Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
+                    Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
+                    Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
+                    Ok(reply) => return Err(ClientError::Failed(format!("node {} answered {reply:?}", member.node))),
+                    Err(error) => (lost, last) = (true, error.to_string()),
+                }
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Err(ClientError::NoLeader { group, waited: start.elapsed(), last })
+    }
+}
+
+/// Whether the voters are as a change leaves them.
+fn has(now: &Membership, change: MembershipChange) -> bool {
+    let votes = |node| now.voters.contains(&node);
+    match change {
+        MembershipChange::Add(node) | MembershipChange::AddWitness(node) => votes(node),
+        MembershipChange::Remove(node) => !votes(node),
+        MembershipChange::Replace(old, node) => !votes(old) && votes(node),
+        MembershipChange::Quorum(0) => now.majority,
+        MembershipChange::Quorum(phase_2) => !now.majority && now.phase_2 == usize::from(phase_2),
+    }
+}
+
+fn after_lost_answer(refusal: String) -> ClientError {
+    ClientError::Failed(format!("{refusal} (an earlier answer to this order was lost: it may have been carried out)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::io::{Read, Write};
+    use std::net::TcpStream;
+    use std::sync::Mutex;
+
+    use synod_transport::frame::{Decoder, append_frame};
+
+    use super::*;
+    use crate::api::outcome::Rejection;
+    use crate::api::placement::PlacementError;
+    use crate::client::protocol::{GroupInfoV1, rejected};
+    use crate::client::tests::{client_of, serve};
+    use crate::codec::wire::CLIENT_REPLY;
+
+    const ADD: MembershipChange = MembershipChange::Add(2);
+
+    fn voters(version: u64, voters: &[NodeId]) -> Membership {
+        let (voters, witnesses, learners) = (voters.to_vec(), Vec::new(), Vec::new());
+        Membership { version, phase_1: 2, phase_2: 2, majority: true, voters, witnesses, learners }
+    }
+
+    fn led(group: GroupId) -> GroupInfoV1 {
+        GroupInfoV1 {
+            group,
+            leader: 1,
+            epoch: 1,
+            votes: true,
+            witness: false,
+            lease: false,
+            chosen_slot: 0,
+            applied_slot: 0,
+            next_index: 0,
+            first_index: 0,
+            chain: 0,
+            elections: 0,
+            configuration: 0,
+            phase_1: 0,
+            phase_2: 0,
+            checkpoint_index: 0,
+            pinned_index: 0,
+            pins: 0,
+            pin_seconds: 0,
+            log_bytes: 0,
+            log_bytes_max: 0,
+            shard: 0,
+        }
+    }
+
+    fn not_leader() -> Option<ReplyV1> {
+        Some(rejected(Rejection::NotLeader { leader: None }))
+    }
+
+    fn failed(error: impl ToString) -> Option<ReplyV1> {
+        Some(ReplyV1::Failed { text: error.to_string() })
+    }
+
+    /// Says that it leads, and gives all other requests the next of these replies; for `None`, it closes the connection.
+    fn answer(stream: &mut TcpStream, replies: &Mutex<VecDeque<Option<ReplyV1>>>) -> Option<()> {
+        let mut decoder = Decoder::new();
+        loop {
+            while let Some(frame) = decoder.next().ok()? {
+                let told = match Request::decode(frame.body).ok()? {
+                    Request::Info { group, .. } => {
+                        let groups = vec![led(group)];
+                        ReplyV1::Info { node: 1, process: 7, shards: 1, groups }
+                    }
+                    _ => replies.lock().unwrap().pop_front()??,
+                };
+                let mut bytes = Vec::new();
+                append_frame(&mut bytes, CLIENT_REPLY, frame.header.tag, &told.encode());
+                stream.write_all(&bytes).ok()?;
+            }
+            let read = stream.read(decoder.space()).ok().filter(|read| *read > 0)?;
+            decoder.filled(read);
+        }
+    }
+
+    fn with<R>(
+        replies: Vec<Option<ReplyV1>>,
+        call: impl FnOnce(&mut Client) -> Result<R, ClientError>,
+    ) -> Result<R, String> {
+        let replies = Mutex::new(VecDeque::from(replies));
+        let node = serve(move |stream| {
+            let _ = answer(stream, &replies);
+        });
+        call(&mut client_of(&[&node])).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn an_order_that_has_changed_nothing_goes_to_the_next_leader() {
+        let done = voters(1, &[1, 2]);
+        let replies = vec![not_leader(), not_leader(), Some(done.clone().into())];
+        assert_eq!(with(replies, |client| client.change_membership(1, 0, ADD)), Ok(done));
+        let replies = vec![not_leader(), Some(ReplyV1::Done)];
+        assert_eq!(with(replies, |client| client.transfer(1, 2, Duration::from_secs(60))), Ok(()));
+        let made = MadeGroupV1 { group: 9, uid: 5, ending: false };
+        let replies = vec![failed(GroupError::Superseded), Some(ReplyV1::Groups { groups: vec![made] })];
+        assert_eq!(with(replies, |client| client.create_group(9, 0)), Ok(made));
+    }
+
+    #[test]
+    fn a_change_of_voters_whose_answer_is_lost_is_done_only_if_the_voters_show_it() {
+        let conflict = || failed(MembershipError::VersionConflict { version: 1 });
+        let change = |replies| with(replies, |client| client.change_membership(1, 0, ADD));
+        let (done, other) = (voters(1, &[1, 2]), voters(1, &[1, 3]));
+        for lost in [|| None, || failed(MembershipError::Unknown)] {
+            assert_eq!(change(vec![lost(), Some(done.clone().into())]), Ok(done.clone()));
+            let busy = failed(MembershipError::Busy);
+            assert_eq!(change(vec![lost(), busy, conflict(), Some(done.clone().into())]), Ok(done.clone()));
+            let error = change(vec![lost(), conflict(), Some(other.clone().into())]).unwrap_err();
+            assert!(error.contains("version 1 now") && error.contains("may have been carried out"), "{error}");
+        }
+        let error = change(vec![conflict(), Some(done.into())]).unwrap_err();
+        assert!(error.ends_with("look at them again"), "it was somebody else's change: {error}");
+    }
+
+    #[test]
+    fn unknown_outcomes_are_told_from_refusals() {
+        let is_unknown = |text: String| ClientError::Failed(text).is_outcome_unknown();
+        assert!(is_unknown(GroupError::Unknown.to_string()));
+        assert!(is_unknown(MembershipError::Unknown.to_string()));
+        assert!(is_unknown(PlacementError::Unknown.to_string()));
+        assert!(!is_unknown(GroupError::Superseded.to_string()));
+    }
+}

@@ -1,0 +1,50 @@
+//! Orders to a directory whose leader changes before it can answer.
+
+use std::time::{Duration, Instant};
+
+use synod::client::ClientError;
+
+/// The pause before an order is given again.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Gives an order, and repeats it for up to `limit` while its outcome is unknown. If it was carried out, the repetition may be
+/// refused: `is_done` knows such a refusal by its text, and the result is then `None`.
+pub(crate) fn insist<T>(
+    limit: Duration,
+    is_done: impl Fn(&str) -> bool,
+    mut order: impl FnMut() -> Result<T, ClientError>,
+) -> Result<Option<T>, ClientError> {
+    let start = Instant::now();
+    let mut is_repeated = false;
+    loop {
+        match order() {
+            Err(error) if error.is_outcome_unknown() && start.elapsed() < limit => is_repeated = true,
+            Err(ClientError::Failed(text)) if is_repeated && is_done(&text) => return Ok(None),
+            outcome => return outcome.map(Some),
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use synod::GroupError;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_counts_as_done_only_after_an_unknown_outcome() {
+        let exists = GroupError::Exists(9).to_string();
+        let create = |seconds, outcomes: &[Result<u8, GroupError>]| {
+            let mut outcomes = outcomes.iter().cloned();
+            let order = || outcomes.next().unwrap().map_err(|error| ClientError::Failed(error.to_string()));
+            insist(Duration::from_secs(seconds), |text| text == exists, order).map_err(|error| error.to_string())
+        };
+        let unknown = || Err(GroupError::Unknown);
+        assert_eq!(create(60, &[unknown(), unknown(), Ok(7)]), Ok(Some(7)));
+        assert_eq!(create(60, &[unknown(), Err(GroupError::Exists(9))]), Ok(None));
+        assert_eq!(create(60, &[Err(GroupError::Exists(9))]), Err(exists.clone()));
+        assert_eq!(create(60, &[unknown(), Err(GroupError::TooMany)]), Err(GroupError::TooMany.to_string()));
+        assert_eq!(create(0, &[unknown()]), Err(GroupError::Unknown.to_string()));
+    }
+}
