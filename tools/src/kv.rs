@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use clap::Subcommand;
+use synod::limits::GROUPS_MADE_MAX;
 use synod::{Cluster, Config, NodeId, Options};
 use synod_kv::{Machine, Server, Settings};
 
@@ -70,6 +71,10 @@ enum What {
         /// Where clients reach each node; this one listens there. The same for all nodes
         #[arg(long = "client", value_name = "NODE=ADDRESS", required = true, value_parser = address)]
         clients: Vec<(NodeId, SocketAddr)>,
+        /// How many groups share the keys of a new store; those that the config lacks are made. A store keeps its first
+        /// number [default: `groups` of the config]
+        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=16_384))]
+        groups: Option<u64>,
         /// Memory for keys, in MiB: beyond it, commands that need more are refused
         #[arg(long, value_name = "MIB", default_value_t = 1024)]
         memory_mib: usize,
@@ -115,7 +120,7 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                 )
             })
         }
-        What::Serve { node, clients, memory_mib, forward, clients_max } => {
+        What::Serve { node, clients, groups, memory_mib, forward, clients_max } => {
             let bytes_max = memory_mib.saturating_mul(1 << 20);
             let machines =
                 Arc::new(move |_| Ok(Some(Box::new(Machine::new(bytes_max)) as Box<dyn synod::StateMachine>)));
@@ -130,7 +135,14 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                         "[tls] does not cover the store's port: to let anybody in at {listen}, set `allow_plaintext = true`"
                     )));
                 }
-                let settings = Settings { listen, nodes, groups: config.groups, forwards: forward, clients_max };
+                let groups = groups.unwrap_or(config.groups);
+                if groups > config.groups + GROUPS_MADE_MAX as u64 {
+                    return Err(ToolError::Usage(format!(
+                        "`--groups {groups}` is too many: at most {GROUPS_MADE_MAX} are made beyond the {} of the config",
+                        config.groups
+                    )));
+                }
+                let settings = Settings { listen, nodes, groups, forwards: forward, clients_max };
                 let server = Server::start(node.handle(), settings)
                     .map_err(|error| ToolError::Io { what: format!("cannot listen for clients at {listen}"), error })?;
                 say(format_args!("clients are served at {}\n", server.address()));

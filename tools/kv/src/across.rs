@@ -54,7 +54,7 @@ impl Plan {
         if command.name.starts_with("lock.") {
             return Err(Error::new("ERR locks are no part of transactions"));
         }
-        if command.keys.first == 0 && !command.is_constant() && shared.settings.groups > 1 {
+        if command.keys.first == 0 && !command.is_constant() && shared.groups() > 1 {
             return Err(Error::new("ERR a transaction has commands for single keys only, as there are several groups"));
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! The store in a file.
 //!
-//! A checkpoint is a version, the store's time, what it knows about transactions across groups, locks, replies that may be asked
+//! A checkpoint is a version, the store's time, its [layout](crate::layout), what it knows about transactions across groups, locks, replies that may be asked
 //! for again, and each key with what it holds. Integers are little-endian. Version 1 had only the time and the keys,
-//! and version 2 no staged transactions.
+//! version 2 no staged transactions, and version 3 no layout.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use synod::Checkpoint;
 
+use crate::layout::Layout;
 use crate::ledger::{Decision, Ledger, Prepared};
 use crate::locks::{Lock, Locks, Turn};
 use crate::receipts::{Receipts, Replies};
@@ -18,12 +19,13 @@ use crate::store::{Item, Store};
 use crate::table::Table;
 use crate::value::{List, Sorted, Value};
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// All keys at one moment.
 pub(crate) struct Frozen {
     pub(crate) keys: Slots,
     pub(crate) now_ms: u64,
+    pub(crate) layout: Layout,
     pub(crate) ledger: Ledger,
     pub(crate) locks: Locks,
     pub(crate) receipts: Receipts,
@@ -143,6 +145,7 @@ impl Checkpoint for Frozen {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&[VERSION])?;
         out.write_all(&self.now_ms.to_le_bytes())?;
+        out.write_all(&self.layout.encode())?;
         put_ledger(out, &self.ledger)?;
         put_locks(out, &self.locks)?;
         put_receipts(out, &self.receipts)?;
@@ -295,6 +298,9 @@ pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, Ledger, Receip
     }
     let mut store = Store::default();
     store.advance(long(input)?);
+    if version >= 4 {
+        store.layout = Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is wrong"))?;
+    }
     let ledger = if version == 1 { Ledger::default() } else { take_ledger(input)? };
     store.locks = if version == 1 { Locks::default() } else { take_locks(input)? };
     let receipts = if version == 1 { Receipts::default() } else { take_receipts(input)? };

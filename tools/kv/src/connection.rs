@@ -4,7 +4,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synod::{Consistency, GroupId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -60,6 +60,8 @@ pub(crate) struct Connection {
     /// It takes what this node has, which may be old.
     takes_stale: bool,
     ends: bool,
+    /// Since when the commands that were read last wait for the store to open.
+    waits_since: Option<Instant>,
     transaction: Option<Transaction>,
     /// Keys, and their versions when the client said `WATCH`.
     watched: Vec<(Vec<u8>, u64)>,
@@ -83,6 +85,7 @@ impl Connection {
             name: Vec::new(),
             takes_stale: false,
             ends: false,
+            waits_since: None,
             transaction: None,
             watched: Vec::new(),
             writes: Writes::new(Arc::clone(&shared)),
@@ -102,6 +105,7 @@ impl Connection {
                 return Ok(());
             }
             requests.push(&buffer[..read]);
+            self.waits_since = None;
             while !self.ends {
                 match requests.next() {
                     Ok(Some(words)) if words.is_empty() => {}
@@ -155,6 +159,11 @@ impl Connection {
     }
 
     async fn try_take(&mut self, words: &mut Words) -> Result<(), Error> {
+        if !self.shared.is_open() && (self.transaction.is_some() || own::needs_groups(words)) {
+            // Those of a pipeline wait once, not one after the other.
+            let since = *self.waits_since.get_or_insert_with(Instant::now);
+            block_in_place(|| self.shared.wait_open(since))?;
+        }
         self.shared.scripts.resolve(words)?;
         if command::is(&words[0], "exec") {
             self.settle().await;
@@ -230,7 +239,7 @@ impl Connection {
 
     /// Executes a command that concerns all keys.
     fn everywhere(&mut self, command: &Command, words: &Words) -> Reply {
-        let groups = 1..=self.shared.settings.groups;
+        let groups = 1..=self.shared.groups();
         if command.writes() {
             let entry = Machine::entry(&slices(words), Protocol::Two);
             for group in groups {
@@ -270,7 +279,7 @@ impl Connection {
         let mut reply = self.read_now(group, words.clone());
         if let Reply::List(parts) = &mut reply
             && parts[0] == Reply::bytes(b"0")
-            && group < self.shared.settings.groups
+            && group < self.shared.groups()
         {
             let next = u64::from(self.shared.slots_of(group + 1).start) << 32;
             parts[0] = Reply::Bytes(next.to_string().into_bytes());

@@ -1,7 +1,7 @@
 //! Commands of many clients go to a group together: that costs little more than for one of them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError};
@@ -12,6 +12,7 @@ use crate::connection::READ_PATIENCE;
 use crate::machine::Machine;
 use crate::reads::{self, Reads};
 use crate::reply::Protocol;
+use crate::slots::SLOTS;
 
 /// The replies to reads, and those that were not executed: a key is locked, or the replies are long.
 pub(crate) type Read = Result<(Vec<u8>, Reads), ReadError>;
@@ -33,8 +34,8 @@ pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Commands that are about to go to the groups.
 pub(crate) struct Gather {
     handle: Handle,
-    /// By the number of the group.
-    groups: Vec<Mutex<Waiting>>,
+    /// By the number of the group, for as many as a store can have.
+    groups: Vec<OnceLock<Box<Mutex<Waiting>>>>,
     /// Clients that wait for a write.
     writers: AtomicUsize,
 }
@@ -49,8 +50,8 @@ struct Waiting {
 }
 
 impl Gather {
-    pub(crate) fn new(handle: Handle, groups: u64) -> Self {
-        Self { handle, groups: (0..=groups).map(|_| Mutex::default()).collect(), writers: AtomicUsize::new(0) }
+    pub(crate) fn new(handle: Handle) -> Self {
+        Self { handle, groups: (0..=SLOTS).map(|_| OnceLock::new()).collect(), writers: AtomicUsize::new(0) }
     }
 
     /// Called before a thread waits for its sockets. While many clients wait for the disk, the next ones would too: so their
@@ -62,7 +63,7 @@ impl Gather {
     }
 
     fn waiting(&self, group: GroupId) -> MutexGuard<'_, Waiting> {
-        self.groups[group as usize].lock().expect("nobody panics with it")
+        self.groups[group as usize].get_or_init(Box::default).lock().expect("nobody panics with it")
     }
 
     /// Executes reads, with others or alone. They see everything that was answered before.

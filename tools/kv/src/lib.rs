@@ -6,7 +6,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | `server`, `connection`, `request`, `reply` | clients and the protocol |
+//! | `server`, `connection`, `frames`, `request`, `reply` | clients and the protocol |
+//! | `layout` | how many groups share the keys |
 //! | `others` | entries for groups that another node leads |
 //! | `machine`, `store`, `slots`, `table`, `value`, `command` | keys, what they hold, and what can be done with them |
 //! | `checkpoint` | all of that in a file |
@@ -24,8 +25,10 @@ mod across;
 mod checkpoint;
 mod command;
 mod connection;
+mod frames;
 mod gather;
 mod held;
+mod layout;
 mod ledger;
 mod locks;
 mod machine;

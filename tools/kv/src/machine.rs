@@ -12,6 +12,7 @@ use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint::{self, Frozen};
 use crate::command::{Command, Error, Run};
+use crate::layout::{self, Layout};
 use crate::ledger::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
 use crate::locks::Turn;
 use crate::receipts::{Receipt, Receipts, Seen};
@@ -132,6 +133,10 @@ impl Machine {
         self.store.version(key)
     }
 
+    pub(crate) fn layout(&self) -> Layout {
+        self.store.layout
+    }
+
     /// Who holds locks or waits for them.
     pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Turn)> {
         self.store.locks.leases()
@@ -204,7 +209,9 @@ impl Machine {
             let (order, part) = words.split_first()?;
             return Some(self.obey(&Order::decode(order)?, part, protocol)?.encode());
         }
-        let reply = if flags & FLAG_TOGETHER == 0 {
+        let reply = if let [layout::NAME, layout] = words {
+            Layout::decode(layout)?.record(&mut self.store)
+        } else if flags & FLAG_TOGETHER == 0 {
             if self.is_locked(words) {
                 return Some(LOCKED_ANSWER.to_vec());
             }
@@ -462,6 +469,7 @@ impl StateMachine for Machine {
         Ok(Box::new(Frozen {
             keys,
             now_ms,
+            layout: self.store.layout,
             ledger: self.ledger.clone(),
             locks: self.store.locks.clone(),
             receipts: self.receipts.clone(),
@@ -570,9 +578,15 @@ mod tests {
         assert_eq!(old.ledger.decided, machine.ledger.decided);
         let stage = Machine::part(&order(4, Act::Stage { home: 3, others: vec![1, 2] }), &[], &[], Protocol::Two);
         machine.execute(11, &stage).unwrap();
+        let mut third = Machine::new(usize::MAX);
+        third.restore(9, &mut &include_bytes!("machine/checkpoint-3")[..]).unwrap();
+        assert_eq!((&third.ledger.decided, third.layout()), (&machine.ledger.decided, Layout::default()));
+        let layout = Layout { groups: 1, is_whole: true };
+        machine.execute(12, &layout.entry()).unwrap();
         let mut bytes = Vec::new();
         machine.checkpoint().unwrap().write(&mut bytes).unwrap();
-        assert_eq!(bytes, include_bytes!("machine/checkpoint-3"));
+        assert_eq!(bytes, include_bytes!("machine/checkpoint-4"));
+        assert_eq!(restored(&mut machine).layout(), layout);
         assert_eq!(restored(&mut machine).ledger.decided, machine.ledger.decided);
         let abort = Machine::part(&order(1, Act::Finish { is_committed: false }), &[], &[], Protocol::Two);
         old.execute(11, &abort).unwrap();

@@ -1,13 +1,14 @@
 //! Commands that this node cannot execute now: it waits for a leader, and hands them to it for clients that know no cluster.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use synod::{Executed, GroupId, NodeId, ProposeError, Rejection};
 
 use crate::connection::LOCKED_PAUSE;
+use crate::frames::Frames;
 use crate::machine::{Machine, is_locked};
 use crate::server::Shared;
 use crate::transaction::Proposal;
@@ -38,7 +39,7 @@ pub(crate) fn unknown(why: &dyn std::fmt::Display) -> String {
 
 /// Connections to the servers of other nodes.
 #[derive(Default)]
-pub(crate) struct Others(BTreeMap<NodeId, BufReader<TcpStream>>);
+pub(crate) struct Others(BTreeMap<NodeId, TcpStream>);
 
 /// What another node has said: the answer, or an error.
 type Told = Result<Vec<u8>, String>;
@@ -177,26 +178,24 @@ impl Others {
         for (group, entry) in entries {
             command.arg(group).arg(entry);
         }
-        self.over(node, |stream| stream.get_mut().write_all(&command.get_packed_command()))
+        self.over(node, |stream| stream.write_all(&command.get_packed_command()))
     }
 
     /// The answers to so many entries that were sent together.
     fn receive(&mut self, node: NodeId, count: usize) -> Result<Vec<Told>, Broken> {
         self.over(node, |stream| {
-            let mut head = String::new();
-            if count > 1 && stream.read_line(&mut head).map(|_| head != format!("*{count}\r\n"))? {
-                return Err(io::Error::other(format!("it answers {head:?}")));
+            // One request is under way at a time, so nothing comes after its reply.
+            let mut frames = Frames::default();
+            let is_list = |frames: &mut Frames| Ok(frames.line()?.map(|head| head == format!("*{count}").as_bytes()));
+            if count > 1 && !read(stream, &mut frames, is_list)? {
+                return Err(io::Error::other(format!("it does not answer {count} entries at once")));
             }
-            (0..count).map(|_| read_answer(stream)).collect()
+            (0..count).map(|_| read(stream, &mut frames, take_answer)).collect()
         })
     }
 
     /// Uses the connection to a node, and drops it if that fails.
-    fn over<T>(
-        &mut self,
-        node: NodeId,
-        talk: impl FnOnce(&mut BufReader<TcpStream>) -> io::Result<T>,
-    ) -> Result<T, Broken> {
+    fn over<T>(&mut self, node: NodeId, talk: impl FnOnce(&mut TcpStream) -> io::Result<T>) -> Result<T, Broken> {
         talk(self.0.get_mut(&node).expect("it was made to send")).map_err(|error| {
             self.0.remove(&node);
             Broken { was_sent: true, error }
@@ -211,30 +210,38 @@ struct Broken {
     error: io::Error,
 }
 
-fn connect(address: SocketAddr) -> io::Result<BufReader<TcpStream>> {
+fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect_timeout(&address, PATIENCE)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(ANSWER_MAX))?;
     stream.set_write_timeout(Some(ANSWER_MAX))?;
-    Ok(BufReader::new(stream))
+    Ok(stream)
 }
 
-fn read_answer(stream: &mut BufReader<TcpStream>) -> io::Result<Told> {
-    let mut line = String::new();
-    if stream.read_line(&mut line)? == 0 {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    match (line.strip_prefix('-'), line.strip_prefix('$').and_then(|len| len.trim_end().parse::<usize>().ok())) {
-        (Some(error), _) => Ok(Err(error.trim_end().to_owned())),
-        (_, Some(len)) => {
-            let mut answer = Vec::new();
-            stream.take(len as u64 + 2).read_to_end(&mut answer)?;
-            if answer.len() != len + 2 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-            answer.truncate(len);
-            Ok(Ok(answer))
+/// Reads until `take` finds what it looks for.
+fn read<T>(
+    stream: &mut TcpStream,
+    frames: &mut Frames,
+    take: impl Fn(&mut Frames) -> Result<Option<T>, &'static str>,
+) -> io::Result<T> {
+    let mut buffer = [0; 8 << 10];
+    loop {
+        let foreign = |_| io::Error::new(io::ErrorKind::InvalidData, "this is no server of the store");
+        if let Some(taken) = take(frames).map_err(foreign)? {
+            return Ok(taken);
         }
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "this is no server of the store")),
+        match stream.read(&mut buffer) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(read) => frames.push(&buffer[..read]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
     }
+}
+
+fn take_answer(frames: &mut Frames) -> Result<Option<Told>, &'static str> {
+    Ok(match frames.kind() {
+        Some(b'-') => frames.line()?.map(|line| Err(String::from_utf8_lossy(&line[1..]).into_owned())),
+        _ => frames.word(usize::MAX)?.map(|answer| Ok(answer.to_vec())),
+    })
 }

@@ -2,6 +2,9 @@
 
 use std::io::Write;
 
+use redis_protocol::resp2::decode::decode_range;
+use redis_protocol::resp2::types::RangeFrame;
+
 use crate::command::Error;
 use crate::number;
 
@@ -74,32 +77,30 @@ impl Reply {
 
     /// Reads a reply of [`Protocol::Two`]. Returns what comes after it, too; `None` if it is not whole.
     pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let end = bytes.iter().position(|byte| *byte == b'\n')?;
-        let (line, after) = (bytes[..end].trim_ascii_end(), &bytes[end + 1..]);
-        let (kind, text) = line.split_first()?;
-        let count = || number::whole(text);
-        match kind {
-            b'+' if text == b"OK" => Some((Self::OK, after)),
-            b'+' => Some((Self::Status(String::from_utf8_lossy(text).into_owned()), after)),
-            b'-' => Some((Self::Error(String::from_utf8_lossy(text).into_owned()), after)),
-            b':' => Some((Self::Whole(count()?), after)),
-            b'$' if text == b"-1" => Some((Self::Nothing, after)),
-            b'*' if text == b"-1" => Some((Self::NoList, after)),
-            b'$' => {
-                let (word, after) = after.split_at_checked(usize::try_from(count()?).ok()?)?;
-                Some((Self::bytes(word), after.strip_prefix(b"\r\n")?))
+        // Lists are taken apart here, since the parser has one frame for both kinds of nothing.
+        if let Some(rest) = bytes.strip_prefix(b"*") {
+            let (count, mut rest) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
+            let count = number::whole(count.trim_ascii_end())?;
+            let mut replies = Vec::new();
+            for _ in 0..count {
+                let (reply, after) = Self::read(rest)?;
+                replies.push(reply);
+                rest = after;
             }
-            b'*' => {
-                let (mut replies, mut rest) = (Vec::new(), after);
-                for _ in 0..count()? {
-                    let (reply, after) = Self::read(rest)?;
-                    replies.push(reply);
-                    rest = after;
-                }
-                Some((Self::List(replies), rest))
-            }
-            _ => None,
+            return Some((if count == -1 { Self::NoList } else { Self::List(replies) }, rest));
         }
+        let (frame, taken) = decode_range(bytes).ok()??;
+        let text = |(begin, end)| String::from_utf8_lossy(&bytes[begin..end]).into_owned();
+        let reply = match frame {
+            RangeFrame::SimpleString((begin, end)) if bytes[begin..end] == *b"OK" => Self::OK,
+            RangeFrame::SimpleString(range) => Self::Status(text(range)),
+            RangeFrame::Error(range) => Self::Error(text(range)),
+            RangeFrame::Integer(number) => Self::Whole(number),
+            RangeFrame::BulkString((begin, end)) => Self::bytes(&bytes[begin..end]),
+            RangeFrame::Null => Self::Nothing,
+            RangeFrame::Array(_) => return None,
+        };
+        Some((reply, &bytes[taken..]))
     }
 
     /// Appends its bytes.

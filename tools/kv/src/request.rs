@@ -1,7 +1,8 @@
 //! Commands as clients send them: lists of words with their lengths, or a line that a person has typed.
 //!
-//! Nothing is stored that is beyond a limit, and each byte is looked at once, however small the pieces are that it comes in.
-//! That is why the parser is not `redis-protocol`, which begins again with each piece and recurses into nested lists.
+//! Nothing is stored that is beyond a limit.
+
+use crate::frames::{BAD_LENGTH, Frames};
 
 /// The longest word: a command must fit into one entry of the log.
 const WORD_BYTES_MAX: usize = 32 << 20;
@@ -9,33 +10,26 @@ const WORD_BYTES_MAX: usize = 32 << 20;
 const WORDS_MAX: usize = 1 << 20;
 /// What all words of a command may take together.
 const BYTES_MAX: usize = 48 << 20;
-/// The longest line.
-const LINE_BYTES_MAX: usize = 64 << 10;
+
+const TOO_LONG: &str = "the command is too long";
 
 pub(crate) type Words = Vec<Vec<u8>>;
 
 /// Takes bytes, and gives commands.
 #[derive(Default)]
 pub(crate) struct Requests {
-    buffer: Vec<u8>,
-    /// How much of the buffer is read, and up to where it has no end of line.
-    at: usize,
-    looked: usize,
+    frames: Frames,
     /// The command that is being read, and how many words it lacks.
     words: Words,
     lacks: usize,
     /// Words of the last command, last first, whose memory is used again.
     spare: Words,
     bytes: usize,
-    /// The length of the word that comes next.
-    next: Option<usize>,
 }
 
 impl Requests {
     pub(crate) fn push(&mut self, bytes: &[u8]) {
-        self.buffer.drain(..self.at);
-        (self.at, self.looked) = (0, self.looked.saturating_sub(self.at));
-        self.buffer.extend_from_slice(bytes);
+        self.frames.push(bytes);
     }
 
     /// Takes back the command that was just given, unless it has much memory.
@@ -46,64 +40,29 @@ impl Requests {
         }
     }
 
-    /// A line, without its end.
-    fn line(&mut self) -> Result<Option<std::ops::Range<usize>>, &'static str> {
-        let from = self.looked.max(self.at);
-        let Some(end) = self.buffer[from..].iter().position(|byte| *byte == b'\n') else {
-            self.looked = self.buffer.len();
-            return if self.buffer.len() - self.at > LINE_BYTES_MAX { Err("too big inline request") } else { Ok(None) };
-        };
-        let (begin, end) = (self.at, from + end);
-        self.at = end + 1;
-        Ok(Some(begin..end - usize::from(end > begin && self.buffer[end - 1] == b'\r')))
-    }
-
-    fn number(&self, line: std::ops::Range<usize>) -> Option<i64> {
-        crate::number::whole(&self.buffer[line])
-    }
-
     /// The next command, if all of it is there. An empty one asks for nothing.
     ///
     /// # Errors
     /// What is wrong: nothing after it can be understood.
     pub(crate) fn next(&mut self) -> Result<Option<Words>, &'static str> {
         if self.lacks == 0 {
-            if self.buffer.get(self.at) != Some(&b'*') {
-                let Some(line) = self.line()? else { return Ok(None) };
-                return split(&self.buffer[line]).map(Some).ok_or("unbalanced quotes in request");
-            }
-            let Some(line) = self.line()? else { return Ok(None) };
-            let count = self.number(line.start + 1..line.end).filter(|count| *count <= WORDS_MAX as i64);
+            let Some(line) = self.frames.line()? else { return Ok(None) };
+            let Some(count) = line.strip_prefix(b"*") else {
+                return split(line).map(Some).ok_or("unbalanced quotes in request");
+            };
+            let count = crate::number::whole(count).filter(|count| *count <= WORDS_MAX as i64);
             self.lacks = usize::try_from(count.ok_or("invalid multibulk length")?).unwrap_or(0);
             self.bytes = 0;
-            if self.lacks == 0 {
-                return Ok(Some(Words::new()));
-            }
         }
         while self.lacks > 0 {
-            let len = match self.next {
-                Some(len) => len,
-                None => {
-                    let Some(line) = self.line()? else { return Ok(None) };
-                    if self.buffer.get(line.start) != Some(&b'$') {
-                        return Err("expected '$'");
-                    }
-                    let len = self.number(line.start + 1..line.end).and_then(|len| usize::try_from(len).ok());
-                    let len = len.filter(|len| *len <= WORD_BYTES_MAX).ok_or("invalid bulk length")?;
-                    self.bytes += len + 4;
-                    if self.bytes > BYTES_MAX {
-                        return Err("the command is too long");
-                    }
-                    len
-                }
-            };
-            self.next = Some(len);
-            let Some(word) = self.buffer.get(self.at..self.at + len + 2) else { return Ok(None) };
+            let room = BYTES_MAX.checked_sub(self.bytes + 4).ok_or(TOO_LONG)?;
+            let word = self.frames.word(room.min(WORD_BYTES_MAX));
+            let told = |error| if error == BAD_LENGTH && room < WORD_BYTES_MAX { TOO_LONG } else { error };
+            let Some(word) = word.map_err(told)? else { return Ok(None) };
             let mut own = self.spare.pop().unwrap_or_default();
-            word[..len].clone_into(&mut own);
+            word.clone_into(&mut own);
             self.words.push(own);
-            self.at += len + 2;
-            (self.next, self.lacks) = (None, self.lacks - 1);
+            (self.bytes, self.lacks) = (self.bytes + word.len() + 4, self.lacks - 1);
         }
         Ok(Some(std::mem::take(&mut self.words)))
     }
@@ -166,6 +125,7 @@ fn split(line: &[u8]) -> Option<Words> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::frames::LINE_BYTES_MAX;
 
     fn words(words: &[&str]) -> Words {
         words.iter().map(|word| word.as_bytes().to_vec()).collect()
@@ -199,8 +159,21 @@ mod tests {
     fn what_is_too_long_or_no_command_is_refused_at_once() {
         let long = format!("*1\r\n${}\r\n", 1_u64 << 63);
         let line = "x".repeat(LINE_BYTES_MAX + 1);
-        let cases: [&str; 8] =
-            [&long, &line, "*9999999\r\n", "*x\r\n", "*1\r\n$-1\r\n", "*1\r\n+OK\r\n", "set \"a\n", "set \"a\"b\n"];
+        let (zeros, word) = (format!("*1\r\n${}", "0".repeat(40)), format!("*1\r\n${}\r\n", WORD_BYTES_MAX + 1));
+        let cases: [&str; 12] = [
+            &long,
+            &line,
+            &zeros,
+            &word,
+            "*1\r\n$1\na\n",
+            "*1\r\n*1\r\n",
+            "*9999999\r\n",
+            "*x\r\n",
+            "*1\r\n$-1\r\n",
+            "*1\r\n+OK\r\n",
+            "set \"a\n",
+            "set \"a\"b\n",
+        ];
         for case in cases {
             let mut requests = Requests::default();
             requests.push(case.as_bytes());

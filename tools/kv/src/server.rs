@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use crate::across::{self, Plan, do_chores};
 use crate::command::Error;
 use crate::connection::{Connection, LOCKED_PAUSE, READ_PATIENCE, slices};
 use crate::gather::Gather;
+use crate::layout;
 use crate::ledger::TransactionId;
 use crate::locks::Watch;
 use crate::machine::{LOCKED, Machine, now_ms};
@@ -24,11 +25,15 @@ use crate::others::Others;
 use crate::receipts::Numbers;
 use crate::reply::{Protocol, Reply};
 use crate::scripts::Scripts;
-use crate::slots::{SLOTS, slot_of};
+use crate::slots::{SLOTS, slot_of, slots_of};
 use crate::transaction::Chores;
 
 /// How often to look for keys whose time is over.
 const LOOK: Duration = Duration::from_millis(100);
+/// How often to look whether the store is open.
+const OPEN_PAUSE: Duration = Duration::from_millis(10);
+/// How long to wait after it has refused to open.
+const OPEN_AGAIN: Duration = Duration::from_secs(1);
 /// How long a transaction may have keys locked, as seen from here, before others look after it.
 const TRANSACTION: Duration = Duration::from_secs(2);
 
@@ -39,7 +44,8 @@ pub struct Settings {
     pub listen: SocketAddr,
     /// Where clients reach each node of the cluster.
     pub nodes: BTreeMap<NodeId, SocketAddr>,
-    /// The groups with keys are those from 1 to this one. All nodes must say the same, for ever.
+    /// The groups with keys are those from 1 to this one. The servers make those that the nodes' configs lack. This counts
+    /// only for a new store: its log keeps the number, and all servers go by that.
     pub groups: u64,
     /// Hands writes to the node that leads the key's group, instead of telling the client to ask there: for clients that know
     /// no cluster. All nodes must serve clients then.
@@ -52,6 +58,8 @@ pub struct Settings {
 pub(crate) struct Shared {
     pub(crate) handle: Handle,
     pub(crate) settings: Settings,
+    /// How many groups the store has, once it is open.
+    groups: OnceLock<u64>,
     pub(crate) since: Instant,
     clients: AtomicUsize,
     pub(crate) gather: Arc<Gather>,
@@ -74,15 +82,36 @@ impl Shared {
         TransactionId::from(self.chance) << 64 | TransactionId::from(next)
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.groups.get().is_some()
+    }
+
+    /// Waits until it is known which group has which keys.
+    pub(crate) fn wait_open(&self, since: Instant) -> Result<(), Error> {
+        while !self.is_open() {
+            if since.elapsed() > READ_PATIENCE {
+                return Err(Error::new(
+                    "CLUSTERDOWN the store has not begun yet: see `synod status` and the node's log",
+                ));
+            }
+            thread::sleep(OPEN_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// How many groups the store has.
+    pub(crate) fn groups(&self) -> u64 {
+        *self.groups.get().expect("whoever asks has waited until the store is open")
+    }
+
     /// The group that has a slot.
     pub(crate) fn group_of(&self, slot: u16) -> GroupId {
-        1 + u64::from(slot) * self.settings.groups / u64::from(SLOTS)
+        1 + u64::from(slot) * self.groups() / u64::from(SLOTS)
     }
 
     /// The slots of a group.
     pub(crate) fn slots_of(&self, group: GroupId) -> std::ops::Range<u16> {
-        let begin = |group: u64| (group * u64::from(SLOTS)).div_ceil(self.settings.groups) as u16;
-        begin(group - 1)..begin(group)
+        slots_of(group, self.groups())
     }
 
     async fn accept(self: Arc<Self>, listener: TcpListener) {
@@ -117,14 +146,35 @@ impl Shared {
         }
     }
 
+    /// Returns when the store is open, or the server stops.
+    fn open(&self) {
+        let (mut others, mut told) = (Others::default(), None);
+        while !self.is_open() && !self.stops.load(Ordering::SeqCst) {
+            match layout::open(self, &mut others) {
+                Ok(Some(groups)) => {
+                    tracing::info!(groups, "the store is open");
+                    self.groups.get_or_init(|| groups);
+                }
+                Ok(None) => thread::sleep(OPEN_PAUSE),
+                Err(why) => {
+                    if told.replace(why.clone()).is_none_or(|before| before != why) {
+                        tracing::error!(why, "the store cannot begin with this number of groups");
+                    }
+                    thread::sleep(OPEN_AGAIN);
+                }
+            }
+        }
+    }
+
     /// Looks after the groups that are led here. Where keys are expired it proposes an entry, as only entries make time pass; and
     /// it ends transactions whose clients may be gone.
     fn look_after(&self) {
+        self.open();
         let mut watches = BTreeMap::<GroupId, Watch>::new();
         let (mut others, mut seen) = (Others::default(), BTreeMap::<(GroupId, TransactionId), Instant>::new());
         while !self.stops.load(Ordering::SeqCst) {
             let mut open = BTreeMap::new();
-            for group in 1..=self.settings.groups {
+            for group in 1..=self.groups() {
                 if self.handle.leader(group) != Some(self.handle.node()) {
                     watches.remove(&group);
                     continue;
@@ -202,7 +252,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens for clients. The node's groups must have [`Machine`]s.
+    /// Listens for clients. The node's groups must have [`Machine`]s, also those that are made later.
     ///
     /// # Errors
     /// If it cannot listen at the address, or there are more groups than hash slots.
@@ -217,7 +267,7 @@ impl Server {
         // A client that waits for another node has a thread meanwhile.
         let waiting = settings.clients_max.saturating_mul(settings.nodes.len()).clamp(1, 1 << 16);
         builder.worker_threads(threads).max_blocking_threads(waiting);
-        let gather = Arc::new(Gather::new(handle.clone(), settings.groups));
+        let gather = Arc::new(Gather::new(handle.clone()));
         let naps = Arc::clone(&gather);
         builder.on_thread_park(move || naps.nap());
         let runtime = builder.thread_name("synod-kv").enable_all().build()?;
@@ -226,6 +276,7 @@ impl Server {
         let shared = Arc::new(Shared {
             handle,
             settings,
+            groups: OnceLock::new(),
             since: Instant::now(),
             clients: AtomicUsize::new(0),
             gather,
@@ -248,6 +299,7 @@ impl Server {
     /// # Errors
     /// If the keys are in several groups or stay locked, or the group cannot be read now.
     pub fn read(&self, words: &[&[u8]]) -> Result<(Reply, u64), ExecuteError> {
+        self.shared.wait_open(Instant::now())?;
         let mut plan = Plan::default();
         let words: Vec<Vec<u8>> = words.iter().map(|word| word.to_vec()).collect();
         plan.add(&self.shared, &words, false)?;
@@ -280,6 +332,7 @@ impl Server {
     /// If a command is unknown or cannot be divided among groups, or keys stay locked: then nothing has happened. If nobody
     /// answers, the outcome may be unknown, and the text says so.
     pub fn execute(&self, commands: &[&[&[u8]]], watched: &[(&[u8], u64)]) -> Result<Option<Vec<Reply>>, ExecuteError> {
+        self.shared.wait_open(Instant::now())?;
         let mut plan = Plan::default();
         watched.iter().for_each(|(key, version)| plan.watch(self.shared.group_of(slot_of(key)), key, *version));
         for words in commands {

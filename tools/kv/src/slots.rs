@@ -23,6 +23,12 @@ pub(crate) fn slot_of(key: &[u8]) -> u16 {
     crc16(tag.unwrap_or(key)) % SLOTS
 }
 
+/// The slots of one of so many groups, which are counted from 1.
+pub(crate) fn slots_of(group: u64, groups: u64) -> std::ops::Range<u16> {
+    let begin = |group: u64| (group * u64::from(SLOTS)).div_ceil(groups) as u16;
+    begin(group - 1)..begin(group)
+}
+
 /// What the upper byte of a checksum becomes.
 const STEPS: [u16; 256] = {
     let mut steps = [0; 256];
@@ -102,6 +108,10 @@ impl Slots {
     fn tables_from(&self, slot: u16) -> impl Iterator<Item = (u16, &Table<Item>)> {
         let tables = self.tables.iter().skip(slot.saturating_sub(self.first).into());
         tables.zip(slot.max(self.first)..).filter_map(|(table, slot)| Some((slot, table.as_deref()?)))
+    }
+
+    pub(crate) fn has_any_from(&self, slot: u16) -> bool {
+        self.tables_from(slot).next().is_some()
     }
 
     fn change<R>(&mut self, key: &[u8], change: impl FnOnce(&mut Table<Item>) -> R) -> R {

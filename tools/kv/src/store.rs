@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::command::Error;
+use crate::layout::Layout;
 use crate::locks::Locks;
 use crate::slots::Slots;
 use crate::table::Weight;
@@ -39,6 +40,8 @@ pub(crate) struct Store {
     deadlines: BTreeSet<(u64, Box<[u8]>)>,
     /// These are no keys: only their own commands know them.
     pub(crate) locks: Locks,
+    /// Only the first group has one.
+    pub(crate) layout: Layout,
     now_ms: u64,
     /// The entry that is being executed may take up no more room.
     pub(crate) is_full: bool,
@@ -54,6 +57,11 @@ impl Store {
     /// The time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// Whether there are keys in this hash slot or a higher one.
+    pub(crate) fn has_keys_from(&self, slot: u16) -> bool {
+        self.keys.has_any_from(slot)
     }
 
     /// The entry with this index is executed from here on. It draws the same numbers on all replicas.

@@ -74,6 +74,37 @@ fn transactions_are_whole_and_stay_while_processes_are_killed_and_paused() {
 }
 
 #[test]
+fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_number() {
+    let (cluster, addresses) = (TestCluster::prepare(3, 2, 2, |_| ()), free_addresses(3));
+    let start = |at: usize, groups: &[&str]| {
+        let clients = addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));
+        let file = cluster.config_file(at as u64 + 1);
+        Running::start_with(&["kv", "serve", "--forward", "--config", arg(&file)], |command| {
+            command.args(clients).args(groups);
+        })
+    };
+    fn ask<T: redis::FromRedisValue>(address: SocketAddr, command: &redis::Cmd) -> RedisResult<T> {
+        command.query(&mut redis::Client::open(format!("redis://{address}"))?.get_connection()?)
+    }
+    start(0, &["--groups=1027"]).wait_stderr("at most 1024 are made beyond the 2");
+
+    let nodes: Vec<Running> = (0..3).map(|at| start(at, &["--groups=7"])).collect();
+    let pairs: Vec<(String, u64)> = (0..100).map(|number| (format!("key {number}"), number)).collect();
+    wait_for("the keys", || ask::<()>(addresses[0], redis::cmd("mset").arg(&pairs)).ok());
+    drop(nodes);
+
+    // After `kill -9`, and whatever they are told now.
+    let _nodes = [start(0, &[]), start(1, &["--groups=9"]), start(2, &["--groups=1"])];
+    let (keys, values): (Vec<String>, Vec<u64>) = pairs.into_iter().unzip();
+    for address in &addresses {
+        assert_eq!(wait_for("the values", || ask::<Vec<u64>>(*address, redis::cmd("mget").arg(&keys)).ok()), values);
+        assert!(ask::<String>(*address, redis::cmd("cluster").arg("info")).unwrap().contains("cluster_size:7\r"));
+    }
+    let made = String::from_utf8(cluster.run("group list").success()).unwrap();
+    assert_eq!(made.lines().filter_map(|line| line.split([' ', ',']).nth(1)).collect::<String>(), "34567");
+}
+
+#[test]
 fn a_store_refuses_a_plain_port_beside_tls_and_to_place_groups() {
     let cluster = TestCluster::prepare(1, 1, 1, |_| ());
     let (file, client) = (cluster.config_file(1), format!("--client=1={}", free_addresses(1)[0]));

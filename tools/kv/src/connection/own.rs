@@ -113,6 +113,11 @@ pub(super) fn waits(name: &[u8]) -> bool {
     ["watch", crate::others::NAME].iter().any(|own| is(name, own))
 }
 
+/// Whether a command must know which group has which keys.
+pub(super) fn needs_groups(words: &Words) -> bool {
+    ["cluster", "watch"].iter().any(|own| is(&words[0], own)) || matches!(find(words), Ok(None))
+}
+
 /// What to do for such a command.
 pub(super) fn find(words: &Words) -> Result<Option<Run>, Error> {
     let asked = &words[0];
@@ -275,14 +280,14 @@ fn node_id(node: u64) -> Reply {
 
 fn cluster(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> {
     let shared = &client.shared;
-    let groups = 1..=shared.settings.groups;
+    let groups = 1..=shared.groups();
     match args {
         [what, key] if is(what, "keyslot") => Ok(Reply::Whole(slot_of(key).into())),
         [what] if is(what, "myid") => Ok(node_id(shared.handle.node())),
         [what] if is(what, "info") => {
             let led = groups.filter(|group| shared.handle.leader(*group).is_some()).count() as u64;
-            let state = if led == shared.settings.groups { "ok" } else { "fail" };
-            let (nodes, groups) = (shared.settings.nodes.len(), shared.settings.groups);
+            let state = if led == shared.groups() { "ok" } else { "fail" };
+            let (nodes, groups) = (shared.settings.nodes.len(), shared.groups());
             Ok(text(&format!(
                 "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:16384\r\ncluster_known_nodes:{nodes}\r\n\
                  cluster_size:{groups}\r\n"
