@@ -136,9 +136,10 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                     )));
                 }
                 let groups = groups.unwrap_or(config.groups);
-                if groups > config.groups + GROUPS_MADE_MAX as u64 {
+                // With fewer, an older store would lose sight of the keys in the others.
+                if !(config.groups..=config.groups + GROUPS_MADE_MAX as u64).contains(&groups) {
                     return Err(ToolError::Usage(format!(
-                        "`--groups {groups}` is too many: at most {GROUPS_MADE_MAX} are made beyond the {} of the config",
+                        "`--groups {groups}`: a store has the {} groups of the config, and at most {GROUPS_MADE_MAX} more",
                         config.groups
                     )));
                 }

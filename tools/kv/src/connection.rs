@@ -159,7 +159,8 @@ impl Connection {
     }
 
     async fn try_take(&mut self, words: &mut Words) -> Result<(), Error> {
-        if !self.shared.is_open() && (self.transaction.is_some() || own::needs_groups(words)) {
+        let is_queued = self.transaction.is_some() && !own::is_at_once(&words[0]);
+        if !self.shared.is_open() && (is_queued || own::needs_groups(words)) {
             // Those of a pipeline wait once, not one after the other.
             let since = *self.waits_since.get_or_insert_with(Instant::now);
             block_in_place(|| self.shared.wait_open(since))?;
@@ -169,7 +170,7 @@ impl Connection {
             self.settle().await;
             return self.execute_transaction().await;
         }
-        if self.transaction.is_some() && !own::is_at_once(&words[0]) {
+        if is_queued {
             return self.queue(std::mem::take(words));
         }
         if let Some(run) = own::find(words)? {

@@ -86,7 +86,9 @@ fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_numbe
     fn ask<T: redis::FromRedisValue>(address: SocketAddr, command: &redis::Cmd) -> RedisResult<T> {
         command.query(&mut redis::Client::open(format!("redis://{address}"))?.get_connection()?)
     }
-    start(0, &["--groups=1027"]).wait_stderr("at most 1024 are made beyond the 2");
+    for wrong in ["--groups=1", "--groups=1027"] {
+        start(0, &[wrong]).wait_stderr("the 2 groups of the config, and at most 1024 more");
+    }
 
     let nodes: Vec<Running> = (0..3).map(|at| start(at, &["--groups=7"])).collect();
     let pairs: Vec<(String, u64)> = (0..100).map(|number| (format!("key {number}"), number)).collect();
@@ -94,7 +96,7 @@ fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_numbe
     drop(nodes);
 
     // After `kill -9`, and whatever they are told now.
-    let _nodes = [start(0, &[]), start(1, &["--groups=9"]), start(2, &["--groups=1"])];
+    let _nodes = [start(0, &[]), start(1, &["--groups=9"]), start(2, &["--groups=3"])];
     let (keys, values): (Vec<String>, Vec<u64>) = pairs.into_iter().unzip();
     for address in &addresses {
         assert_eq!(wait_for("the values", || ask::<Vec<u64>>(*address, redis::cmd("mget").arg(&keys)).ok()), values);
