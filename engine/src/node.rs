@@ -493,8 +493,8 @@ impl Node {
         self.handle.clone()
     }
 
-    /// Stops the node: refuses proposals, waits at most a second for those in flight, gives up leadership, and closes
-    /// everything.
+    /// Stops the node: refuses proposals, waits at most a second for those in flight and for the log to be written, gives up
+    /// leadership, and closes everything.
     pub fn shutdown(mut self) {
         self.stop();
     }

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{Action, Body, MemberId, Message, RecordSeq, Replica, Slot, Vote};
 use synod_wal::buf::BufPool;
 use synod_wal::index::Index;
@@ -232,7 +232,9 @@ pub(crate) struct Shard {
     seen: Arc<Seen>,
     /// When each group's idle sessions may end.
     expiry: Expiry,
-    pub(crate) stopping: bool,
+    stopping: bool,
+    /// The newest frame at the time when the shard was told to stop.
+    last_frame: u64,
     /// The listener, which is told what happens to the groups.
     pub(crate) events: Option<OnEvent>,
     points: Points,
@@ -312,6 +314,7 @@ impl Shard {
             seen: parts.seen,
             expiry: parts.expiry,
             stopping: false,
+            last_frame: 0,
             events: None,
             points: Points::default(),
             transfers: Transfers::default(),
@@ -817,6 +820,18 @@ impl Shard {
     pub(crate) fn leader_of(&self, at: u32) -> Option<u64> {
         let replica = &self.groups[at as usize].replica;
         Some(replica.configuration().voter(replica.leader()?.member)?.node)
+    }
+
+    /// The node is stopping: no more proposals are taken.
+    pub(crate) fn stop(&mut self) {
+        (self.stopping, self.last_frame) = (true, self.frames.newest());
+    }
+
+    /// Whether a shard that is stopping has answered its proposals, and has written what it held when it was told to stop.
+    /// Readers may have seen that, and beside a witness it may be the only other copy. What arrives later is not waited for:
+    /// under load it would never end.
+    pub(crate) fn may_end(&mut self) -> bool {
+        self.is_idle() && (self.frames.waits(self.last_frame).is_none() || is_any(AnyBug::StopsWriteNothing))
     }
 
     /// Gives up all leadership, because the node is stopping. Everything that waits gets an answer.

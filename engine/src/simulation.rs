@@ -530,6 +530,16 @@ impl SimShard {
         self.shard.resign(group)
     }
 
+    /// The node is stopping.
+    pub fn stop(&mut self) {
+        self.shard.stop();
+    }
+
+    /// Whether a shard that is stopping has nothing left to wait for.
+    pub fn may_end(&mut self) -> bool {
+        self.shard.may_end()
+    }
+
     /// The turn that runs after events, at the clock's time.
     ///
     /// # Errors

@@ -256,7 +256,8 @@ impl Cluster {
             }
             std::thread::sleep(Duration::from_millis(5));
         }
-        panic!("group {group} has no leader after {PATIENCE:?}");
+        let replicas: Vec<_> = self.handles().iter().map(|of| (of.node(), of.info(group))).collect();
+        panic!("group {group} has no leader after {PATIENCE:?}: {replicas:?}");
     }
 
     /// The id of the session that a test gives this number; it is opened at first use.

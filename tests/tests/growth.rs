@@ -154,13 +154,16 @@ fn a_cluster_grows_by_a_witness_that_is_introduced() {
     assert_eq!(change(&cluster, MembershipChange::AddWitness(3)), [1, 2, 3]);
     // Any two of the three go on, even after a restart.
     for node in 1..=2 {
+        // The witness has no entries. While it is down, whatever is chosen is on the disks of both others.
+        cluster.stop_node(3);
+        commit(&cluster, 2 * node);
         cluster.stop_node(node);
         cluster.stop_node(3 - node);
+        cluster.start_node(3);
         cluster.start_node(node);
-        commit(&cluster, 1 + node);
+        commit(&cluster, 2 * node + 1);
         cluster.start_node(3 - node);
-        // The witness has no entries: the other one must get them before this one is stopped.
-        assert_eq!(cluster.log(3 - node, 1, 1 + node).len() as u64, 1 + node);
+        assert_eq!(cluster.log(3 - node, 1, 2 * node + 1).len() as u64, 2 * node + 1);
     }
 }
 

@@ -72,6 +72,8 @@ tests! {
     who_fetches_a_checkpoint_under_load_catches_up,
     checkpoint_and_log_join_after_a_restart,
     who_lacks_a_state_lets_others_lead,
+    all_groups_that_keep_the_log_take_checkpoints_together,
+    a_node_that_stops_writes_what_it_has_learned,
     a_frame_in_anothers_place_is_damage,
     a_frame_that_rots_before_a_later_segment_is_damage,
     a_page_that_cannot_be_read_is_damage,

@@ -206,6 +206,10 @@ bugs! {
     GroupsNeverLinger,
     /// Each of many groups writes what is chosen to all logs in every short pause.
     PausesAreRecorded,
+    /// While any checkpoint is due, only the groups that keep the oldest segment are asked for theirs.
+    CheckpointsWaitInLine,
+    /// A node that is stopped ends before it has written what it holds.
+    StopsWriteNothing,
 }
 
 #[cfg(feature = "planted")]

@@ -58,7 +58,7 @@ use lane::LaneSocket;
 use tasks::{Guests, Spawner, Tasks, yield_now};
 use ticks::Ticks;
 
-/// How long a stopping shard waits for proposals in flight.
+/// How long a stopping shard waits for proposals in flight, and for its log to be written.
 const STOP_NS: u64 = 1_000_000_000;
 /// glommio does not start an executor with less.
 const LOCKED_BYTES_MIN: u64 = 512 << 10;
@@ -418,7 +418,7 @@ impl Driver {
             (self.peers)(node, News::Needed(shard.shard_number(), needed));
         }
         let stop_by = self.stop_by_ns.get();
-        if stop_by > 0 && (shard.is_idle() || shard.now_ns >= stop_by) {
+        if stop_by > 0 && (shard.may_end() || shard.now_ns >= stop_by) {
             shard.resign_all();
             shard.complete()?;
             shard.flush(now_ns());
@@ -557,7 +557,7 @@ impl Driver {
             }
             Mail::Stop => {
                 self.stop_by_ns.set(now_ns() + STOP_NS);
-                self.event(|shard| shard.stopping = true);
+                self.event(Shard::stop);
             }
             Mail::Run(_) => {
                 self.may_have_guests.set(true);

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{RecordSeq, Slot};
 
 use super::Shard;
@@ -198,6 +199,8 @@ pub(crate) struct Checkpoints {
     sweep_ns: u64,
     /// When to look again for groups that will soon keep a segment.
     ahead_ns: u64,
+    /// The newest segment that was looked at for that.
+    ahead_generation: u64,
     /// When to report again what keeps a full log from being trimmed.
     pub(super) log_full_again_ns: u64,
     pub(super) transfers: super::catch_up::Transfers,
@@ -220,6 +223,7 @@ impl Checkpoints {
             last_bytes: u64::MAX,
             sweep_ns: 0,
             ahead_ns: 0,
+            ahead_generation: 0,
             log_full_again_ns: 0,
             transfers,
         }
@@ -299,9 +303,9 @@ impl Shard {
     /// that will go once the last quarter of the budget is written.
     pub(super) fn take_checkpoints_ahead(&mut self) {
         let ahead = self.retention.bytes / 4 * 3;
-        if !self.checkpoints.due.is_empty()
-            || self.writer.bytes_live() <= ahead
+        if self.writer.bytes_live() <= ahead
             || self.now_ns < self.checkpoints.ahead_ns
+            || is_any(AnyBug::CheckpointsWaitInLine) && !self.checkpoints.due.is_empty()
         {
             return;
         }
@@ -311,18 +315,21 @@ impl Shard {
             left = left.saturating_sub(segment.segment_bytes);
             segment.sealed && left >= ahead
         });
-        let Some(last) = goes.last() else { return };
+        // The log may have grown by many segments since the last look. Groups that are left out here would be asked only when
+        // they keep the oldest segment, a few at a time: slower than the log can grow.
+        let seen = self.checkpoints.ahead_generation;
+        let goes: Vec<u64> = goes.map(|segment| segment.generation).filter(|generation| *generation >= seen).collect();
+        self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
         let durable = self.writer.durable_through();
-        let lacks: Vec<u32> = self
-            .index
-            .segment_slots(last.generation)
-            .filter_map(|(uid, slot)| Some((*self.by_uid.get(&uid)?, Slot(slot))))
-            .filter(|(at, slot)| {
-                let group = &self.groups[*at as usize];
-                let begin = || group.anchors.first_from(*slot, last.generation, durable);
-                group.checkpoints.taken && group.checkpoints.slot() < begin().map_or(*slot, |begin| begin.slot)
-            })
-            .map(|(at, _)| at)
+        let keeps = |generation: u64, (uid, slot): (u128, u64)| {
+            let at = *self.by_uid.get(&uid)?;
+            let group = &self.groups[at as usize];
+            let begin = || group.anchors.first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot);
+            (group.checkpoints.taken && group.checkpoints.slot() < begin()).then_some(at)
+        };
+        let lacks: Vec<u32> = goes
+            .into_iter()
+            .flat_map(|generation| self.index.segment_slots(generation).filter_map(move |of| keeps(generation, of)))
             .collect();
         lacks.into_iter().for_each(|at| self.want_checkpoint(at));
     }

@@ -194,6 +194,11 @@ impl Frames {
         }
     }
 
+    /// The id of the newest frame; 0 if there has been none.
+    pub(crate) fn newest(&self) -> u64 {
+        self.next_id - 1
+    }
+
     /// What waits for the frame `id`; `None` when it is durable.
     pub(crate) fn waits(&mut self, id: u64) -> Option<&mut Waits> {
         if let Some(flying) = self.flying.iter_mut().find(|f| f.id == id) {

@@ -157,7 +157,7 @@ impl Shard {
     }
 
     /// Whether no proposal is in flight.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         !self.groups.iter().any(|group| group.under_way().proposals)
     }
 

@@ -216,10 +216,33 @@ fn who_lacks_a_state_lets_others_lead() {
 }
 
 /// All of them.
+/// The log grows by many segments between two looks at it, each with other groups. All of them take their checkpoints at
+/// once: asked one segment at a time, they would free the log more slowly than it can grow.
+fn all_groups_that_keep_the_log_take_checkpoints_together() {
+    const GROUPS: u64 = 40;
+    let setup = Setup { segment_bytes: 256 << 10, machines: Some(Kind::InMemory), ..Setup::default() };
+    let mut world = Shards::lone_of(setup, |config| {
+        (config.groups, config.retain_mib, config.hold_entries) = (GROUPS, 0, 0);
+    });
+    world.run_until(3000, |world| (1..=GROUPS).all(|group| world.leads_in(group, 0)));
+    // The first time, all groups are in the oldest segment, where their epochs begin.
+    for _ in 0..2 {
+        for group in 1..=GROUPS {
+            world.propose_in(group, 0, &[1; 100 << 10]);
+        }
+        let grown = world.shard(0).log_bytes();
+        assert!(grown >= 4 << 20, "{grown}");
+        world.run(100);
+        let left = world.shard(0).log_bytes();
+        assert!(left <= 1 << 20, "{left} of {grown} bytes are left");
+    }
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     what_the_log_counts_on_a_checkpoint_for_is_in_it shows CheckpointsAreInstalledEarly,
     what_a_machine_has_not_synced_stays_in_the_log shows MachinesAreForgotten,
     who_fetches_a_checkpoint_under_load_catches_up,
     checkpoint_and_log_join_after_a_restart,
     who_lacks_a_state_lets_others_lead,
+    all_groups_that_keep_the_log_take_checkpoints_together shows CheckpointsWaitInLine,
 };

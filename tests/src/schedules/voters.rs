@@ -3,6 +3,7 @@
 use synod::MembershipError;
 
 use super::{Schedule, schedules};
+use crate::disk::Dice;
 use crate::shards::{Setup, Shards};
 
 /// Node 1 leads, and is asked for a change of voters while an entry that only it has is in flight. Node 2 is elected, puts
@@ -85,7 +86,40 @@ fn a_change_of_voters_that_is_lost_with_its_leader_is_answered() {
 }
 
 /// All of them.
+/// A voter shows entries that it has learned before they are on its disk. If it is stopped then, they must be there at its
+/// next start: whoever saw them may stop the other copy next.
+fn a_node_that_stops_writes_what_it_has_learned() {
+    let mut world = Shards::new(Setup::default()).led();
+    world.kill(2);
+    for _ in 0..5 {
+        world.propose(0);
+        world.run(5);
+    }
+    world.start(2);
+    world.turn(2);
+    world.nodes[2].stalled = true;
+    world.run_until(1000, |world| world.info(2).next_index == 6);
+    assert_eq!(world.info(2).next_index, 6);
+    world.shard(2).stop();
+    assert!(!world.shard(2).may_end(), "its disk has none of them");
+    for _ in 0..2 {
+        // One frame was on its way, and another was being filled.
+        world.release_disk(2);
+        world.turn(2);
+    }
+    world.propose(0);
+    world.run(5);
+    assert!(world.shard(2).may_end(), "what came after the order to stop is not waited for");
+    world.cut_power(2, &mut Dice::new(1));
+    world.nodes[2].stalled = false;
+    world.cut_off(2);
+    world.start(2);
+    world.run(10);
+    assert!(world.info(2).next_index >= 6, "{:?}", world.info(2));
+}
+
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
+    a_node_that_stops_writes_what_it_has_learned shows StopsWriteNothing,
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,
     one_who_knows_older_voters_is_promised_nothing shows OldConfigurationsVote,
     a_change_of_voters_that_is_lost_with_its_leader_is_answered,
