@@ -33,7 +33,8 @@ The move goes on if this command or a node is killed. `synod balance` keeps a gr
 `synod status --placement` shows where groups are.
 
 `drop` deletes a group for good, on all nodes: its log, its checkpoints and its sessions. You can use its number \
-again for a new group, which has another uid.
+again for a new group, which has another uid. Wait until `drop` has returned: when a leader changes, it repeats its \
+order by number.
 
 `keep` sets how long the group's log keeps its entries, on all nodes:
   until_trimmed  until `synod trim` deletes them; when there is no room,

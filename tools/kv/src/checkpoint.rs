@@ -1,8 +1,8 @@
 //! The store in a file.
 //!
-//! A checkpoint is a version, the store's time, its [layout](crate::layout), what it knows about transactions across groups, locks, replies that may be asked
-//! for again, and each key with what it holds. Integers are little-endian. Version 1 had only the time and the keys,
-//! version 2 no staged transactions, and version 3 no layout.
+//! A checkpoint is a version, the store's time, its [layout](crate::layout), what it knows about transactions across
+//! groups, locks, replies that may be asked for again, and each key with what it holds. Integers are little-endian.
+//! Version 1 had only the time and the keys, version 2 no staged transactions, and version 3 no layout.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use synod::limits::GROUPS_MADE_MAX;
 use synod::{Consistency, GroupError, GroupId, Handle};
 
 use crate::machine::Machine;
@@ -15,7 +16,7 @@ use crate::server::Shared;
 use crate::slots::{SLOTS, slots_of};
 use crate::store::Store;
 
-/// The first word of an entry about the layout. It is no command, so clients cannot send it.
+/// The first word of an entry about the layout. It is no command; sent as a raw entry, it changes nothing in a store that is open.
 pub(crate) const NAME: &[u8] = b"synod.groups";
 /// The group whose log has the layout.
 const FIRST: GroupId = 1;
@@ -78,6 +79,20 @@ pub(crate) fn open(shared: &Shared, others: &mut Others) -> Result<Option<u64>, 
     let missing: Vec<GroupId> = (FIRST..=groups.into()).filter(|group| handle.info(*group).is_none()).collect();
     if decided > 0 && !missing.is_empty() {
         return make(handle, &missing).map(|()| None);
+    }
+    if missing.len() > GROUPS_MADE_MAX {
+        return Err(format!(
+            "it would have to make {} groups, and at most {GROUPS_MADE_MAX} can be made",
+            missing.len()
+        ));
+    }
+    // Keys and locks can be older than the record. With more groups, they would be looked for elsewhere.
+    for group in (FIRST..=groups.into()).filter(|group| !missing.is_empty() && missing.binary_search(group).is_err()) {
+        match handle.query(group, Consistency::Linearizable, PATIENCE, Machine::is_empty).wait() {
+            Ok(true) => {}
+            Ok(false) => return Err(format!("group {group} has keys or locks already: no groups can be added")),
+            Err(_) => return Ok(None),
+        }
     }
     let entry = Layout { groups, is_whole: missing.is_empty() }.entry();
     match others.execute(shared, 0, FIRST, &entry).ok().as_deref().and_then(Reply::read) {

@@ -133,6 +133,10 @@ impl Machine {
         self.store.version(key)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.store.len() == 0 && self.store.locks.0.is_empty()
+    }
+
     pub(crate) fn layout(&self) -> Layout {
         self.store.layout
     }

@@ -115,7 +115,10 @@ pub(super) fn waits(name: &[u8]) -> bool {
 
 /// Whether a command must know which group has which keys.
 pub(super) fn needs_groups(words: &Words) -> bool {
-    ["cluster", "watch"].iter().any(|own| is(&words[0], own)) || matches!(find(words), Ok(None))
+    if is(&words[0], "cluster") {
+        return words.len() > 1 && !["info", "keyslot", "myid"].iter().any(|what| is(&words[1], what));
+    }
+    is(&words[0], "watch") || matches!(find(words), Ok(None))
 }
 
 /// What to do for such a command.
@@ -280,17 +283,19 @@ fn node_id(node: u64) -> Reply {
 
 fn cluster(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> {
     let shared = &client.shared;
-    let groups = 1..=shared.groups();
+    // Only what needs no groups gets here before the store is open.
+    let count = if shared.is_open() { shared.groups() } else { 0 };
+    let groups = 1..=count;
     match args {
         [what, key] if is(what, "keyslot") => Ok(Reply::Whole(slot_of(key).into())),
         [what] if is(what, "myid") => Ok(node_id(shared.handle.node())),
         [what] if is(what, "info") => {
             let led = groups.filter(|group| shared.handle.leader(*group).is_some()).count() as u64;
-            let state = if led == shared.groups() { "ok" } else { "fail" };
-            let (nodes, groups) = (shared.settings.nodes.len(), shared.groups());
+            let state = if count > 0 && led == count { "ok" } else { "fail" };
+            let nodes = shared.settings.nodes.len();
             Ok(text(&format!(
                 "cluster_enabled:1\r\ncluster_state:{state}\r\ncluster_slots_assigned:16384\r\ncluster_known_nodes:{nodes}\r\n\
-                 cluster_size:{groups}\r\n"
+                 cluster_size:{count}\r\n"
             )))
         }
         [what] if is(what, "slots") => {

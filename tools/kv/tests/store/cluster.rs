@@ -4,6 +4,8 @@ use std::io::Read;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use synod_kv::{Machine, Protocol};
+
 use crate::nodes::{CLIENTS_MAX, Client, Cluster, PATIENCE};
 
 #[test]
@@ -248,4 +250,27 @@ fn a_bad_client_harms_only_itself() {
     let mut clients: Vec<Client> = (0..CLIENTS_MAX).map(one).collect();
     assert_eq!(Client::connect(cluster.clients[&1]).unwrap().told(), "-ERR max number of clients reached");
     assert_eq!(clients[CLIENTS_MAX - 1].ask("get a"), "1");
+}
+
+#[test]
+fn a_number_of_groups_that_cannot_work_is_not_recorded() {
+    let cluster = Cluster::stopped(1, 2, false);
+    let node = cluster.start_node(1);
+    let ask = |groups, line| {
+        let _server = cluster.serve(&node, groups);
+        Client::connect(cluster.clients[&1]).unwrap().ask(line)
+    };
+    let get = |groups| ask(groups, "get foo");
+    assert!(ask(2000, "cluster info").contains("cluster_state:fail"));
+    assert!(get(2000).starts_with("-CLUSTERDOWN"), "so many cannot be made");
+    // A key that is older than the record. It is in slot 12182: of four groups, the third would have it.
+    let (set, start) = (Machine::entry(&[b"set", b"foo", b"1"], Protocol::Two), Instant::now());
+    while node.handle().execute(2, &set).wait().is_err() {
+        assert!(start.elapsed() < PATIENCE);
+    }
+    assert!(get(4).starts_with("-CLUSTERDOWN"));
+    assert!(node.handle().info(3).is_none());
+    while get(2) != "1" {
+        assert!(start.elapsed() < PATIENCE);
+    }
 }

@@ -28,6 +28,13 @@ impl Cluster {
     }
 
     pub(crate) fn start_with(nodes: u64, groups: u64, forwards: bool) -> Self {
+        let mut cluster = Self::stopped(nodes, groups, forwards);
+        (1..=nodes).for_each(|node| cluster.run(node));
+        cluster
+    }
+
+    /// New nodes, none of which runs.
+    pub(crate) fn stopped(nodes: u64, groups: u64, forwards: bool) -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let addresses = free_addresses(2 * nodes as usize);
         let (own, clients) = addresses.split_at(nodes as usize);
@@ -40,24 +47,30 @@ impl Cluster {
         let configs: Vec<Config> = (1..=nodes).map(config).collect();
         configs.iter().for_each(|config| Node::init(config).unwrap());
         let clients = (1..).zip(clients.iter().copied()).collect();
-        let mut cluster = Self { configs, clients, running: BTreeMap::new(), forwards, _dir: dir };
-        (1..=nodes).for_each(|node| cluster.run(node));
-        cluster
+        Self { configs, clients, running: BTreeMap::new(), forwards, _dir: dir }
     }
 
     pub(crate) fn run(&mut self, node: u64) {
+        let running = self.start_node(node);
+        self.running.insert(node, (self.serve(&running, self.configs[0].groups), running));
+    }
+
+    /// Starts a node without its server.
+    pub(crate) fn start_node(&self, node: u64) -> Node {
         let machines = Arc::new(|_| Ok(Some(Box::new(Machine::new(1 << 30)) as Box<dyn StateMachine>)));
-        let config = self.configs[node as usize - 1].clone();
-        let (groups, options) = (config.groups, Options { machines: Some(machines), ..Options::default() });
-        let running = Node::start(config, options).unwrap();
+        let options = Options { machines: Some(machines), ..Options::default() };
+        Node::start(self.configs[node as usize - 1].clone(), options).unwrap()
+    }
+
+    pub(crate) fn serve(&self, node: &Node, groups: u64) -> Server {
         let settings = Settings {
-            listen: self.clients[&node],
+            listen: self.clients[&node.handle().node()],
             nodes: self.clients.clone(),
             groups,
             forwards: self.forwards,
             clients_max: CLIENTS_MAX,
         };
-        self.running.insert(node, (Server::start(running.handle(), settings).unwrap(), running));
+        Server::start(node.handle(), settings).unwrap()
     }
 
     /// Hands the first group over to a node, if its leader can do that now.
