@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -52,6 +52,13 @@ pub struct Settings {
     pub forwards: bool,
     /// The most clients at a time. With [`forwards`](Self::forwards) there may be as many connections for those of each other node.
     pub clients_max: usize,
+}
+
+/// The socket that clients connect to.
+struct Listening {
+    listener: TcpListener,
+    /// Dropped after it: then the address is free.
+    _open: mpsc::Sender<()>,
 }
 
 /// What all connections share.
@@ -114,9 +121,9 @@ impl Shared {
         slots_of(group, self.groups())
     }
 
-    async fn accept(self: Arc<Self>, listener: TcpListener) {
+    async fn accept(self: Arc<Self>, listening: Listening) {
         loop {
-            match listener.accept().await {
+            match listening.listener.accept().await {
                 Ok((stream, _)) => {
                     let place = Place::new(&self);
                     tokio::spawn(Arc::clone(&self).serve(stream, place));
@@ -243,7 +250,7 @@ impl From<Error> for ExecuteError {
     }
 }
 
-/// A server for clients of Redis. Dropping it ends their connections.
+/// A server for clients of Redis. Dropping it ends their connections, and frees its address.
 pub struct Server {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -288,8 +295,13 @@ impl Server {
             next_transaction: AtomicU64::new(1),
         });
         let looks_after = Arc::clone(&shared);
-        let care = thread::Builder::new().name("synod-kv-care".into()).spawn(move || looks_after.look_after())?;
-        runtime.spawn(Arc::clone(&shared).accept(listener));
+        let (open, closed) = mpsc::channel();
+        let care = thread::Builder::new().name("synod-kv-care".into()).spawn(move || {
+            looks_after.look_after();
+            // Whoever drops the server waits for this thread, and may then listen at the same address.
+            let _ = closed.recv();
+        })?;
+        runtime.spawn(Arc::clone(&shared).accept(Listening { listener, _open: open }));
         Ok(Self { shared, address, care: Some(care), runtime: Some(runtime) })
     }
 

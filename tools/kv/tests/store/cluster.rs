@@ -257,8 +257,8 @@ fn a_number_of_groups_that_cannot_work_is_not_recorded() {
     let cluster = Cluster::stopped(1, 2, false);
     let node = cluster.start_node(1);
     let ask = |groups, line| {
-        let _server = cluster.serve(&node, groups);
-        Client::connect(cluster.clients[&1]).unwrap().ask(line)
+        let server = cluster.serve(&node, groups, SocketAddr::new(cluster.clients[&1].ip(), 0));
+        Client::connect(server.address()).unwrap().ask(line)
     };
     let get = |groups| ask(groups, "get foo");
     assert!(ask(2000, "cluster info").contains("cluster_state:fail"));

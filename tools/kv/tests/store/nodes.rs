@@ -52,7 +52,7 @@ impl Cluster {
 
     pub(crate) fn run(&mut self, node: u64) {
         let running = self.start_node(node);
-        self.running.insert(node, (self.serve(&running, self.configs[0].groups), running));
+        self.running.insert(node, (self.serve(&running, self.configs[0].groups, self.clients[&node]), running));
     }
 
     /// Starts a node without its server.
@@ -62,14 +62,9 @@ impl Cluster {
         Node::start(self.configs[node as usize - 1].clone(), options).unwrap()
     }
 
-    pub(crate) fn serve(&self, node: &Node, groups: u64) -> Server {
-        let settings = Settings {
-            listen: self.clients[&node.handle().node()],
-            nodes: self.clients.clone(),
-            groups,
-            forwards: self.forwards,
-            clients_max: CLIENTS_MAX,
-        };
+    pub(crate) fn serve(&self, node: &Node, groups: u64, listen: SocketAddr) -> Server {
+        let settings =
+            Settings { listen, nodes: self.clients.clone(), groups, forwards: self.forwards, clients_max: CLIENTS_MAX };
         Server::start(node.handle(), settings).unwrap()
     }
 
