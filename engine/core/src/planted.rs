@@ -206,7 +206,7 @@ bugs! {
     GroupsNeverLinger,
     /// Each of many groups writes what is chosen to all logs in every short pause.
     PausesAreRecorded,
-    /// While any checkpoint is due, only the groups that keep the oldest segment are asked for theirs.
+    /// Groups are asked for a checkpoint only once they keep the oldest segment.
     CheckpointsWaitInLine,
     /// A node that is stopped ends before it has written what it holds.
     StopsWriteNothing,

@@ -305,7 +305,7 @@ impl Shard {
         let ahead = self.retention.bytes / 4 * 3;
         if self.writer.bytes_live() <= ahead
             || self.now_ns < self.checkpoints.ahead_ns
-            || is_any(AnyBug::CheckpointsWaitInLine) && !self.checkpoints.due.is_empty()
+            || is_any(AnyBug::CheckpointsWaitInLine)
         {
             return;
         }
