@@ -157,12 +157,38 @@ impl Guests {
         }
         let executor = glommio::executor();
         mailbox.lend(true);
-        executor.yield_now().await;
+        // glommio counts tasks only when it leaves their queue: after a plain yield, this task's turns would add up and look like
+        // guests. Those that run after this task are counted at its next turn, so new ones take two to be seen.
+        for _ in 0..=u8::from(may_be_new) {
+            executor.yield_task_queue_now().await;
+            // One of the tasks is this one.
+            if executor.executor_stats().tasks_executed() > 1 {
+                self.seen_ns = Some(now_ns);
+            }
+        }
         mailbox.lend(false);
         self.looked_ns = now_ns;
-        // One of the tasks is this one.
-        if executor.executor_stats().tasks_executed() > 1 {
-            self.seen_ns = Some(now_ns);
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::mailbox::mailbox;
+
+    #[test]
+    fn only_other_tasks_keep_an_idle_thread_awake() {
+        // It is never preempted, so it cannot fall asleep: see `Post::rescue`.
+        let builder = glommio::LocalExecutorBuilder::default().preempt_timer(Duration::from_secs(3600));
+        builder.io_memory(64 << 10).make().unwrap().run(async {
+            let ((_post, mailbox), mut guests) = (mailbox().unwrap(), Guests::default());
+            for _ in 0..30 {
+                guests.run(&mailbox, true).await;
+            }
+            assert_eq!(guests.due_ns(), u64::MAX, "there are none");
+            glommio::spawn_local(yield_now()).detach();
+            guests.run(&mailbox, true).await;
+            assert_eq!(guests.due_ns(), guests.looked_ns + GUESTS_NS);
+        });
     }
 }
