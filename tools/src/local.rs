@@ -48,8 +48,8 @@ Files in DIR:
 const NODES: u64 = 3;
 const GROUPS: u64 = 1;
 const SHARDS: usize = 1;
-/// How long a node may take to stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// How long a node may take to stop. On a busy disk that is many seconds.
+const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Run a cluster on this machine, in the foreground
 #[derive(clap::Args)]

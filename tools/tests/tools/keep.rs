@@ -222,11 +222,14 @@ fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() 
     traced.args([SYNOD, "serve", "--config", arg(&cluster.config_file(1))]);
     let mut node = Running::spawn(traced, |_| {});
     node.wait_stdout("is ready");
-    (1..=5).for_each(|_| drop(cluster.append_all(1, b"line\n").success()));
-    let calls = fs::read_to_string(file).unwrap();
-    let count = |text: &str| calls.lines().filter(|line| line.contains(text)).count();
-    let (writes, syncs) = (count("pwritev2("), count("fdatasync("));
-    assert!(5 <= writes && writes <= syncs && count("RWF_DSYNC") == 0, "{writes} writes and {syncs} syncs: {calls}");
+    // While the disk is slow, writes take the ring, where they are not seen.
+    let calls = wait_for("five writes by blocking calls, each with its sync", || {
+        cluster.append_all(1, b"line\n").success();
+        let calls = fs::read_to_string(&file).unwrap();
+        let [writes, syncs] = ["pwritev2(", "fdatasync("].map(|call| calls.matches(call).count());
+        (5 <= writes && writes <= syncs).then_some(calls)
+    });
+    assert!(!calls.contains("RWF_DSYNC"), "{calls}");
 }
 
 #[test]
