@@ -215,7 +215,6 @@ fn who_lacks_a_state_lets_others_lead() {
     world.agree(&[0, 1, 2]);
 }
 
-/// All of them.
 /// The log grows by many segments between two looks at it, each with other groups. All of them take their checkpoints at
 /// once: asked one segment at a time, they would free the log more slowly than it can grow.
 fn all_groups_that_keep_the_log_take_checkpoints_together() {
@@ -238,6 +237,7 @@ fn all_groups_that_keep_the_log_take_checkpoints_together() {
     }
 }
 
+/// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     what_the_log_counts_on_a_checkpoint_for_is_in_it shows CheckpointsAreInstalledEarly,
     what_a_machine_has_not_synced_stays_in_the_log shows MachinesAreForgotten,

@@ -85,7 +85,6 @@ fn a_change_of_voters_that_is_lost_with_its_leader_is_answered() {
     assert_eq!(world.info(0).configuration, 0);
 }
 
-/// All of them.
 /// A voter shows entries that it has learned before they are on its disk. If it is stopped then, they must be there at its
 /// next start: whoever saw them may stop the other copy next.
 fn a_node_that_stops_writes_what_it_has_learned() {
@@ -118,6 +117,7 @@ fn a_node_that_stops_writes_what_it_has_learned() {
     assert!(world.info(2).next_index >= 6, "{:?}", world.info(2));
 }
 
+/// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_node_that_stops_writes_what_it_has_learned shows StopsWriteNothing,
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,
