@@ -2,6 +2,7 @@
 
 use synod::{GroupId, Keep};
 
+use super::load::PARTS;
 use super::plan::Plan;
 use super::world::World;
 
@@ -23,8 +24,9 @@ impl Plan {
 
     /// The least number of entries that each group has in its window.
     fn window_entries(&self) -> u64 {
-        let parts = self.entry_bytes_max.checked_div(self.part_bytes).unwrap_or(0) as u64 + 1;
-        let entry_bytes = parts * PAGE_BYTES + self.entry_bytes_max as u64 + 256;
+        let largest = self.entry_bytes_max.max((PARTS + 2) * self.part_bytes);
+        let parts = largest.checked_div(self.part_bytes).unwrap_or(0) as u64 + 1;
+        let entry_bytes = parts * PAGE_BYTES + largest as u64 + 256;
         (self.retain_mib << 20) / self.groups / entry_bytes / OVERHEAD
     }
 }
