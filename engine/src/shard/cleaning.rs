@@ -131,7 +131,7 @@ impl Shard {
         }
         let plan: VecDeque<Copying> =
             stay.iter().filter_map(|at| self.plan_copy(*at, oldest.generation, window)).collect();
-        if plan.len() == stay.len() && self.is_worth_copying(oldest, &plan) {
+        if plan.len() == stay.len() && self.is_worth_copying(oldest, &plan, window) {
             mark(Mark::SegmentCleaned);
             (self.cleaning.generation, self.cleaning.queue) = (oldest.generation, plan);
         }
@@ -160,7 +160,7 @@ impl Shard {
     }
 
     /// Whether freeing the oldest segment is worth these copies.
-    fn is_worth_copying(&self, oldest: SegmentInfo, plan: &VecDeque<Copying>) -> bool {
+    fn is_worth_copying(&self, oldest: SegmentInfo, plan: &VecDeque<Copying>, window: Window) -> bool {
         let bytes: u64 = plan.iter().map(|of| of.bytes).sum();
         let total = self.writer.bytes_live();
         // All of this is copied once in the time that it takes to replace the whole log.
@@ -169,15 +169,14 @@ impl Shard {
         let is_full = total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some();
         // What copying the whole log would free. The ends of segments do not count: there are as many afterwards.
         let used: u64 = self.writer.segments().filter(|of| of.sealed).map(|of| of.bytes_used).sum();
-        let promised = self.retention.promised.until_trimmed + self.retention.promised.windows;
-        let frees = promised + total / 16 <= used;
+        let frees = || self.retention.promised.until_trimmed + self.windows_after_copying(window) + total / 16 <= used;
         let room = self.writer.segments().last().map_or(0, |open| open.segment_bytes - open.bytes_used);
         let fits = self.writer.starved().is_none() || 2 * bytes <= room;
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
         // An order waits for a copy that lets its group's log begin later, however little that frees.
         let is_awaited =
             plan.iter().any(|of| of.base.0 > self.groups[of.at as usize].gone && self.has_trim_order(of.at));
-        fits && (is_little || is_awaited || frees && (is_full || self.trim_is_ordered(oldest.generation)))
+        fits && (is_little || is_awaited || (is_full || self.trim_is_ordered(oldest.generation)) && frees())
     }
 
     /// Continues copying. Called on ticks.

@@ -51,8 +51,8 @@ pub(super) enum Keeps {
 }
 
 impl Keeps {
-    /// The reason in words. `takes_checkpoints`: whether the group's state machine does.
-    fn text(self, takes_checkpoints: bool) -> &'static str {
+    /// The reason in words. `takes_checkpoints`: whether the group's state machine does. `keep`: what the group promises.
+    fn text(self, takes_checkpoints: bool, keep: Option<Keep>) -> &'static str {
         match self {
             Self::Voter => "a voter that is away lacks what is in it: bring it back, or replace it",
             Self::Unchosen => "it holds what is not chosen yet: enough voters must be up",
@@ -61,6 +61,9 @@ impl Keeps {
                 "the state machine has its effects nowhere else: it must take checkpoints, or tell what it holds durably"
             }
             Self::Reader => "a reader has pinned it, or its trimming is paused",
+            Self::Promise if keep == Some(Keep::Window) => {
+                "it is in the window that the group keeps: lower retain_mib, or raise wal_mib_max"
+            }
             Self::Promise => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
             Self::Summary => "its votes are being written again",
         }
@@ -286,6 +289,17 @@ impl Shard {
         self.retention.full_since_ns = if is_full { self.retention.full_since_ns.or(Some(self.now_ns)) } else { None };
     }
 
+    /// How much would be left of the groups that keep a window if the whole log were copied: each would begin at its last
+    /// anchor before the window. It walks through their anchors, so it is not for every look.
+    pub(super) fn windows_after_copying(&self, window: Window) -> u64 {
+        let left = |group: &Group| {
+            let begins = group.last_states(|of| !self.is_promised(group, of, window));
+            let lengths = begins.map(|begin| group.written.saturating_sub(begin.written));
+            lengths.fold(group.untrimmed_bytes().min(self.retention.bytes), u64::min)
+        };
+        self.visible().filter(|group| self.keep_of(group) == Some(Keep::Window)).map(left).sum()
+    }
+
     /// How long some group here has been refusing proposals for lack of room.
     pub(super) fn full_for_ns(&self) -> u64 {
         self.retention.full_since_ns.map_or(0, |since| self.now_ns.saturating_sub(since))
@@ -460,7 +474,7 @@ impl Shard {
         }
         self.checkpoints.log_full_again_ns = self.now_ns + LOG_FULL_AGAIN_NS;
         let group = &self.groups[*at as usize];
-        let (group, why) = (group.names.id, keeps.text(group.checkpoints.taken));
+        let (group, why) = (group.names.id, keeps.text(group.checkpoints.taken, self.keep_of(group)));
         tracing::error!(group, why, "the log has wal_mib_max and cannot be trimmed: proposals are refused");
         self.tell_event(Event::LogFull { shard: self.shard.0, group, why: why.into() });
     }
