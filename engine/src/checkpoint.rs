@@ -14,6 +14,7 @@ pub(crate) mod store;
 
 use synod_core::Slot;
 
+use self::format::FormatError;
 use self::hand_over::Exported;
 use crate::api::machine::{Checkpoint, StateMachine};
 use crate::state::apply::ApplyState;
@@ -86,7 +87,7 @@ pub(crate) enum StoreDone {
     },
     Read {
         request: u64,
-        result: Result<Vec<u8>, String>,
+        result: Result<Vec<u8>, FormatError>,
     },
     /// How many bytes are there already and are intact.
     Begun {
@@ -107,7 +108,7 @@ pub(crate) enum StoreDone {
     },
     Exported {
         group: u32,
-        result: Result<Exported, String>,
+        result: Result<Exported, FormatError>,
     },
     Imported {
         group: u32,

@@ -510,6 +510,25 @@ fn a_group_that_stays_after_all_follows_nobody_who_is_gone() {
     cluster.run_until("nobody leads", |cluster| cluster.nodes[..2].iter_mut().any(Node::leads));
 }
 
+/// Node 1's checkpoint has all slots of the group, and rots. No slot will follow there, as the others move the group. Node 1
+/// must take another checkpoint all the same, and move with that.
+fn a_group_moves_although_its_checkpoint_has_rotted() {
+    let mut cluster = Cluster::started();
+    cluster.run_until("node 3 does not lead", |cluster| cluster.nodes[2].leads());
+    let is_covered = |node: &mut Node| {
+        node.host().info(GROUP).is_some_and(|of| of.checkpoint_index > 0 && of.checkpoint_index + 1 == of.next_index)
+    };
+    while !is_covered(&mut cluster.nodes[0]) {
+        assert!(cluster.nodes[2].entries < 20, "no checkpoint has all entries");
+        cluster.nodes[2].propose();
+        (0..500).for_each(|_| cluster.step());
+    }
+    let mut dice = Dice::new(1);
+    (0..16).for_each(|_| assert!(cluster.nodes[0].files[0].rot(&mut dice), "it has a checkpoint"));
+    cluster.run_until("no order is taken", |cluster| cluster.others_place(1));
+    cluster.run_until("node 1 does not move it", |cluster| cluster.nodes[0].moves.shard(GROUP) == 1);
+}
+
 /// Node 3 has four shards, two of which are the replica that votes in the group. Node 1 needs the one that has it.
 fn one_shard_of_a_node_does_not_stand_for_another() {
     let mut cluster = Cluster::with([2, 2, 4]);
@@ -545,4 +564,5 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_guest_ends_whole_or_not_at_all shows GuestsGoEarly,
     a_voter_that_moves_stays_bound shows MovedVotersAreFree,
     a_group_that_stays_after_all_follows_nobody_who_is_gone,
+    a_group_moves_although_its_checkpoint_has_rotted shows DamagedCheckpointsStay,
 };

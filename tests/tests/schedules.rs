@@ -60,6 +60,7 @@ tests! {
     a_move_survives_a_power_cut_at_any_step,
     what_cannot_be_placed_is_refused_with_what_can,
     a_group_that_stays_after_all_follows_nobody_who_is_gone,
+    a_group_moves_although_its_checkpoint_has_rotted,
     no_ballot_is_begun_again_after_a_power_cut,
     an_entry_is_void_without_the_one_before_it,
     a_change_of_voters_waits_for_what_was_proposed_before_it,

@@ -210,6 +210,8 @@ bugs! {
     CheckpointsWaitInLine,
     /// A node that is stopped ends before it has written what it holds.
     StopsWriteNothing,
+    /// A damaged checkpoint counts as the newest until its group has more entries.
+    DamagedCheckpointsStay,
 }
 
 #[cfg(feature = "planted")]

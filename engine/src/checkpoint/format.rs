@@ -7,6 +7,7 @@
 use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
+use rustix::io::Errno;
 use synod_core::planted::{Bug, is};
 
 use crate::state::apply::ApplyState;
@@ -56,6 +57,17 @@ pub(crate) enum FormatError {
     End,
     #[error("something follows its end")]
     Behind,
+}
+
+impl FormatError {
+    /// Whether the checkpoint is lost for good. A lack of rights, memory or file descriptors says nothing about it, and it may
+    /// be the only copy of a machine's state.
+    pub(crate) fn is_damage(&self) -> bool {
+        let Self::Io(error) = self else { return true };
+        // File systems report their own failed checks as the last two.
+        matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+            || matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+    }
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {

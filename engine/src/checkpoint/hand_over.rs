@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use super::files::Files;
+use super::format::FormatError;
 use super::store::Store;
 use super::{Kept, Part};
 
@@ -39,8 +40,8 @@ impl Store {
     ///
     /// # Errors
     /// Why it cannot be used.
-    pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, String> {
-        let kept = self.check(uid, slot).map_err(|error| error.to_string())?;
+    pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
+        let kept = self.check(uid, slot)?;
         let (name, range) = self.place(uid, slot);
         Ok(Exported { kept, files: self.files().again(), name, range })
     }

@@ -196,10 +196,10 @@ impl Store {
         if kept.slot() == Slot(slot) { Ok(kept) } else { Err(FormatError::Slot) }
     }
 
-    /// The newest intact checkpoint of a group. Newer ones that cannot be used are logged and deleted, and so are older ones.
+    /// The newest intact checkpoint of a group. Newer ones that are damaged are logged and deleted, and so are older ones.
     ///
     /// # Errors
-    /// When the directory cannot be read or written.
+    /// When the directory cannot be read or written, or a checkpoint cannot be read although it may be intact.
     pub(crate) fn newest(&mut self, uid: u128) -> io::Result<Option<Kept>> {
         let mut newest = None;
         for slot in self.slots(uid) {
@@ -211,6 +211,9 @@ impl Store {
                     }
                     Err(error) => {
                         let (name, _) = self.place(uid, slot);
+                        if !error.is_damage() {
+                            return Err(io::Error::other(format!("{name} cannot be read: {error}")));
+                        }
                         tracing::error!(name, slot, %error, "a checkpoint cannot be used: an older one is taken");
                     }
                 }
@@ -297,15 +300,15 @@ impl Store {
     /// Reads bytes for a peer. The whole checkpoint is checked before the first bytes are sent, so that local damage does not
     /// spread. A peer that asks again does not cause another check. One that has read to the end and starts over does: it
     /// refused what it got.
-    fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, String> {
+    fn read(&mut self, uid: u128, slot: u64, offset: u64, bytes: usize) -> Result<Vec<u8>, FormatError> {
         if offset == 0 && !self.checked.contains_key(&(uid, slot)) {
-            let kept = self.check(uid, slot).map_err(|error| error.to_string())?;
+            let kept = self.check(uid, slot)?;
             self.checked.insert((uid, slot), kept.bytes);
         }
         let (name, Range { start, end }) = self.place(uid, slot);
         let at = start.saturating_add(offset).min(end);
         let left = usize::try_from(end - at).unwrap_or(usize::MAX);
-        let read = self.files.read(&name, at, bytes.min(left)).map_err(|error| error.to_string())?;
+        let read = self.files.read(&name, at, bytes.min(left))?;
         if self.checked.get(&(uid, slot)).is_some_and(|end| offset.saturating_add(read.len() as u64) >= *end) {
             self.checked.remove(&(uid, slot));
         }

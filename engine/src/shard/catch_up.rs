@@ -14,6 +14,7 @@ use super::Shard;
 use super::catch_up_limit::Rate;
 use super::events::Event;
 use crate::api::machine::StateMachine;
+use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{Kept, Part, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::marks::{Mark, mark};
@@ -152,21 +153,14 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_checkpoint_read(&mut self, request: u64, result: Result<Vec<u8>, String>) {
+    pub(super) fn on_checkpoint_read(&mut self, request: u64, result: Result<Vec<u8>, FormatError>) {
         let Some((peer, at, part, offset)) = self.checkpoints.transfers.reads.remove(&request) else { return };
         match result {
             Ok(bytes) if bytes.is_empty() => {}
             Ok(bytes) => {
                 self.send_checkpoint(at, peer, &CheckpointMessage::Chunk { part, offset, bytes });
             }
-            Err(reason) => {
-                let group = &mut self.groups[at as usize];
-                let (id, slot) = (group.names.id, part.slot);
-                tracing::error!(group = id, slot, reason, "a checkpoint cannot be read for a peer: a new one is taken");
-                group.checkpoints.kept.retain(|kept| kept.slot().0 != slot);
-                self.checkpoints.ops.push(StoreOp::Remove { uid: part.uid, slot });
-                self.want_checkpoint(at);
-            }
+            Err(error) => self.replace_checkpoint(at, Slot(part.slot), &error),
         }
     }
 

@@ -15,6 +15,7 @@ use super::events::Event;
 use super::pins::Pin;
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
+use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
@@ -252,6 +253,17 @@ impl Shard {
             of.wanted = true;
             self.checkpoints.due.push_back(at);
         }
+    }
+
+    /// A checkpoint cannot be read. If it is damaged, it goes first: otherwise a group without new entries would take no other.
+    pub(super) fn replace_checkpoint(&mut self, at: u32, slot: Slot, error: &FormatError) {
+        let group = &mut self.groups[at as usize];
+        tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
+        if error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay) {
+            group.checkpoints.kept.retain(|kept| kept.slot() != slot);
+            self.checkpoints.ops.push(StoreOp::Remove { uid: group.names.uid, slot: slot.0 });
+        }
+        self.want_checkpoint(at);
     }
 
     /// A caller waits for a checkpoint.

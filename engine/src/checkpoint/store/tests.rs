@@ -147,6 +147,25 @@ fn an_older_checkpoint_is_taken_when_the_newest_is_damaged_or_foreign() {
 }
 
 #[test]
+fn a_start_deletes_no_checkpoint_that_it_merely_cannot_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut before = store(dir.path());
+    write(&mut before, UID, 5);
+    let kept = write(&mut before, UID, 9);
+    let all = files(dir.path());
+    let bytes = fs::read(&all[1]).unwrap();
+    // A link to itself stands for missing rights, which would not stop root.
+    fs::remove_file(&all[1]).unwrap();
+    std::os::unix::fs::symlink(&all[1], &all[1]).unwrap();
+    let error = store(dir.path()).newest(UID).unwrap_err().to_string();
+    assert!(error.contains(".checkpoint cannot be read"), "{error}");
+    assert_eq!(files(dir.path()), all);
+    fs::remove_file(&all[1]).unwrap();
+    fs::write(&all[1], bytes).unwrap();
+    assert_eq!(store(dir.path()).newest(UID).unwrap(), Some(kept));
+}
+
+#[test]
 fn a_fetch_goes_on_after_a_crash_in_the_middle() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut server = store(there.path());
@@ -270,7 +289,7 @@ fn what_has_rotted_is_not_given_to_a_peer() {
     fs::write(&file, bytes).unwrap();
     let read = StoreOp::Read { request: 1, uid: UID, slot: kept.slot().0, offset: 0, bytes: 100 };
     let StoreDone::Read { result, .. } = answer(&mut store, read) else { panic!("a read is answered") };
-    assert!(result.unwrap_err().contains("damaged"));
+    assert!(result.unwrap_err().is_damage());
 }
 
 #[test]
@@ -292,7 +311,7 @@ fn who_asks_again_does_not_have_it_checked_again_and_who_begins_again_does() {
     read(100).unwrap();
     assert_eq!(read(0).unwrap(), first);
     read(kept.bytes - 100).unwrap();
-    assert!(read(0).unwrap_err().contains("damaged"));
+    assert!(read(0).unwrap_err().is_damage());
 }
 
 #[test]

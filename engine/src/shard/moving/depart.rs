@@ -9,6 +9,7 @@ use crate::api::membership::MembershipError;
 use crate::api::outcome::{GroupId, Rejection, TransferError};
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::checkpoint::StoreOp;
+use crate::checkpoint::format::FormatError;
 use crate::checkpoint::hand_over::Exported;
 use crate::codec::persist::{READABLE_RUNS_MAX, base_of, base_record, readable_record};
 use crate::marks::{Mark, mark};
@@ -31,8 +32,8 @@ pub(super) struct Departing {
 enum Stage {
     /// Some of it is still on its way to the disk or to its state machine.
     Settling,
-    /// Its checkpoint is being opened for the new shard.
-    Exporting,
+    /// Its checkpoint at this slot is being opened for the new shard.
+    Exporting { slot: Slot },
     /// Its records are being read, from this slot on.
     Reading { next: Slot },
     /// What was sent is not durable there yet. Next come the records from `next` on, and then the indexes from `runs` on.
@@ -124,16 +125,16 @@ impl Shard {
                 let group = &self.groups[at as usize];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.taken) {
                     Some(kept) => {
-                        let (uid, slot) = (group.names.uid, kept.slot().0);
-                        self.checkpoints.ops.push(StoreOp::Export { group: at, uid, slot });
-                        self.set_stage(id, Stage::Exporting);
+                        let (uid, slot) = (group.names.uid, kept.slot());
+                        self.checkpoints.ops.push(StoreOp::Export { group: at, uid, slot: slot.0 });
+                        self.set_stage(id, Stage::Exporting { slot });
                     }
                     None => self.begin_departure(id, None),
                 }
             } else if self.now_ns >= moved_ns + STUCK_NS {
                 let reason = "it comes no further";
                 match stage {
-                    Stage::Settling | Stage::Exporting => self.stay(id, number, reason),
+                    Stage::Settling | Stage::Exporting { .. } => self.stay(id, number, reason),
                     Stage::Reading { .. } | Stage::Waiting { .. } | Stage::Sent => {
                         self.set_stage(id, stage);
                         self.break_off(id, reason.into());
@@ -154,13 +155,13 @@ impl Shard {
         self.moves.departing.iter().find(|(_, departing)| departing.at == at).map(|(id, of)| (*id, *of))
     }
 
-    pub(in crate::shard) fn on_exported(&mut self, at: u32, result: Result<Exported, String>) {
-        let Some((id, departing)) = self.leaving(at).filter(|(_, of)| of.stage == Stage::Exporting) else { return };
+    pub(in crate::shard) fn on_exported(&mut self, at: u32, result: Result<Exported, FormatError>) {
+        let Some((id, Departing { number, stage: Stage::Exporting { slot }, .. })) = self.leaving(at) else { return };
         match result {
             Ok(exported) => self.begin_departure(id, Some(exported)),
-            Err(reason) => {
-                self.stay(id, departing.number, &format!("its checkpoint cannot be used: {reason}"));
-                self.want_checkpoint(at);
+            Err(error) => {
+                self.stay(id, number, "its checkpoint cannot be used");
+                self.replace_checkpoint(at, slot, &error);
             }
         }
     }
