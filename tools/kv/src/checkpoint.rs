@@ -284,7 +284,7 @@ fn take_receipts(input: &mut dyn Read) -> io::Result<Receipts> {
         let mut of = Replies { settled: long(input)?, used: long(input)?, replies: BTreeMap::new() };
         for _ in 0..count(input)? {
             let number = long(input)?;
-            of.replies.insert(number, take_one(input)?);
+            of.replies.insert(number, take_one(input)?.into());
         }
         receipts.0.insert(server, of);
     }

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::across::{self, Plan};
 use crate::command::{self, Command, Error};
-use crate::machine::Machine;
+use crate::machine::{Machine, Slices};
 use crate::others::Others;
 use crate::reads::Reads;
 use crate::reply::{Protocol, Reply};
@@ -72,7 +72,7 @@ pub(crate) struct Connection {
     out: Vec<u8>,
 }
 
-pub(crate) fn slices(words: &Words) -> Vec<&[u8]> {
+pub(crate) fn slices(words: &Words) -> Slices<'_> {
     words.iter().map(Vec::as_slice).collect()
 }
 

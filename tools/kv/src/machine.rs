@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::io::{BufReader, Read};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use smallvec::SmallVec;
 use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint::{self, Frozen};
@@ -350,7 +351,7 @@ type Before = Vec<(Vec<u8>, Option<Item>)>;
 /// Commands that take effect together if their watched keys have not changed.
 struct Part<'a> {
     watched: Vec<(&'a [u8], &'a [u8])>,
-    commands: Vec<Vec<&'a [u8]>>,
+    commands: Vec<Slices<'a>>,
 }
 
 impl<'a> Part<'a> {
@@ -364,7 +365,7 @@ impl<'a> Part<'a> {
 
     fn keys(&self) -> impl Iterator<Item = &'a [u8]> {
         let of_command =
-            |words: &Vec<&'a [u8]>| Command::of(words).map(|command| command.keys_of(words)).unwrap_or_default();
+            |words: &Slices<'a>| Command::of(words).map(|command| command.keys_of(words)).unwrap_or_default();
         self.watched.iter().map(|(key, _)| *key).chain(self.commands.iter().flat_map(of_command))
     }
 
@@ -402,9 +403,12 @@ pub(crate) fn split(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
+/// The words of a command. Most have so few that they need no memory of their own.
+pub(crate) type Slices<'a> = SmallVec<[&'a [u8]; 6]>;
+
 /// The words that were joined, if all are whole.
-pub(crate) fn unpack(packed: &[u8]) -> Option<Vec<&[u8]>> {
-    let words: Vec<&[u8]> = split(packed).collect();
+pub(crate) fn unpack(packed: &[u8]) -> Option<Slices<'_>> {
+    let words: Slices<'_> = split(packed).collect();
     (joined_len(&words) == packed.len()).then_some(words)
 }
 
@@ -423,7 +427,7 @@ fn joined_words(entry: &[u8]) -> Option<&[u8]> {
 }
 
 /// Flags, time and words of an entry.
-fn decode(entry: &[u8]) -> Option<(u8, u64, Vec<&[u8]>)> {
+fn decode(entry: &[u8]) -> Option<(u8, u64, Slices<'_>)> {
     let head = entry.get(..ENTRY_HEAD)?;
     let (&[version, flags], time) = head.split_first_chunk()?;
     let words = unpack(joined_words(entry)?)?;

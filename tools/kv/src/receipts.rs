@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
+use smallvec::SmallVec;
+
 /// The most servers whose replies a group keeps. One that starts again counts as new.
 const SERVERS_MAX: usize = 100;
 /// Longer replies are not kept: who repeats such an entry learns only that it was done.
@@ -45,7 +47,7 @@ pub(crate) struct Replies {
     pub(crate) settled: u64,
     /// The index of the last entry.
     pub(crate) used: u64,
-    pub(crate) replies: BTreeMap<u64, Vec<u8>>,
+    pub(crate) replies: BTreeMap<u64, SmallVec<[u8; 16]>>,
 }
 
 /// The replies that a group keeps, by server.
@@ -76,7 +78,7 @@ impl Receipts {
             }
         }
         match of.replies.get(&receipt.number) {
-            Some(reply) => Seen::Before(reply.clone()),
+            Some(reply) => Seen::Before(reply.to_vec()),
             None if receipt.number < of.settled => Seen::Late,
             None => Seen::New,
         }
@@ -86,7 +88,7 @@ impl Receipts {
         if let Some(of) = self.0.get_mut(&receipt.server) {
             let reply =
                 if reply.len() > REPLY_BYTES_MAX { b"-ERR it was done, but its reply is lost\r\n" } else { reply };
-            of.replies.insert(receipt.number, reply.to_vec());
+            of.replies.insert(receipt.number, SmallVec::from_slice(reply));
         }
     }
 }

@@ -171,6 +171,23 @@ impl Store {
         self.put(key, Some(Item { value: value.into(), deadline_ms, version: self.index }));
     }
 
+    /// Like [`set`](Self::set), for a string. One of the same length is overwritten, unless a checkpoint or a transaction still
+    /// needs it: to free memory that has not been used for long costs more than the rest of a command.
+    pub(crate) fn set_text(&mut self, key: &[u8], text: &[u8], deadline_ms: Option<u64>) {
+        let index = self.index;
+        let overwrite = |item: &mut Item| match Arc::get_mut(&mut item.value) {
+            Some(Value::Text(old)) if old.len() == text.len() && item.deadline_ms == deadline_ms => {
+                old.copy_from_slice(text);
+                item.version = index;
+                true
+            }
+            _ => false,
+        };
+        if self.keys.edit(key, overwrite) != Some(true) {
+            self.set(key, Value::Text(text.to_vec()), deadline_ms);
+        }
+    }
+
     /// Gives a key back what it held at some time.
     pub(crate) fn put(&mut self, key: &[u8], item: Option<Item>) {
         let Some(item) = item.filter(|item| !item.value.is_empty()) else {
@@ -264,6 +281,26 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_string_is_overwritten_only_where_nobody_else_sees_it() {
+        let text = |item: Option<&Item>| Vec::of(&item.unwrap().value).unwrap().clone();
+        let mut store = Store::default();
+        store.set_text(b"key", b"one", None);
+        let frozen = store.freeze();
+        store.set_text(b"key", b"two", None);
+        let before = store.item(b"key").cloned();
+        store.set_text(b"key", b"six", None);
+        store.begin(7);
+        store.set_text(b"key", b"ten", None);
+        assert_eq!(
+            [text(frozen.get(b"key")), text(before.as_ref()), text(store.item(b"key"))],
+            [b"one", b"two", b"ten"]
+        );
+        assert_eq!(store.version(b"key"), 7);
+        store.set_text(b"key", b"ten", Some(5));
+        assert_eq!(store.next_deadline_ms(), Some(5));
+    }
 
     #[test]
     fn what_is_expired_is_gone_at_once_and_removed_step_by_step() {

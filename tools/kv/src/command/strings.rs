@@ -5,7 +5,6 @@ use super::{ALL, Answer, Args, Command, Error, ONE, PAIRS, REPLY_BYTES_MAX, free
 use crate::number;
 use crate::reply::Reply;
 use crate::store::Store;
-use crate::value::Value;
 
 /// The longest value, in bytes: that of an entry, less what else is in it.
 const BYTES_MAX: usize = 32 << 20;
@@ -86,7 +85,7 @@ fn text<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a Vec<u8>>, Error> 
 }
 
 fn put(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
-    store.set(key, Value::Text(value.to_vec()), deadline_ms);
+    store.set_text(key, value, deadline_ms);
 }
 
 fn put_for(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Answer {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use smallvec::SmallVec;
 use synod::{Entries, ExecutedBatch, GroupId, Pending, ProposeError, ReadError, Rejection};
 use tokio::task::block_in_place;
 use tokio::time::sleep;
@@ -24,7 +25,7 @@ const ENTRY_BYTES_MAX: usize = 63 << 20;
 struct Batch {
     group: GroupId,
     /// Where each one's first key is.
-    slots: Vec<u16>,
+    slots: SmallVec<[u16; 8]>,
     entries: Entries,
     bytes: usize,
 }
@@ -73,7 +74,7 @@ impl Writes {
             self.send();
         }
         let open =
-            self.open.get_or_insert_with(|| Batch { group, slots: Vec::new(), entries: Entries::new(), bytes: 0 });
+            self.open.get_or_insert_with(|| Batch { group, slots: SmallVec::new(), entries: Entries::new(), bytes: 0 });
         open.entries.push(&entry).expect("one alone may be as long as that");
         open.slots.push(slot);
         open.bytes += entry.len();
@@ -88,13 +89,13 @@ impl Writes {
     }
 
     /// All of it, each with its outcome.
-    async fn settle(&mut self) -> Vec<(Batch, Written)> {
+    async fn settle(&mut self) -> SmallVec<[(Batch, Written); 1]> {
         // Only the last batch may wait for other clients: a later one would overtake it.
         let gathered = self.open.as_ref().and_then(|of| self.shared.gather.write(of.group, &of.entries, of.bytes));
         if gathered.is_none() {
             self.send();
         }
-        let mut told = Vec::new();
+        let mut told = SmallVec::new();
         for (batch, outcome) in std::mem::take(&mut self.sent) {
             told.push((batch, outcome.await.map(|done| done.answers)));
         }
