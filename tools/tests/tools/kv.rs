@@ -104,6 +104,13 @@ fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_numbe
     }
     let made = String::from_utf8(cluster.run("group list").success()).unwrap();
     assert_eq!(made.lines().filter_map(|line| line.split([' ', ',']).nth(1)).collect::<String>(), "34567");
+
+    // `foo` is in slot 12182.
+    cluster.run("group drop --group 6").success();
+    wait_for("the refusal", || {
+        let error = ask::<()>(addresses[0], redis::cmd("set").arg("foo").arg(1)).err()?;
+        error.to_string().contains("this node lacks group 6").then_some(())
+    });
 }
 
 #[test]

@@ -255,6 +255,10 @@ impl Connection {
                 }
             }
             ProposeError::Rejected(Rejection::TooLarge) => "ERR the command is too long".into(),
+            ProposeError::Rejected(Rejection::UnknownGroup | Rejection::GroupDropped) => format!(
+                "CLUSTERDOWN this node lacks group {}, which has the key: if it was dropped, its keys are lost",
+                self.shared.group_of(slot)
+            ),
             ProposeError::Rejected(why) => format!("TRYAGAIN {why}"),
             ProposeError::Superseded => "TRYAGAIN the leader has changed: the command has no effect".into(),
             error => format!("ERR {error}"),
