@@ -259,8 +259,10 @@ impl Shard {
     pub(super) fn replace_checkpoint(&mut self, at: u32, slot: Slot, error: &FormatError) {
         let group = &mut self.groups[at as usize];
         tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
-        if error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay) {
-            group.checkpoints.kept.retain(|kept| kept.slot() != slot);
+        // Several reads can fail, and a later one must not delete what is being written in its place.
+        let place = group.checkpoints.kept.iter().position(|kept| kept.slot() == slot);
+        if let Some(place) = place.filter(|_| error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay)) {
+            group.checkpoints.kept.remove(place);
             self.checkpoints.ops.push(StoreOp::Remove { uid: group.names.uid, slot: slot.0 });
         }
         self.want_checkpoint(at);

@@ -172,7 +172,7 @@ impl Store {
     }
 
     /// Like [`set`](Self::set), for a string. One of the same length is overwritten, unless a checkpoint or a transaction still
-    /// needs it: to free memory that has not been used for long costs more than the rest of a command.
+    /// needs it: to free the old one would wait for more memory that is not in the cache.
     pub(crate) fn set_text(&mut self, key: &[u8], text: &[u8], deadline_ms: Option<u64>) {
         let index = self.index;
         let overwrite = |item: &mut Item| match Arc::get_mut(&mut item.value) {
