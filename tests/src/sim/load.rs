@@ -71,6 +71,10 @@ struct Client {
     again: Option<Flying>,
     sequence: u64,
     seat: Seat,
+    /// Tickets of its session whose outcomes it no longer waits for.
+    overdue: Vec<u64>,
+    /// One of those has told it that the session is over.
+    has_heard_expiry: bool,
     /// The last committed batches of its session: sequence, index, entry.
     settled: Vec<(u64, u64, Vec<u8>)>,
     /// Its handle, which is bound to an epoch and to the node that gave it.
@@ -117,6 +121,8 @@ impl Load {
             again: None,
             sequence: 0,
             seat: Seat::None,
+            overdue: Vec::new(),
+            has_heard_expiry: false,
             settled: Vec::new(),
             handle: None,
             probes: Vec::new(),
@@ -163,6 +169,7 @@ impl Load {
             if oldest.since_ns + PATIENCE_NS < now_ns {
                 // An answer may never come: it goes on without knowing.
                 let ticket = oldest.ticket;
+                client.overdue.extend((oldest.way == Way::Session).then_some(ticket));
                 self.resolve(ticket, Err(ProposeError::Unknown), None, now_ns, plan, dice, observer);
             }
             return Ok(Step::Waits);
@@ -268,6 +275,9 @@ impl Load {
             {
                 observer.expired(flying.group, payload(&flying.entry), applied(flying.group));
             }
+            if outcome == Err(ProposeError::SessionExpired) {
+                self.clients.iter_mut().for_each(|client| client.has_heard_expiry |= client.overdue.contains(&ticket));
+            }
             let leader = match outcome {
                 Err(ProposeError::Rejected(Rejection::NotLeader { leader })) => leader,
                 _ => None,
@@ -307,6 +317,7 @@ impl Load {
             Ok(opened) => {
                 *self.outcomes.entry("session opened").or_default() += 1;
                 (client.sequence, client.settled) = (0, Vec::new());
+                (client.overdue, client.has_heard_expiry) = (Vec::new(), false);
                 Seat::Open(opened.slot)
             }
             Err(_) => {
@@ -401,6 +412,9 @@ impl Load {
         let settled = matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
         // A client that was answered so may still try again: its proposal can no longer take effect.
         let gives_up = expired && dice.below(3) == 0;
+        // An entry may always take longer than its client waits. Repeated for ever, it would keep all others from its group.
+        let is_in_vain = flying.way == Way::Session && client.has_heard_expiry && outcome == Err(ProposeError::Unknown);
+        let gives_up = gives_up || is_in_vain;
         if flying.way == Way::Session && !settled && !gives_up {
             client.again = Some(flying);
             return;
