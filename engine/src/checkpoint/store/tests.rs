@@ -289,7 +289,7 @@ fn what_has_rotted_is_not_given_to_a_peer() {
     fs::write(&file, bytes).unwrap();
     let read = StoreOp::Read { request: 1, uid: UID, slot: kept.slot().0, offset: 0, bytes: 100 };
     let StoreDone::Read { result, .. } = answer(&mut store, read) else { panic!("a read is answered") };
-    assert!(result.unwrap_err().is_damage());
+    assert!(result.unwrap_err().to_string().contains("damaged"));
 }
 
 #[test]
@@ -311,7 +311,7 @@ fn who_asks_again_does_not_have_it_checked_again_and_who_begins_again_does() {
     read(100).unwrap();
     assert_eq!(read(0).unwrap(), first);
     read(kept.bytes - 100).unwrap();
-    assert!(read(0).unwrap_err().is_damage());
+    assert!(read(0).unwrap_err().to_string().contains("damaged"));
 }
 
 #[test]
