@@ -7,7 +7,6 @@
 use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
-use rustix::io::Errno;
 use synod_core::planted::{Bug, is};
 
 use crate::state::apply::ApplyState;
@@ -37,6 +36,8 @@ pub(crate) struct Head {
 pub(crate) enum FormatError {
     #[error("{0}")]
     Io(#[from] io::Error),
+    #[error("the disk works, but has lost a part of it: {0}")]
+    Lost(io::Error),
     #[error("it is no checkpoint")]
     Magic,
     #[error("it has version {0}, and this release reads version {VERSION}: run the release that wrote it")]
@@ -60,13 +61,11 @@ pub(crate) enum FormatError {
 }
 
 impl FormatError {
-    /// Whether the checkpoint is lost for good. A lack of rights, memory or file descriptors says nothing about it, and it may
-    /// be the only copy of a machine's state.
+    /// Whether the checkpoint is lost for good. A lack of rights, memory or file descriptors says nothing about it, nor does a
+    /// disk that is unavailable. And it may be the only copy of a machine's state.
     pub(crate) fn is_damage(&self) -> bool {
         let Self::Io(error) = self else { return true };
-        // File systems report their own failed checks as the last two.
-        matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
-            || matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+        matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
     }
 }
 

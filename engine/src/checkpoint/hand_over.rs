@@ -41,7 +41,7 @@ impl Store {
     /// # Errors
     /// Why it cannot be used.
     pub(super) fn export(&mut self, uid: u128, slot: u64) -> Result<Exported, FormatError> {
-        let kept = self.check(uid, slot)?;
+        let kept = self.judge(|store| store.check(uid, slot))?;
         let (name, range) = self.place(uid, slot);
         Ok(Exported { kept, files: self.files().again(), name, range })
     }

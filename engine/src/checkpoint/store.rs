@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
+use synod_wal::disk::is_lost;
 
 use super::contents::{Contents, Place, whole_name};
 use super::files::{Files, TEMPORARY};
@@ -196,6 +197,25 @@ impl Store {
         if kept.slot() == Slot(slot) { Ok(kept) } else { Err(FormatError::Slot) }
     }
 
+    /// Reads from a checkpoint. An input/output error counts as damage only if it comes again after the disk was seen to work.
+    pub(super) fn judge<T>(&mut self, read: impl Fn(&mut Self) -> Result<T, FormatError>) -> Result<T, FormatError> {
+        match read(self) {
+            Err(FormatError::Io(error)) if is_lost(&error) && self.disk_works() => match read(self) {
+                Err(FormatError::Io(error)) if is_lost(&error) => Err(FormatError::Lost(error)),
+                again => again,
+            },
+            first => first,
+        }
+    }
+
+    /// Whether the disk takes a new file. A read would prove nothing: it may be answered from memory.
+    fn disk_works(&mut self) -> bool {
+        let (files, name) = (&mut *self.files, format!("probe{TEMPORARY}"));
+        let synced = files.create(&name).and_then(|()| files.append(&name, &[1])).and_then(|()| files.sync(&name));
+        let _ = files.remove(&name);
+        synced.is_ok()
+    }
+
     /// The newest intact checkpoint of a group. Newer ones that are damaged are logged and deleted, and so are older ones.
     ///
     /// # Errors
@@ -204,7 +224,7 @@ impl Store {
         let mut newest = None;
         for slot in self.slots(uid) {
             if newest.is_none() {
-                match self.check(uid, slot) {
+                match self.judge(|store| store.check(uid, slot)) {
                     Ok(kept) => {
                         newest = Some(kept);
                         continue;
@@ -259,7 +279,7 @@ impl Store {
         match op {
             StoreOp::Write { .. } | StoreOp::Remove { .. } => unreachable!("they are carried out on their own"),
             StoreOp::Read { request, uid, slot, offset, bytes } => {
-                let result = self.read(uid, slot, offset, bytes as usize);
+                let result = self.judge(|store| store.read(uid, slot, offset, bytes as usize));
                 StoreDone::Read { request, result }
             }
             StoreOp::Begin { group, part } => {

@@ -4,11 +4,10 @@
 
 use std::io;
 
-use rustix::io::Errno;
-
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
+    disk::is_lost,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
     planted::keeps_shut,
     record::RecordHeader,
@@ -96,12 +95,6 @@ impl<'a> Files<'a> {
         }
         Ok(())
     }
-}
-
-/// Whether a disk reports that the data to be read is lost.
-fn is_lost(error: &io::Error) -> bool {
-    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO].map(|lost| lost.raw_os_error());
-    error.raw_os_error().is_some_and(|error| lost.contains(&error))
 }
 
 /// Whether a disk that has lost a page can still read one far from it. If it cannot, it may just be unavailable, with

@@ -165,6 +165,96 @@ fn a_start_deletes_no_checkpoint_that_it_merely_cannot_open() {
     assert_eq!(store(dir.path()).newest(UID).unwrap(), Some(kept));
 }
 
+/// A directory in which some reads of one file fail.
+struct Failing {
+    files: SystemFiles,
+    name: String,
+    reads: usize,
+    /// Nothing becomes durable either. Deleting still works, as it does in the page cache.
+    is_unavailable: bool,
+}
+
+fn io_error<T>() -> io::Result<T> {
+    Err(rustix::io::Errno::IO.into())
+}
+
+impl Files for Failing {
+    fn read(&mut self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        if name == self.name && self.reads > 0 {
+            self.reads -= 1;
+            return io_error();
+        }
+        self.files.read(name, offset, bytes)
+    }
+
+    fn sync(&mut self, name: &str) -> io::Result<()> {
+        if self.is_unavailable { io_error() } else { self.files.sync(name) }
+    }
+
+    fn list(&mut self) -> io::Result<Vec<String>> {
+        self.files.list()
+    }
+
+    fn len(&mut self, name: &str) -> io::Result<u64> {
+        self.files.len(name)
+    }
+
+    fn create(&mut self, name: &str) -> io::Result<()> {
+        self.files.create(name)
+    }
+
+    fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()> {
+        self.files.truncate(name, bytes)
+    }
+
+    fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.files.append(name, bytes)
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        self.files.rename(from, to)
+    }
+
+    fn remove(&mut self, name: &str) -> io::Result<()> {
+        self.files.remove(name)
+    }
+
+    fn sync_names(&mut self) -> io::Result<()> {
+        self.files.sync_names()
+    }
+
+    fn again(&self) -> Box<dyn Files> {
+        self.files.again()
+    }
+}
+
+#[test]
+fn a_failed_read_is_damage_only_if_it_fails_again_on_a_disk_that_works() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut before = store(dir.path());
+    let (older, newer) = (write(&mut before, UID, 5), write(&mut before, UID, 9));
+    let all = files(dir.path());
+    let failing = |reads, is_unavailable| {
+        let files = SystemFiles::open(dir.path().to_owned()).unwrap();
+        Store::open(Box::new(Failing { files, name: whole_name(UID, 9), reads, is_unavailable }), CLUSTER).unwrap()
+    };
+    for (reads, is_unavailable, is_damage) in [(1, false, None), (2, false, Some(true)), (2, true, Some(false))] {
+        let mut store = failing(reads, is_unavailable);
+        assert_eq!(store.export(UID, 9).err().map(|error| error.is_damage()), is_damage, "for another shard");
+        let op = StoreOp::Read { request: 1, uid: UID, slot: 9, offset: 0, bytes: 100 };
+        let StoreDone::Read { result, .. } = answer(&mut failing(reads, is_unavailable), op) else {
+            panic!("it reads")
+        };
+        assert_eq!(result.err().map(|error| error.is_damage()), is_damage, "for a peer");
+    }
+    let error = failing(2, true).newest(UID).unwrap_err().to_string();
+    assert!(error.contains(".checkpoint cannot be read"), "{error}");
+    assert_eq!(files(dir.path()), all);
+    assert_eq!(failing(2, false).newest(UID).unwrap(), Some(older));
+    assert_eq!(write(&mut before, UID, 9), newer);
+    assert_eq!(failing(1, false).newest(UID).unwrap(), Some(newer));
+}
+
 #[test]
 fn a_fetch_goes_on_after_a_crash_in_the_middle() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
