@@ -724,7 +724,7 @@ impl SimShard {
         patience_ns: u64,
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
-        let change = create.map_or(GroupChange::Drop(group), |phase_2| GroupChange::Create(group, phase_2));
+        let change = create.map_or(GroupChange::Drop(group, None), |phase_2| GroupChange::Create(group, phase_2));
         let until_ns = self.shard.now_ns + patience_ns;
         self.shard.change_groups(change, until_ns, ReplyTo::Callback(reply));
     }

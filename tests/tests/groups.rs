@@ -1,15 +1,22 @@
 //! Groups that are created and dropped while the cluster runs, on real nodes.
 
 use std::collections::HashMap;
+use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use synod::client::Client;
+use synod::client::log_requests::LogRequest;
+use synod::client::protocol::{MadeGroupV1, ReplyV1};
 use synod::{
     CommittedBatch, Entries, GroupError, MachineError, MachineFactory, MadeGroup, Node, Options, ProposeError,
     ReadError, Rejection, StateMachine,
 };
 use synod_sim::orders::{create, drop_group};
-use synod_sim::{Cluster, PATIENCE, wait_until};
+use synod_sim::{Cluster, PATIENCE, hello, wait_until};
+use synod_transport::frame::{Decoder, encode_frame};
+use synod_transport::hello::Role;
+use synod_transport::net::listen::dial;
 
 /// Commits an entry exactly once, whoever leads.
 fn commit(cluster: &Cluster, group: u64, entry: &[u8]) {
@@ -110,6 +117,32 @@ fn what_cannot_be_is_refused_by_name() {
             .into_iter()
             .any(|refusal| matches!(refusal, Err(GroupError::Rejected(Rejection::NotLeader { leader: Some(_) }))))
     });
+}
+
+#[test]
+fn a_repeated_drop_spares_a_later_group_of_that_number() {
+    const CLIENT_REQUEST: u8 = 7;
+    let cluster = Cluster::start(1, |c| (c.groups, c.shards) = (2, 2));
+    let config = &cluster.configs[0];
+    let first = create(&cluster.handles(), 7).unwrap();
+    assert_eq!(Client::new(config.cluster()).drop_group(7).unwrap().uid, first.uid);
+    let later = create(&cluster.handles(), 7).unwrap();
+
+    let hello = hello(Role::Client, u128::from_str_radix(&config.cluster, 16).unwrap(), 0);
+    let (_, mut stream) = dial(config.members[0].address, &hello, PATIENCE).unwrap();
+    let again = LogRequest::DropGroup { group: 7, uid: first.uid, wait_ms: 60_000 };
+    stream.write_all(&encode_frame(CLIENT_REQUEST, 1, &again.encode())).unwrap();
+    let mut decoder = Decoder::new();
+    let reply = loop {
+        if let Some(frame) = decoder.next().unwrap() {
+            break ReplyV1::decode(frame.body).unwrap();
+        }
+        let read = stream.read(decoder.space()).unwrap();
+        assert!(read > 0, "the node has closed the connection");
+        decoder.filled(read);
+    };
+    assert_eq!(reply, ReplyV1::Groups { groups: vec![MadeGroupV1 { group: 7, uid: later.uid, ending: false }] });
+    commit(&cluster, 7, b"it is still there");
 }
 
 /// Readers and proposers of a dropped group are notified.

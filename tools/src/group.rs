@@ -33,8 +33,7 @@ The move goes on if this command or a node is killed. `synod balance` keeps a gr
 `synod status --placement` shows where groups are.
 
 `drop` deletes a group for good, on all nodes: its log, its checkpoints and its sessions. You can use its number \
-again for a new group, which has another uid. Wait until `drop` has returned: when a leader changes, it repeats its \
-order by number.
+again for a new group, which has another uid.
 
 `keep` sets how long the group's log keeps its entries, on all nodes:
   until_trimmed  until `synod trim` deletes them; when there is no room,
@@ -194,10 +193,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Drop(target) => {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to drop group {}", target.group));
-            let is_gone = |text: &str| text.starts_with(&GroupError::UnknownGroup(target.group).to_string());
-            let dropped = insist(target.timeout(), is_gone, || client.drop_group(target.group))?;
-            let uid = dropped.map_or_else(String::new, |made| format!(", uid {:032x},", made.uid));
-            say(format_args!("group {}{uid} is dropped\n", target.group));
+            let MadeGroupV1 { group, uid, .. } = client.drop_group(target.group)?;
+            say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;

@@ -62,7 +62,8 @@ pub(crate) fn told_at_once(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<M
 pub(crate) enum GroupChange {
     /// The group, and how many of its voters choose a value; 0 means a majority.
     Create(GroupId, u16),
-    Drop(GroupId),
+    /// The group, and the uid that it must have, if that matters.
+    Drop(GroupId, Option<u128>),
     /// The group, and the shard that it should be on.
     Place(GroupId, usize),
 }
@@ -70,7 +71,7 @@ pub(crate) enum GroupChange {
 impl GroupChange {
     pub(crate) fn group(self) -> GroupId {
         match self {
-            Self::Create(group, _) | Self::Drop(group) | Self::Place(group, _) => group,
+            Self::Create(group, _) | Self::Drop(group, _) | Self::Place(group, _) => group,
         }
     }
 }

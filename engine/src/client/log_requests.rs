@@ -25,6 +25,7 @@ const PEERS: u8 = 105;
 const HEALTH: u8 = 106;
 const PLACE: u8 = 107;
 const LAYOUT: u8 = 108;
+const DROP_GROUP: u8 = 109;
 
 const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
@@ -123,6 +124,17 @@ pub enum LogRequest {
         /// How many to list at most; the node may list fewer.
         count: u32,
     },
+    /// Drop a group only if it has this uid; sent to the leader of its directory. The answer is that of
+    /// [`Request::DropGroup`](super::protocol::Request::DropGroup). If it lists a group with another uid, that one has the
+    /// number now, and nothing was done.
+    DropGroup {
+        /// The group.
+        group: GroupId,
+        /// Its uid, or 0 to learn it.
+        uid: u128,
+        /// How long the node may take.
+        wait_ms: u32,
+    },
 }
 
 impl LogRequest {
@@ -133,7 +145,7 @@ impl LogRequest {
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
             Self::Peers | Self::Health => SHARDS,
             Self::Place { order, .. } => order.key(),
-            Self::Layout { group, .. } => *group,
+            Self::Layout { group, .. } | Self::DropGroup { group, .. } => *group,
         }
     }
 
@@ -149,6 +161,7 @@ impl LogRequest {
             Self::Health => (HEALTH, None, ""),
             Self::Place { .. } => (PLACE, None, ""),
             Self::Layout { .. } => (LAYOUT, None, ""),
+            Self::DropGroup { wait_ms, .. } => (DROP_GROUP, Some((*wait_ms).into()), ""),
         };
         let mut out = vec![operation, 0, 0, 0, 0, 0, 0, 0];
         out.extend_from_slice(&self.group().to_le_bytes());
@@ -157,6 +170,7 @@ impl LogRequest {
         match self {
             Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
             Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
+            Self::DropGroup { uid, .. } => put(&mut out, &halves(*uid)),
             _ => {}
         }
         out
@@ -180,6 +194,10 @@ impl LogRequest {
             }
             LAYOUT => {
                 compact::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
+            }
+            DROP_GROUP => {
+                let wait_ms = take(&mut rest)?.try_into().ok()?;
+                Self::DropGroup { group, uid: whole(take(&mut rest)?, take(&mut rest)?), wait_ms }
             }
             _ => return None,
         };
@@ -475,6 +493,7 @@ mod tests {
             LogRequest::DropReader { group: 3, name: name() },
             LogRequest::Peers,
             LogRequest::Health,
+            LogRequest::DropGroup { group: 9, uid: u128::MAX - 5, wait_ms: 700 },
         ]
     }
 

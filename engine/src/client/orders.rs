@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::log_requests::{LogReply, LogRequest};
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 use super::{ANSWER_TIME, Client, ClientError, membership, milliseconds};
 use crate::api::groups::GroupError;
@@ -94,12 +95,24 @@ impl Client {
         self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })
     }
 
-    /// Drops a group that was created at run time or placed, and everything in it.
+    /// Drops a group that was created at run time or placed, and everything in it. If the leader changes meanwhile, the next one
+    /// is told. The order names the group's uid, so a later group with the same number is safe from it, unless the directory's
+    /// leader runs an older release.
     ///
     /// # Errors
     /// When no leader answers in time, or it is not dropped yet: the text says why.
     pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::DropGroup { group, wait_ms })
+        let (mut dropping, start) = (Dropping { group, uid: 0, may_be_done: false }, Instant::now());
+        loop {
+            match self.order_by(group, start, |client, node, left| dropping.ask(client, node, left)) {
+                Err(error)
+                    if error.is_outcome_unknown() && dropping.may_be_done && start.elapsed() + PAUSE < self.timeout =>
+                {
+                    std::thread::sleep(PAUSE);
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Moves a group to another shard on every node. Once this is ordered, each node follows by itself.
@@ -130,13 +143,24 @@ impl Client {
 
     /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
     fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
-        let start = Instant::now();
+        self.order_by(group, Instant::now(), |client, node, left| {
+            client.call(node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME))
+        })
+    }
+
+    /// The same, where `ask` gives one node the order, and the time that is left.
+    fn order_by(
+        &mut self,
+        group: GroupId,
+        start: Instant,
+        mut ask: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
+    ) -> Result<MadeGroupV1, ClientError> {
         let mut last = String::from("no node leads the directory");
         let mut lost = false;
         while start.elapsed() < self.timeout {
             for member in self.cluster.members.clone() {
                 let left = self.timeout.saturating_sub(start.elapsed());
-                match self.call(member.node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME)) {
+                match ask(self, member.node, left) {
                     Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
                     Ok(ReplyV1::Failed { text }) if text == GroupError::Superseded.to_string() => last = text,
                     Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_answer(text)),
@@ -150,6 +174,58 @@ impl Client {
             std::thread::sleep(PAUSE);
         }
         Err(ClientError::NoLeader { group, waited: start.elapsed(), last })
+    }
+}
+
+/// A drop that is under way.
+struct Dropping {
+    group: GroupId,
+    /// 0 until the directory's leader has told it.
+    uid: u128,
+    /// An order with that uid may have taken effect.
+    may_be_done: bool,
+}
+
+impl Dropping {
+    /// Gives a node the order. An answer that lists a group means that it is dropped.
+    fn ask(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
+        let (group, uid) = (self.group, self.uid);
+        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
+        let asked = LogRequest::DropGroup { group, uid, wait_ms };
+        let reply = match client.over(node, group, limit, |connection| connection.ask_of_log(&asked, limit)) {
+            Ok(Err(reply)) => reply,
+            Ok(Ok(LogReply::Failed { text })) => ReplyV1::Failed { text },
+            Ok(Ok(reply)) => ReplyV1::Failed { text: format!("node {node} answered {reply:?}") },
+            Err(error) if error.is_older_release() => {
+                let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
+                // An order by number is not repeated after an unknown outcome.
+                self.may_be_done &= matches!(reply, Ok(ReplyV1::Rejected { .. }));
+                return reply;
+            }
+            Err(error) => {
+                self.may_be_done |= uid != 0;
+                return Err(error);
+            }
+        };
+        let gone = || ReplyV1::Groups { groups: vec![MadeGroupV1 { group, uid, ending: true }] };
+        Ok(match &reply {
+            ReplyV1::Groups { groups } => match groups[..] {
+                [found] if uid == 0 && found.uid != 0 => {
+                    self.uid = found.uid;
+                    return self.ask(client, node, left);
+                }
+                [found] if found.uid != uid => gone(),
+                _ => reply,
+            },
+            ReplyV1::Failed { text } if self.may_be_done && *text == GroupError::UnknownGroup(group).to_string() => {
+                gone()
+            }
+            ReplyV1::Failed { text } => {
+                self.may_be_done |= *text == GroupError::Unknown.to_string();
+                reply
+            }
+            _ => reply,
+        })
     }
 }
 
@@ -181,6 +257,7 @@ mod tests {
     use super::*;
     use crate::api::outcome::Rejection;
     use crate::api::placement::PlacementError;
+    use crate::client::log_requests::MALFORMED;
     use crate::client::protocol::{GroupInfoV1, rejected};
     use crate::client::tests::{client_of, serve};
     use crate::codec::wire::CLIENT_REPLY;
@@ -232,8 +309,8 @@ mod tests {
         let mut decoder = Decoder::new();
         loop {
             while let Some(frame) = decoder.next().ok()? {
-                let told = match Request::decode(frame.body).ok()? {
-                    Request::Info { group, .. } => {
+                let told = match Request::decode(frame.body) {
+                    Ok(Request::Info { group, .. }) => {
                         let groups = vec![led(group)];
                         ReplyV1::Info { node: 1, process: 7, shards: 1, groups }
                     }
@@ -285,6 +362,23 @@ mod tests {
         }
         let error = change(vec![conflict(), Some(done.into())]).unwrap_err();
         assert!(error.ends_with("look at them again"), "it was somebody else's change: {error}");
+    }
+
+    #[test]
+    fn a_drop_is_repeated_only_by_uid() {
+        let made = |uid, ending| MadeGroupV1 { group: 9, uid, ending };
+        let listed = |uid, ending| Some(ReplyV1::Groups { groups: vec![made(uid, ending)] });
+        let drop = |replies| with(replies, |client| client.drop_group(9));
+        let none = || failed(GroupError::UnknownGroup(9));
+        for lost in [|| None, || failed(GroupError::Unknown)] {
+            for last in [listed(5, true), listed(6, false), none()] {
+                assert_eq!(drop(vec![listed(5, false), lost(), last]), Ok(made(5, true)));
+            }
+        }
+        assert_eq!(drop(vec![none()]), Err(GroupError::UnknownGroup(9).to_string()));
+        assert_eq!(drop(vec![failed(MALFORMED), listed(5, true)]), Ok(made(5, true)), "an older release");
+        let unknown = vec![failed(MALFORMED), failed(GroupError::Unknown), listed(6, false)];
+        assert_eq!(drop(unknown), Err(GroupError::Unknown.to_string()));
     }
 
     #[test]

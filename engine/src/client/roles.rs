@@ -38,7 +38,7 @@ impl LogRequest {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
             // A place holds the log, and can fill the disk.
             Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
-            Self::Keep { .. } | Self::Place { .. } => Access::Admin,
+            Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
         }
     }
 }

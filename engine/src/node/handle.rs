@@ -411,7 +411,7 @@ impl Handle {
     /// chosen, and then every node deletes what it has of the group. Its number is free again when this gives `Ok`. Ask the
     /// same node as for [`Handle::create_group`].
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
-        self.change_groups(GroupChange::Drop(group), timeout)
+        self.change_groups(GroupChange::Drop(group, None), timeout)
     }
 
     /// Moves a group to another shard on every node, so that another core does its work. Shards are counted from 0. By

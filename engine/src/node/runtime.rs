@@ -25,6 +25,7 @@ use synod_transport::tls::{Access, Proof, Tls};
 use synod_wal::disk::{Disk, UringDisk};
 use synod_wal::ops::DiskOp;
 
+use crate::api::groups::{GroupChange, GroupOutcome};
 use crate::api::outcome::{NodeId, Outcome};
 use crate::api::reads::ReadError;
 use crate::api::shard_map::{ShardOf, Target};
@@ -45,7 +46,7 @@ use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
 use crate::shard::group::Reply;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
-use crate::shard::request::ShardRequest;
+use crate::shard::request::{ReplyTo, ShardRequest};
 use crate::shard::sessions::Ask;
 use crate::shard::{Notice, Shard};
 
@@ -775,7 +776,9 @@ impl Driver {
     fn ask_of_log(&self, connection: u64, request: u64, asked: LogRequest) {
         let (group, here) = (asked.group(), self.shard.borrow().shard_number());
         let target = match asked {
-            LogRequest::Place { .. } | LogRequest::Layout { .. } => Target::Directory(group),
+            LogRequest::Place { .. } | LogRequest::Layout { .. } | LogRequest::DropGroup { .. } => {
+                Target::Directory(group)
+            }
             _ => Target::named(group, self.posts.len()),
         };
         let to = self.shard.borrow().placement.shard_for(target);
@@ -812,6 +815,15 @@ impl Driver {
                 let reply =
                     move |outcome| answer(Mail::Reply { connection, request, reply: placement::reply(outcome) });
                 ShardRequest::Place { order, wait_ns: u64::from(wait_ms) * 1_000_000, reply: Box::new(reply) }
+            }
+            LogRequest::DropGroup { uid, wait_ms, .. } => {
+                let reply =
+                    move |outcome: GroupOutcome| answer(Mail::Reply { connection, request, reply: outcome.into() });
+                ShardRequest::ChangeGroups {
+                    change: GroupChange::Drop(group, Some(uid)),
+                    wait_ns: u64::from(wait_ms) * 1_000_000,
+                    reply: ReplyTo::Callback(Box::new(reply)),
+                }
             }
             LogRequest::Layout { from, count, .. } => {
                 let reply = tell.clone();

@@ -287,7 +287,7 @@ impl Shard {
             Request::PlaceGroup { group, shard, wait_ms } => {
                 groups(GroupChange::Place(group, shard as usize), wait_ms, caller)
             }
-            Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group), wait_ms, caller),
+            Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group, None), wait_ms, caller),
             Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
             Request::Introduce { member, witness, .. } => {
                 ShardRequest::Introduce { member, witness, reply: caller.callback() }

@@ -45,6 +45,7 @@ impl Shard {
             | LogRequest::Peers
             | LogRequest::Place { .. }
             | LogRequest::Layout { .. }
+            | LogRequest::DropGroup { .. }
             | LogRequest::Health => {
                 unreachable!("the driver has these carried out elsewhere")
             }

@@ -579,6 +579,9 @@ impl Shard {
 
     /// Makes, drops or places a group, if this node leads the directory that it belongs to.
     pub(crate) fn change_groups(&mut self, change: GroupChange, until_ns: u64, reply: ReplyTo<GroupOutcome>) {
+        if let Some(other) = self.other_than_meant(change) {
+            return self.answer(reply, Ok(other));
+        }
         let told = Arc::default();
         match self.begin_order(change, &told) {
             Ok((directory, made)) => {
@@ -586,6 +589,18 @@ impl Shard {
             }
             Err(error) => self.answer(reply, Err(error)),
         }
+    }
+
+    /// The group that has the number now, if a drop is meant for another one, and this node leads the directory.
+    fn other_than_meant(&self, change: GroupChange) -> Option<MadeGroup> {
+        let GroupChange::Drop(id, Some(meant)) = change else { return None };
+        let (_, list) = self.directory_of(id).filter(|(place, _)| self.epoch_of(*place).is_some())?;
+        let made = list.find(id).map(|(slot, _)| slot).or(list.assignment(id).map(|_| Slot::ZERO))?;
+        Some(self.made_group(id, made, list.is_ending(id))).filter(|found| found.uid != meant)
+    }
+
+    fn made_group(&self, id: GroupId, made: Slot, ending: bool) -> MadeGroup {
+        MadeGroup { group: id, uid: self.made.maker.config.uid_of_group(id, made), ending }
     }
 
     /// Returns the place of the directory, and, if the group exists, the slot of the order that made it.
@@ -605,7 +620,7 @@ impl Shard {
         let assignment = self.directory_of(id).and_then(|(_, directory)| directory.assignment(id));
         match change {
             GroupChange::Create(..) if configured => return Err(GroupError::Configured(id)),
-            GroupChange::Drop(_) if configured && assignment.is_none() => return Err(GroupError::Configured(id)),
+            GroupChange::Drop(..) if configured && assignment.is_none() => return Err(GroupError::Configured(id)),
             // It stays with its directory.
             GroupChange::Place(..) if assignment.is_some() => return Err(GroupError::Busy),
             GroupChange::Place(_, shard) if shard >= self.shard.1 => {
@@ -617,7 +632,7 @@ impl Shard {
             {
                 return Err(GroupError::Busy);
             }
-            GroupChange::Create(..) | GroupChange::Drop(_) | GroupChange::Place(..) => {}
+            GroupChange::Create(..) | GroupChange::Drop(..) | GroupChange::Place(..) => {}
         }
         let number = self.shard_map.directory(id);
         let directory = self.made.directory(number).expect("who sends the order asks the shard of the directory");
@@ -651,7 +666,7 @@ impl Shard {
                 }
             }
             (GroupChange::Create(..), Some(_)) => return Err(GroupError::Exists(id)),
-            (GroupChange::Drop(_), None) if !busy => return Err(GroupError::UnknownGroup(id)),
+            (GroupChange::Drop(..), None) if !busy => return Err(GroupError::UnknownGroup(id)),
             _ if busy => return Err(GroupError::Busy),
             (GroupChange::Create(..), None) if list.is_full() => return Err(GroupError::TooMany),
             (GroupChange::Create(_, phase_2), None) if !may_choose(phase_2) => {
@@ -661,8 +676,8 @@ impl Shard {
                 return Err(GroupError::UsedUp);
             }
             (GroupChange::Create(_, phase_2), None) => (Order::Make { id, phase_2 }, None),
-            (GroupChange::Drop(_), Some((made, _))) => (Order::End { made }, Some(made)),
-            (GroupChange::Drop(_), None) => unreachable!("it is busy or unknown"),
+            (GroupChange::Drop(..), Some((made, _))) => (Order::End { made }, Some(made)),
+            (GroupChange::Drop(..), None) => unreachable!("it is busy or unknown"),
         };
         self.propose_order(directory, order, tell)?;
         Ok((directory, made))
@@ -684,10 +699,7 @@ impl Shard {
         let list = &directory.apply.directory;
         let id = order.change.group();
         let told = *order.told.lock().expect("no holder panics");
-        let named = |made: Slot, ending| {
-            let uid = self.made.maker.config.uid_of_group(id, made);
-            MadeGroup { group: id, uid, ending }
-        };
+        let named = |made, ending| self.made_group(id, made, ending);
         match (told, order.made) {
             (Some(Err(ProposeError::Rejected(rejection))), _) => Some(Err(rejection.into())),
             (Some(Err(ProposeError::Superseded)), _) => Some(Err(GroupError::Superseded)),
@@ -715,11 +727,8 @@ impl Shard {
     /// The groups of this shard that were made at run time, as this node knows them.
     pub(crate) fn made_groups(&self) -> Vec<MadeGroup> {
         let of = |at: &u32| {
-            self.groups[*at as usize].apply.directory.iter().map(|(slot, made)| MadeGroup {
-                group: made.id,
-                uid: self.made.maker.config.uid_of_group(made.id, slot),
-                ending: made.ending,
-            })
+            let list = &self.groups[*at as usize].apply.directory;
+            list.iter().map(|(slot, made)| self.made_group(made.id, slot, made.ending))
         };
         self.made.directories.values().flat_map(of).collect()
     }
