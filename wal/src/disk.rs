@@ -4,9 +4,7 @@
 //! Invariants: a driver belongs to one thread; it holds the data of a write until the write's completion; it never
 //! reports a write as durable that is not.
 
-use std::{io, os::fd::BorrowedFd, path::PathBuf};
-
-use rustix::io::Errno;
+use std::{os::fd::BorrowedFd, path::PathBuf};
 
 use crate::ops::{DiskDone, DiskOp};
 
@@ -23,13 +21,6 @@ pub use helper::yield_to_shards;
 pub use signal::Signal;
 pub use smooth::{PIECE_BYTES, write_smoothly};
 pub use uring::UringDisk;
-
-/// Whether the error of a read says that the data is lost. A disk that is only unavailable says the same.
-pub fn is_lost(error: &io::Error) -> bool {
-    // File systems report their own failed checks as the last two.
-    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
-    Errno::from_io_error(error).is_some_and(|error| lost.contains(&error))
-}
 
 /// A disk that carries out the log's operations.
 pub trait Disk {

@@ -23,6 +23,7 @@ use crate::{
 mod files;
 mod scan;
 
+pub use files::is_lost;
 use files::{Files, PAGE};
 use scan::{Chain, Scan};
 

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
-use synod_wal::disk::is_lost;
+use synod_wal::recover::is_lost;
 
 use super::contents::{Contents, Place, whole_name};
 use super::files::{Files, TEMPORARY};

@@ -4,10 +4,11 @@
 
 use std::io;
 
+use rustix::io::Errno;
+
 use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
-    disk::is_lost,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
     planted::keeps_shut,
     record::RecordHeader,
@@ -95,6 +96,13 @@ impl<'a> Files<'a> {
         }
         Ok(())
     }
+}
+
+/// Whether the error of a read says that the data is lost. A disk that is only unavailable says the same.
+pub fn is_lost(error: &io::Error) -> bool {
+    // File systems report their own failed checks as the last two.
+    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
+    Errno::from_io_error(error).is_some_and(|error| lost.contains(&error))
 }
 
 /// Whether a disk that has lost a page can still read one far from it. If it cannot, it may just be unavailable, with
