@@ -86,6 +86,7 @@ pub use config::{
 pub use data_dir::error::DirectoryError;
 pub use metrics::{Datagrams, Phases};
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};
+pub use node::shard_stream::ShardStream;
 pub use node::{Node, OnFatal, Options, StartError, new_cluster_id};
 pub use shard::events::{Event, OnEvent};
 pub use shard::producers::{LocalShard, Producer};

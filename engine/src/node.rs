@@ -60,7 +60,9 @@ mod monitor;
 mod pairs;
 mod peer_watch;
 pub(crate) mod runtime;
+pub(crate) mod shard_stream;
 mod telling;
+mod yielding;
 
 use fatal::Fatal;
 use handover::Handover;

@@ -889,6 +889,11 @@ impl Shard {
         Ok(())
     }
 
+    /// Whether proposals were answered since the last [`Shard::flush`].
+    pub(crate) fn has_answered(&self) -> bool {
+        self.proposals.completed > 0
+    }
+
     /// Whether another turn has something to do even if no event arrives: the last turn left work over so as not to hold up
     /// others.
     pub(crate) fn wants_turn(&self) -> bool {

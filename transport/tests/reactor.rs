@@ -225,7 +225,7 @@ fn short_messages_arrive_with_the_wait_and_long_ones_by_a_call() {
     assert!((0..100).any(|_| is_taken_by_the_ring(100)), "the ring takes over again");
 }
 
-/// More connections than the ring has buffers, writes and reads of any length, and readers that come late or go.
+/// More connections than the ring has buffers left, writes and reads of any length, and readers that come late or go.
 #[test]
 fn bytes_keep_their_order_however_they_are_received() {
     with_both(|reactor| {
@@ -243,10 +243,18 @@ fn bytes_keep_their_order_however_they_are_received() {
             client.set_nodelay(true).unwrap();
             (client, Connection::from_socket(theirs).unwrap(), 0, 0)
         };
-        let mut pairs: Vec<_> = (0..50).map(|_| connect()).collect();
+        let mut pairs: Vec<_> = (0..=50).map(|_| connect()).collect();
         let mut buf = vec![0; 50_000];
+        // The last one is read only at the end, and holds all but 32 of the 256 buffers.
+        let (client, connection, sent, _) = &mut pairs[50];
+        assert!(try_read(connection, &mut buf).is_pending());
+        while *sent < 224 {
+            *sent += client.write(&[byte(50, *sent)]).unwrap();
+            reactor.enter(Duration::ZERO).unwrap();
+            reactor.wake();
+        }
         for _ in 0..30_000 {
-            let pair = draw(pairs.len());
+            let pair = draw(50);
             let (client, connection, sent, read) = &mut pairs[pair];
             match draw(200) {
                 0 => pairs[pair] = connect(),

@@ -4,6 +4,7 @@ mod placement;
 mod session;
 
 use std::future::Future;
+use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -28,6 +29,7 @@ use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::data_dir::pins::{NotedPin, Pins, Placing};
 use crate::node::mailbox::{Mail, Post};
+use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::group::Reply;
 use crate::shard::pins::PlaceStep;
 use crate::shard::points::{AtPoint, PointReply};
@@ -182,6 +184,11 @@ impl Handle {
     /// This node's number.
     pub fn node(&self) -> NodeId {
         self.node
+    }
+
+    /// How many shards this node has.
+    pub fn shards(&self) -> usize {
+        self.posts.len()
     }
 
     fn post(&self, group: GroupId) -> &Post {
@@ -710,6 +717,24 @@ impl Handle {
         }));
         self.post(group).deliver(mail)?;
         told.recv().map_err(|_| Rejection::Stopping)
+    }
+
+    /// Serves a connection of your own on a shard's thread. `shard` counts modulo [`Handle::shards`], so a counter spreads
+    /// connections over all of them. Requests for that shard's groups then wake no other thread.
+    ///
+    /// The task may await anything, such as a [`Pending`]. It must not block: to wait for the node by [`Pending::wait`], or by
+    /// a call such as [`Handle::info`], stops the shard for ever. It is dropped when the node stops; a panic ends only the task.
+    ///
+    /// # Errors
+    /// When the shard's mailbox is full or the node is stopping. The connection is closed then.
+    pub fn serve_on_shard<F: Future<Output = ()> + 'static>(
+        &self,
+        shard: usize,
+        stream: TcpStream,
+        serve: impl FnOnce(ShardStream) -> F + Send + 'static,
+    ) -> Result<(), Rejection> {
+        let serve: Serve = Box::new(|stream| Box::pin(serve(stream)));
+        self.posts[shard % self.shards()].deliver(Mail::Serve { stream, serve })
     }
 
     /// Lets the producers of a group's shard propose now instead of at the next tick.

@@ -5,6 +5,7 @@
 //! Invariant: a thread that posts while the shard sleeps, or is about to, raises the signal; no other post costs a system call.
 //! The executor's wakers are not used, except for a shard that seems stuck: see [`Post::rescue`].
 
+use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
@@ -23,6 +24,7 @@ use crate::client::log_requests::LogReply;
 use crate::client::protocol::ReplyV1;
 use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
+use crate::node::shard_stream::Serve;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
 use crate::shard::producers::LocalShard;
@@ -44,6 +46,8 @@ pub(crate) enum Mail {
     Peer { node: u64, stream: Socket, peer: PeerHello },
     /// A handshake has ended: a client's connection.
     Client { stream: Socket },
+    /// A connection that the embedder serves on the shard's thread.
+    Serve { stream: TcpStream, serve: Serve },
     /// A reply for a client of this shard, from another shard.
     Reply { connection: u64, request: u64, reply: ReplyV1 },
     /// The same, for a request about logs.

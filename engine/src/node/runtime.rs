@@ -41,6 +41,8 @@ use crate::node::handover::Handover;
 use crate::node::introductions::{Introducer, Introducing, Question};
 use crate::node::mailbox::{Mail, Mailbox, Post};
 use crate::node::pairs::Pair;
+use crate::node::shard_stream;
+use crate::node::yielding::yield_now;
 use crate::random::random_u128;
 use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
 use crate::shard::group::Reply;
@@ -56,7 +58,7 @@ mod tasks;
 mod ticks;
 
 use lane::LaneSocket;
-use tasks::{Guests, Spawner, Tasks, yield_now};
+use tasks::{Guests, Spawner, Tasks};
 use ticks::Ticks;
 
 /// How long a stopping shard waits for proposals in flight, and for its log to be written.
@@ -162,6 +164,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
             ticks: RefCell::new(Ticks::new()),
             delays: Cell::new(false),
             may_have_guests: Cell::new(false),
+            streams: Cell::new(0),
             end: RefCell::new(None),
             links: RefCell::new(FxHashMap::default()),
             next_link: Cell::new(1),
@@ -305,6 +308,8 @@ struct Driver {
     delays: Cell<bool>,
     /// An embedder's code has run on this thread, and may have left tasks with its executor.
     may_have_guests: Cell<bool>,
+    /// How many connections an embedder serves on this thread.
+    streams: Cell<usize>,
     end: RefCell<Option<Result<(), String>>>,
     links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
@@ -362,6 +367,11 @@ impl Driver {
     async fn turns(self: Rc<Self>) {
         loop {
             self.turn.wait().await;
+            if self.streams.get() > 0 && self.answer_early() {
+                // Once for the tasks that have their answers, and once for those that they wake.
+                yield_now().await;
+                yield_now().await;
+            }
             if let Err(error) = self.run_turn() {
                 self.finish(Err(error));
                 return;
@@ -372,6 +382,15 @@ impl Driver {
                 yield_now().await;
             }
         }
+    }
+
+    /// Runs the first half of a turn ahead of it, and says whether that has answered proposals. Their tasks on this thread would
+    /// otherwise wait for the second half, which may block on a write.
+    fn answer_early(&self) -> bool {
+        let mut shard = self.shard.borrow_mut();
+        shard.now_ns = now_ns();
+        // The turn finds the same failure.
+        shard.complete().is_ok() && shard.has_answered()
     }
 
     fn run_turn(&self) -> Result<(), String> {
@@ -549,6 +568,14 @@ impl Driver {
                 self.add_link(stream, Some((node, peer)));
             }
             Mail::Client { stream } => self.add_link(stream, None),
+            Mail::Serve { stream, serve } => {
+                let driver = Rc::clone(self);
+                self.spawner.spawn(async move {
+                    driver.streams.set(driver.streams.get() + 1);
+                    shard_stream::run(stream, serve).await;
+                    driver.streams.set(driver.streams.get() - 1);
+                });
+            }
             Mail::Ask(_, ShardRequest::Introduce { member, witness, reply }) => {
                 self.introducer.take(Introducing::Asked { member, witness, reply });
             }

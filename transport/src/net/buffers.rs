@@ -12,8 +12,8 @@ use io_uring::{IoUring, cqueue};
 
 /// The number under which the ring knows them.
 pub(super) const GROUP: u16 = 0;
-/// A power of two. While all are held, sockets are read by ordinary calls.
-const BUFFERS: u16 = 32;
+/// A power of two, and enough for the clients that an embedder serves on the thread. While all are held, sockets are read by ordinary calls.
+const BUFFERS: u16 = 256;
 /// What is longer costs less to read by a call of its own than to copy once more.
 pub(super) const BUFFER_BYTES: usize = 16 << 10;
 

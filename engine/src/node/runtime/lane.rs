@@ -7,10 +7,10 @@ use std::rc::Rc;
 use synod_transport::datagram::DATAGRAM_BYTES_MAX;
 use synod_transport::net::datagrams::DatagramSocket;
 
-use super::tasks::yield_now;
 use super::{Driver, Link};
 use crate::clock::now_ns;
 use crate::config::hosts;
+use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::lane::Parcel;
 

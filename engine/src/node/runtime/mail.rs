@@ -21,7 +21,7 @@ pub(super) fn tell(shard: &mut Shard, mail: Mail) {
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
         Mail::Reply { connection, request, reply } => shard.reply(connection, request, &reply),
         Mail::LogReply { connection, request, reply } => shard.send_reply(connection, request, &reply.encode()),
-        Mail::Ask(..) | Mail::Peer { .. } | Mail::Client { .. } | Mail::Revoked | Mail::Stop => {
+        Mail::Ask(..) | Mail::Peer { .. } | Mail::Client { .. } | Mail::Serve { .. } | Mail::Revoked | Mail::Stop => {
             unreachable!("the driver takes these")
         }
     }

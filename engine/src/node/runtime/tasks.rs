@@ -4,7 +4,7 @@
 //! sockets, disk, mailbox and clock alike. glommio runs what embedders start on this thread: see [`Guests`].
 
 use std::cell::RefCell;
-use std::future::{Future, poll_fn};
+use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -35,19 +35,6 @@ impl Spawner {
         let tasks = std::mem::take(&mut *self.0.borrow_mut());
         drop(tasks);
     }
-}
-
-/// Lets all other ready tasks run first.
-pub(super) async fn yield_now() {
-    let mut is_first = true;
-    poll_fn(|context| {
-        if std::mem::take(&mut is_first) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        Poll::Ready(())
-    })
-    .await;
 }
 
 /// Notes that a task is ready. Streams of other transports may wake one from any thread.
@@ -175,6 +162,7 @@ impl Guests {
 mod tests {
     use super::*;
     use crate::node::mailbox::mailbox;
+    use crate::node::yielding::yield_now;
 
     #[test]
     fn only_other_tasks_keep_an_idle_thread_awake() {

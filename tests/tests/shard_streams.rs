@@ -1,0 +1,101 @@
+//! An embedder's own connections, served on the shards' threads.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+
+use synod::{Handle, ShardStream};
+use synod_sim::{Cluster, PATIENCE};
+
+/// The client's end of a connection that a shard serves.
+fn connect<F: Future<Output = ()> + 'static>(
+    node: &Handle,
+    shard: usize,
+    serve: impl FnOnce(ShardStream) -> F + Send + 'static,
+) -> TcpStream {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    node.serve_on_shard(shard, listener.accept().unwrap().0, serve).unwrap();
+    client
+}
+
+fn rest_of(mut client: TcpStream) -> String {
+    let mut text = String::new();
+    client.read_to_string(&mut text).unwrap();
+    text
+}
+
+async fn echo(mut stream: ShardStream) {
+    let mut buffer = vec![0; 5000];
+    while let Ok(bytes @ 1..) = stream.read(&mut buffer).await {
+        let sent = stream.try_write(&buffer[..bytes]).unwrap();
+        stream.write_all(&buffer[sent..bytes]).await.unwrap();
+    }
+}
+
+#[test]
+fn a_task_runs_on_its_shard_and_awaits_groups_of_any() {
+    let cluster = Cluster::start(1, |c| (c.groups, c.shards) = (2, 2));
+    let (node, _) = (cluster.leader(1), cluster.leader(2));
+    for (shard, thread) in [(0, "synod-shard-0"), (1, "synod-shard-1"), (2, "synod-shard-0")] {
+        let log = node.clone();
+        let client = connect(&node, shard, async move |mut stream| {
+            let (one, two) = (log.propose(1, b"one").await.unwrap(), log.propose(2, b"two").await.unwrap());
+            let text = format!("{} {} {}", std::thread::current().name().unwrap(), one.first_index, two.first_index);
+            stream.write_all(text.as_bytes()).await.unwrap();
+        });
+        assert_eq!(rest_of(client), format!("{thread} {0} {0}", shard + 1));
+    }
+}
+
+#[test]
+fn all_bytes_come_back_in_order_although_the_sockets_are_full() {
+    let cluster = Cluster::start(1, |c| c.groups = 1);
+    let text: String = (0..3_000_000).map(|number| format!("{number} ")).collect();
+    let client = connect(&cluster.node(1), 0, echo);
+    let mut sender = client.try_clone().unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            sender.write_all(text.as_bytes()).unwrap();
+            sender.shutdown(Shutdown::Write).unwrap();
+        });
+        // Nobody reads meanwhile.
+        for _ in 0..20 {
+            cluster.leader(1).propose(1, b"the shard goes on").wait().unwrap();
+        }
+        assert!(rest_of(client) == text);
+    });
+}
+
+#[test]
+fn a_client_that_never_pauses_does_not_hold_up_the_shard() {
+    let cluster = Cluster::start(1, |c| c.groups = 1);
+    let node = cluster.leader(1);
+    let (began, begun) = std::sync::mpsc::channel();
+    // Byte by byte, it never catches up.
+    let mut client = connect(&node, 0, async move |mut stream| {
+        let _ = stream.read(&mut [0]).await;
+        began.send(()).unwrap();
+        while let Ok(1) = stream.read(&mut [0]).await {}
+    });
+    let end = client.try_clone().unwrap();
+    let flood = std::thread::spawn(move || while client.write_all(&[0; 1 << 16]).is_ok() {});
+    begun.recv().unwrap();
+    let commits = (0..20).filter(|_| matches!(node.propose(1, b"entry").wait_timeout(PATIENCE), Ok(Ok(_)))).count();
+    end.shutdown(Shutdown::Both).unwrap();
+    flood.join().unwrap();
+    assert_eq!(commits, 20);
+}
+
+#[test]
+fn a_panic_ends_one_connection_and_a_stop_ends_all() {
+    let mut cluster = Cluster::start(1, |c| c.groups = 1);
+    let node = cluster.leader(1);
+    let mut other = connect(&node, 0, echo);
+    assert_eq!(rest_of(connect(&node, 0, async |_stream| panic!("on purpose"))), "");
+    other.write_all(b"!").unwrap();
+    other.read_exact(&mut [0]).unwrap();
+    node.propose(1, b"the shard goes on").wait().unwrap();
+    cluster.stop_node(1);
+    assert_eq!(rest_of(other), "");
+}
