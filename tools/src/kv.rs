@@ -84,6 +84,10 @@ enum What {
         /// The most clients at a time
         #[arg(long, value_name = "NUMBER", default_value_t = 1000)]
         clients_max: usize,
+        /// Threads that serve clients; with 0, the shards' own threads do [default: 0, unless the shards leave two cores or
+        /// more]
+        #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(0..=1024))]
+        threads: Option<u16>,
     },
 }
 
@@ -120,7 +124,7 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                 )
             })
         }
-        What::Serve { node, clients, groups, memory_mib, forward, clients_max } => {
+        What::Serve { node, clients, groups, memory_mib, forward, clients_max, threads } => {
             let bytes_max = memory_mib.saturating_mul(1 << 20);
             let machines =
                 Arc::new(move |_| Ok(Some(Box::new(Machine::new(bytes_max)) as Box<dyn synod::StateMachine>)));
@@ -143,7 +147,8 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                         config.groups
                     )));
                 }
-                let settings = Settings { listen, nodes, groups, forwards: forward, clients_max };
+                let threads = threads.map(usize::from);
+                let settings = Settings { listen, nodes, groups, forwards: forward, clients_max, threads };
                 let server = Server::start(node.handle(), settings)
                     .map_err(|error| ToolError::Io { what: format!("cannot listen for clients at {listen}"), error })?;
                 say(format_args!("clients are served at {}\n", server.address()));

@@ -51,7 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let node = Node::start(config, Options { machines: Some(machines), ..Options::default() })?;
     let listen = "127.0.0.1:7302".parse()?;
     let nodes = BTreeMap::from([(1, listen)]);
-    let settings = Settings { listen, nodes, groups: GROUPS, forwards: true, clients_max: 100 };
+    let settings = Settings { listen, nodes, groups: GROUPS, forwards: true, clients_max: 100, threads: None };
     let server = Server::start(node.handle(), settings)?;
 
     let accounts: Vec<String> = (0..ACCOUNTS).map(|number| format!("account-{number}")).collect();

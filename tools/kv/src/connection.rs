@@ -1,16 +1,13 @@
 //! One client: its commands in order, its replies in the same order.
 //!
-//! Clients are tasks on a few threads. A command sees all those before it; those of a pipeline go to their groups together.
+//! Clients are tasks on a few threads, which may be those of the shards: what blocks goes [aside](Connection::aside).
+//! A command sees all those before it; those of a pipeline go to their groups together.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use synod::{Consistency, GroupId};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::task::block_in_place;
-use tokio::time::timeout;
 
 use crate::across::{self, Plan};
 use crate::command::{self, Command, Error};
@@ -21,6 +18,8 @@ use crate::reply::{Protocol, Reply};
 use crate::request::{Requests, Words};
 use crate::server::Shared;
 use crate::slots::slot_of;
+use crate::stream::Stream;
+use crate::waits::until;
 
 mod own;
 mod settle;
@@ -54,7 +53,6 @@ struct Transaction {
 pub(crate) struct Connection {
     shared: Arc<Shared>,
     id: u64,
-    stream: TcpStream,
     protocol: Protocol,
     name: Vec<u8>,
     /// It takes what this node has, which may be old.
@@ -77,10 +75,9 @@ pub(crate) fn slices(words: &Words) -> Slices<'_> {
 }
 
 impl Connection {
-    pub(crate) fn new(shared: Arc<Shared>, id: u64, stream: TcpStream) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, id: u64) -> Self {
         Self {
             id,
-            stream,
             protocol: Protocol::Two,
             name: Vec::new(),
             takes_stale: false,
@@ -97,10 +94,10 @@ impl Connection {
         }
     }
 
-    pub(crate) async fn serve(&mut self) -> io::Result<()> {
+    pub(crate) async fn serve(&mut self, stream: &mut impl Stream) -> io::Result<()> {
         let (mut requests, mut buffer) = (Requests::default(), vec![0; BUFFER_BYTES]);
         while !self.ends {
-            let read = self.stream.read(&mut buffer).await?;
+            let read = stream.receive(&mut buffer).await?;
             if read == 0 {
                 return Ok(());
             }
@@ -110,76 +107,82 @@ impl Connection {
                 match requests.next() {
                     Ok(Some(words)) if words.is_empty() => {}
                     Ok(Some(mut words)) => {
-                        self.take(&mut words).await;
+                        self.take(stream, &mut words).await;
                         requests.recycle(words);
                     }
                     Ok(None) => break,
                     Err(text) => {
-                        self.settle().await;
+                        self.settle(stream).await;
                         self.reply(&Reply::Error(format!("ERR Protocol error: {text}")));
                         self.ends = true;
                     }
                 }
                 if self.out.len() > OUT_BYTES_MAX {
-                    self.send().await?;
+                    self.send(stream).await?;
                 }
             }
-            self.settle().await;
-            self.send().await?;
+            self.settle(stream).await;
+            self.send(stream).await?;
         }
         Ok(())
     }
 
-    async fn send(&mut self) -> io::Result<()> {
+    async fn send(&mut self, stream: &mut impl Stream) -> io::Result<()> {
         // Usually the socket takes it all, and no timer is needed.
-        let sent = match self.stream.try_write(&self.out) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => 0,
-            sent => sent?,
-        };
+        let sent = stream.try_send(&self.out)?;
         if sent < self.out.len() {
-            timeout(PATIENCE, self.stream.write_all(&self.out[sent..])).await??;
+            let rest = stream.send_all(&self.out[sent..]);
+            until(self.shared.waits.sleep(PATIENCE), rest).await.ok_or(io::ErrorKind::TimedOut)??;
         }
         self.out.clear();
         Ok(())
+    }
+
+    /// Does something that blocks. The connection goes to another thread for that long.
+    async fn aside<T: Send + 'static>(&mut self, run: impl FnOnce(&mut Self) -> T + Send + 'static) -> T {
+        let mut away = Box::new(std::mem::replace(self, Self::new(Arc::clone(&self.shared), self.id)));
+        let (result, back) = self.shared.waits.blocking(move || (run(&mut away), away)).await;
+        *self = *back;
+        result
     }
 
     fn reply(&mut self, reply: &Reply) {
         reply.write(self.protocol, &mut self.out);
     }
 
-    async fn take(&mut self, words: &mut Words) {
-        let result = self.try_take(words).await;
+    async fn take(&mut self, stream: &mut impl Stream, words: &mut Words) {
+        let result = self.try_take(stream, words).await;
         if let Err(error) = result {
             if let Some(transaction) = &mut self.transaction {
                 transaction.is_broken = true;
             }
-            self.settle().await;
+            self.settle(stream).await;
             self.reply(&error.into());
         }
     }
 
-    async fn try_take(&mut self, words: &mut Words) -> Result<(), Error> {
+    async fn try_take(&mut self, stream: &mut impl Stream, words: &mut Words) -> Result<(), Error> {
         let is_queued = self.transaction.is_some() && !own::is_at_once(&words[0]);
         if !self.shared.is_open() && (is_queued || own::needs_groups(words)) {
             // Those of a pipeline wait once, not one after the other.
             let since = *self.waits_since.get_or_insert_with(Instant::now);
-            block_in_place(|| self.shared.wait_open(since))?;
+            self.aside(move |client| client.shared.wait_open(since)).await?;
         }
         self.shared.scripts.resolve(words)?;
         if command::is(&words[0], "exec") {
-            self.settle().await;
-            return self.execute_transaction().await;
+            self.settle(stream).await;
+            return self.execute_transaction(stream).await;
         }
         if is_queued {
             return self.queue(std::mem::take(words));
         }
         if let Some(run) = own::find(words)? {
-            self.settle().await;
-            let slices = slices(words);
+            self.settle(stream).await;
             let reply = if own::waits(&words[0]) {
-                block_in_place(|| run(self, &slices[1..]))?
+                let words = std::mem::take(words);
+                self.aside(move |client| run(client, &slices(&words)[1..])).await?
             } else {
-                run(self, &slices[1..])?
+                run(self, &slices(words)[1..])?
             };
             self.reply(&reply);
             return Ok(());
@@ -188,8 +191,9 @@ impl Connection {
         let command = Command::of(&sliced)?;
         let mut keys = command.places_of(&sliced).map(|at| sliced[at]);
         let Some(first) = keys.next().or_else(|| command.may_lack_keys().then_some(&b""[..])) else {
-            self.settle().await;
-            let reply = block_in_place(|| self.everywhere(command, words));
+            self.settle(stream).await;
+            let words = words.clone();
+            let reply = self.aside(move |client| client.everywhere(command, &words)).await;
             self.reply(&reply);
             return Ok(());
         };
@@ -199,21 +203,21 @@ impl Connection {
             Err(_) if self.shared.settings.forwards => {
                 let mut plan = Plan::default();
                 plan.add(&self.shared, words, true)?;
-                self.settle().await;
-                self.execute_across(&plan, false).await;
+                self.settle(stream).await;
+                self.execute_across(stream, plan, false).await;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
         if command.writes() {
             if !self.reads.is_empty() || self.writes.len() >= PENDING_MAX {
-                self.settle().await;
+                self.settle(stream).await;
             }
             let entry = Machine::entry(&sliced, self.protocol);
             self.writes.push(slot, group, entry)?;
         } else {
             if !self.writes.is_empty() || self.reads_from != group || self.reads.len() >= PENDING_MAX {
-                self.settle().await;
+                self.settle(stream).await;
             }
             self.reads_from = group;
             self.reads.push(&sliced);
@@ -303,7 +307,7 @@ impl Connection {
         Ok(())
     }
 
-    async fn execute_transaction(&mut self) -> Result<(), Error> {
+    async fn execute_transaction(&mut self, stream: &mut impl Stream) -> Result<(), Error> {
         let transaction = self.transaction.take().ok_or(Error::new("ERR EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
         if transaction.is_broken {
@@ -317,7 +321,7 @@ impl Connection {
         commands.iter().try_for_each(|words| plan.add(&self.shared, words, false))?;
         let Some(group) = plan.only_group() else {
             if plan.is_empty() || self.shared.settings.forwards {
-                self.execute_across(&plan, true).await;
+                self.execute_across(stream, plan, true).await;
             } else {
                 return Err(Error::CROSS_SLOT);
             }
@@ -329,12 +333,13 @@ impl Connection {
     }
 
     /// Executes commands whose keys are in several groups.
-    async fn execute_across(&mut self, plan: &Plan, together: bool) {
-        let chores = block_in_place(|| {
-            across::execute(&self.shared, &mut self.others, plan, together, self.protocol, &mut self.out)
-        });
+    async fn execute_across(&mut self, stream: &mut impl Stream, plan: Plan, together: bool) {
+        let execute = move |client: &mut Self| {
+            across::execute(&client.shared, &mut client.others, &plan, together, client.protocol, &mut client.out)
+        };
+        let chores = self.aside(execute).await;
         // The client need not wait for the rest.
-        self.ends |= self.send().await.is_err();
-        block_in_place(|| across::do_chores(&self.shared, &mut self.others, chores));
+        self.ends |= self.send(stream).await.is_err();
+        self.aside(move |client| across::do_chores(&client.shared, &mut client.others, chores)).await;
     }
 }

@@ -1,11 +1,13 @@
 //! Commands of many clients go to a group together: that costs little more than for one of them.
+//!
+//! The first of those clients sends the commands of all, and hands out the answers.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
 
 use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError};
-use tokio::sync::oneshot::{Receiver, Sender, channel};
+use tokio::sync::oneshot::{Sender, channel};
 use tokio::task::yield_now;
 
 use crate::connection::READ_PATIENCE;
@@ -27,6 +29,11 @@ const TURNS_MAX: usize = 8;
 /// From how many waiting clients on a thread [naps](Gather::nap), and for how long.
 const NAP_WRITERS: usize = 8;
 const NAP: Duration = Duration::from_micros(150);
+/// A shard must not nap. There, writes [linger](Gather::linger) if the last batch had so many clients, for at most that long,
+/// while each comes within `LINGER_GAP` of the one before.
+const LINGER_WRITERS: usize = 2;
+const LINGER: Duration = Duration::from_micros(500);
+const LINGER_GAP: Duration = Duration::from_micros(100);
 /// The most entries that go to a group together, and the most bytes, but for a single one.
 const BATCH_ENTRIES_MAX: usize = 1024;
 pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
@@ -47,6 +54,8 @@ struct Waiting {
     bytes: usize,
     /// Whose the entries are, and how many.
     writers: Vec<(Sender<Written>, usize)>,
+    /// How many there were in the last batch.
+    last_writers: usize,
 }
 
 impl Gather {
@@ -67,36 +76,44 @@ impl Gather {
     }
 
     /// Executes reads, with others or alone. They see everything that was answered before.
-    pub(crate) fn read(self: &Arc<Self>, group: GroupId, reads: Reads, protocol: Protocol) -> Receiver<Read> {
+    pub(crate) async fn read(&self, group: GroupId, reads: Reads, protocol: Protocol) -> Read {
         let (tell, told) = channel();
-        let mut waiting = self.waiting(group);
-        waiting.reads.push((reads, protocol, tell));
-        if waiting.reads.len() == 1 {
-            tokio::spawn(Arc::clone(self).send_reads(group));
+        let is_first = {
+            let mut waiting = self.waiting(group);
+            waiting.reads.push((reads, protocol, tell));
+            waiting.reads.len() == 1
+        };
+        if is_first {
+            self.send_reads(group).await;
         }
-        told
+        told.await.unwrap_or(Err(ReadError::Stopping))
     }
 
-    /// Executes entries of so many bytes with those of others, unless there is no room for them.
-    pub(crate) fn write(
-        self: &Arc<Self>,
+    /// Executes entries of so many bytes with those of others, unless there is no room for them. They may
+    /// linger until there are those of `wanted` clients.
+    pub(crate) async fn write(
+        &self,
         group: GroupId,
         entries: &Entries,
         bytes: usize,
-    ) -> Option<Receiver<Written>> {
-        let mut waiting = self.waiting(group);
-        if waiting.entries.len() + entries.len() > BATCH_ENTRIES_MAX || waiting.bytes + bytes > BATCH_BYTES_MAX {
-            return None;
-        }
-        entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the log takes longer batches"));
-        waiting.bytes += bytes;
+        wanted: usize,
+    ) -> Option<Written> {
         let (tell, told) = channel();
-        waiting.writers.push((tell, entries.len()));
-        self.writers.fetch_add(1, Ordering::Relaxed);
-        if waiting.writers.len() == 1 {
-            tokio::spawn(Arc::clone(self).send_writes(group));
+        let is_first = {
+            let mut waiting = self.waiting(group);
+            if waiting.entries.len() + entries.len() > BATCH_ENTRIES_MAX || waiting.bytes + bytes > BATCH_BYTES_MAX {
+                return None;
+            }
+            entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the log takes longer batches"));
+            waiting.bytes += bytes;
+            waiting.writers.push((tell, entries.len()));
+            self.writers.fetch_add(1, Ordering::Relaxed);
+            waiting.writers.len() == 1
+        };
+        if is_first {
+            self.send_writes(group, wanted).await;
         }
-        Some(told)
+        Some(told.await.unwrap_or(Err(ProposeError::Unknown)))
     }
 
     /// Gives all clients that are ready their turn, and again while that brings more.
@@ -113,11 +130,32 @@ impl Gather {
         }
     }
 
-    async fn send_writes(self: Arc<Self>, group: GroupId) {
+    /// Waits while writes keep coming. Without this, a fast disk syncs for every few of them, which takes processor time from
+    /// the clients. Everything else on the thread goes on meanwhile.
+    async fn linger(&self, group: GroupId, wanted: usize) {
+        if self.waiting(group).last_writers < LINGER_WRITERS {
+            return;
+        }
+        let begin = Instant::now();
+        let (mut seen, mut seen_at) = (0, begin);
+        loop {
+            let (writers, now) = (self.waiting(group).writers.len(), Instant::now());
+            if writers > seen {
+                (seen, seen_at) = (writers, now);
+            }
+            if writers >= wanted || now - seen_at > LINGER_GAP || now - begin > LINGER {
+                return;
+            }
+            yield_now().await;
+        }
+    }
+
+    async fn send_writes(&self, group: GroupId, wanted: usize) {
         self.let_others_join(group, |waiting| waiting.entries.len()).await;
+        self.linger(group, wanted).await;
         let (entries, writers) = {
             let mut waiting = self.waiting(group);
-            waiting.bytes = 0;
+            (waiting.bytes, waiting.last_writers) = (0, waiting.writers.len());
             (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
         };
         let mut answers = self.handle.execute_batch(group, entries).await.map(|done| done.answers.into_iter());
@@ -127,7 +165,7 @@ impl Gather {
         }
     }
 
-    async fn send_reads(self: Arc<Self>, group: GroupId) {
+    async fn send_reads(&self, group: GroupId) {
         self.let_others_join(group, |waiting| waiting.reads.iter().map(|(reads, ..)| reads.len()).sum()).await;
         let (mut asked, mut tells) = (Vec::new(), Vec::new());
         for (reads, protocol, tell) in std::mem::take(&mut self.waiting(group).reads) {

@@ -7,6 +7,7 @@
 //! | | |
 //! |---|---|
 //! | `server`, `connection`, `frames`, `request`, `reply` | clients and the protocol |
+//! | `stream`, `waits` | what lets a connection run on the server's threads, or on a shard's |
 //! | `layout` | how many groups share the keys |
 //! | `others` | entries for groups that another node leads |
 //! | `machine`, `store`, `slots`, `table`, `value`, `command` | keys, what they hold, and what can be done with them |
@@ -47,9 +48,11 @@ mod server;
 mod simulation;
 mod slots;
 mod store;
+mod stream;
 mod table;
 mod transaction;
 mod value;
+mod waits;
 
 pub use command::{Command, find};
 pub use held::{HeldLock, LockClient, LockError};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -12,6 +13,7 @@ use synod::{Consistency, GroupId, Handle, NodeId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 
 use crate::across::{self, Plan, do_chores};
 use crate::command::Error;
@@ -26,7 +28,9 @@ use crate::receipts::Numbers;
 use crate::reply::{Protocol, Reply};
 use crate::scripts::Scripts;
 use crate::slots::{SLOTS, slot_of, slots_of};
+use crate::stream::Stream;
 use crate::transaction::Chores;
+use crate::waits::{Waits, until};
 
 /// How often to look for keys whose time is over.
 const LOOK: Duration = Duration::from_millis(100);
@@ -52,6 +56,9 @@ pub struct Settings {
     pub forwards: bool,
     /// The most clients at a time. With [`forwards`](Self::forwards) there may be as many connections for those of each other node.
     pub clients_max: usize,
+    /// How many threads serve clients. With 0, the shards' own threads do, which saves waking another one. `None`: 0,
+    /// unless the shards leave two cores or more; then as many as they leave, but at most half of all, and at most 8.
+    pub threads: Option<usize>,
 }
 
 /// The socket that clients connect to.
@@ -70,6 +77,9 @@ pub(crate) struct Shared {
     pub(crate) since: Instant,
     clients: AtomicUsize,
     pub(crate) gather: Arc<Gather>,
+    pub(crate) waits: Waits,
+    /// Clients are served on the shards' threads.
+    is_on_shards: bool,
     pub(crate) scripts: Scripts,
     pub(crate) numbers: Numbers,
     stops: AtomicBool,
@@ -82,6 +92,11 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn client_count(&self) -> usize {
         self.clients.load(Ordering::Relaxed)
+    }
+
+    /// For how many clients a group's writes linger. With half of them, the other half can work while those are served.
+    pub(crate) fn writers_wanted(&self) -> usize {
+        if self.is_on_shards { self.client_count() / (2 * self.groups() as usize) } else { 0 }
     }
 
     pub(crate) fn next_transaction(&self) -> TransactionId {
@@ -126,7 +141,7 @@ impl Shared {
             match listening.listener.accept().await {
                 Ok((stream, _)) => {
                     let place = Place::new(&self);
-                    tokio::spawn(Arc::clone(&self).serve(stream, place));
+                    tokio::spawn(Arc::clone(&self).admit(stream, place));
                 }
                 Err(error) => {
                     tracing::warn!(%error, "a client is not served");
@@ -137,18 +152,32 @@ impl Shared {
         }
     }
 
-    async fn serve(self: Arc<Self>, mut stream: TcpStream, place: Place) {
+    async fn admit(self: Arc<Self>, mut stream: TcpStream, place: Place) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         // Other nodes come for each of their clients too.
         let nodes = if self.settings.forwards { self.settings.nodes.len() } else { 1 };
-        let served = if place.number > self.settings.clients_max.saturating_mul(nodes) {
-            stream.write_all(b"-ERR max number of clients reached\r\n").await
-        } else if let Err(error) = stream.set_nodelay(true) {
-            Err(error)
-        } else {
-            Connection::new(self, id, stream).serve().await
-        };
-        if let Err(error) = served {
+        if place.number > self.settings.clients_max.saturating_mul(nodes) {
+            let _ = stream.write_all(b"-ERR max number of clients reached\r\n").await;
+        } else if self.is_on_shards {
+            let served = self.serve_on_shard(id, stream).await;
+            served.unwrap_or_else(|error| tracing::warn!(client = id, %error, "a client is not served"));
+        } else if stream.set_nodelay(true).is_ok() {
+            self.serve(id, stream).await;
+        }
+    }
+
+    /// Returns when the client has gone. Dropping the future ends the connection.
+    async fn serve_on_shard(self: Arc<Self>, id: u64, stream: TcpStream) -> io::Result<()> {
+        let (mut serving, served) = oneshot::channel::<()>();
+        let handle = self.handle.clone();
+        let serve = move |stream| async move { _ = until(serving.closed(), self.serve(id, stream)).await };
+        handle.serve_on_shard(id as usize, stream.into_std()?, serve).map_err(io::Error::other)?;
+        let _ = served.await;
+        Ok(())
+    }
+
+    async fn serve(self: Arc<Self>, id: u64, mut stream: impl Stream) {
+        if let Err(error) = Connection::new(self, id).serve(&mut stream).await {
             tracing::debug!(client = id, %error, "a client's connection broke");
         }
     }
@@ -215,6 +244,14 @@ impl Shared {
     }
 }
 
+/// See [`Settings::threads`]. A thread that competes with shards and clients for the last core slows them down.
+fn default_threads(cores: usize, shards: usize) -> usize {
+    match cores.saturating_sub(shards) {
+        0 | 1 => 0,
+        left => left.min(cores / 2).min(8),
+    }
+}
+
 /// A number by chance.
 pub(crate) fn chance() -> u64 {
     RandomState::new().build_hasher().finish()
@@ -263,20 +300,22 @@ impl Server {
     ///
     /// # Errors
     /// If it cannot listen at the address, or there are more groups than hash slots.
-    pub fn start(handle: Handle, settings: Settings) -> std::io::Result<Self> {
+    pub fn start(handle: Handle, settings: Settings) -> io::Result<Self> {
         if !(1..=u64::from(SLOTS)).contains(&settings.groups) {
             let text = format!("a store has 1 to {SLOTS} groups, not {}", settings.groups);
-            return Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, text));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        // Shards need cores too, and clients are little work.
-        let threads = thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 8);
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let threads = settings.threads.unwrap_or_else(|| default_threads(cores, handle.shards()));
         let mut builder = Builder::new_multi_thread();
         // A client that waits for another node has a thread meanwhile.
         let waiting = settings.clients_max.saturating_mul(settings.nodes.len()).clamp(1, 1 << 16);
-        builder.worker_threads(threads).max_blocking_threads(waiting);
+        builder.worker_threads(threads.max(1)).max_blocking_threads(waiting);
         let gather = Arc::new(Gather::new(handle.clone()));
-        let naps = Arc::clone(&gather);
-        builder.on_thread_park(move || naps.nap());
+        if threads > 0 {
+            let naps = Arc::clone(&gather);
+            builder.on_thread_park(move || naps.nap());
+        }
         let runtime = builder.thread_name("synod-kv").enable_all().build()?;
         let listener = runtime.block_on(TcpListener::bind(settings.listen))?;
         let address = listener.local_addr()?;
@@ -287,6 +326,8 @@ impl Server {
             since: Instant::now(),
             clients: AtomicUsize::new(0),
             gather,
+            waits: Waits(runtime.handle().clone()),
+            is_on_shards: threads == 0,
             scripts: Scripts::default(),
             numbers: Numbers::new(chance()),
             stops: AtomicBool::new(false),
@@ -374,5 +415,16 @@ impl Drop for Server {
         // Whoever drops this may be a task itself, and must not wait for others then.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
         let _ = self.care.take().map(JoinHandle::join);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::default_threads;
+
+    #[test]
+    fn threads_take_only_cores_that_the_shards_leave() {
+        let machines = [(1, 1), (2, 1), (2, 4), (8, 8), (8, 7), (8, 6), (4, 1), (8, 1), (64, 4)];
+        assert_eq!(machines.map(|(cores, shards)| default_threads(cores, shards)), [0, 0, 0, 0, 0, 2, 2, 4, 8]);
     }
 }

@@ -18,8 +18,14 @@ fn the_next_server_can_listen_at_once() {
     Node::init(&config).unwrap();
     let machines = Arc::new(|_| Ok(Some(Box::new(Machine::new(1 << 20)) as Box<dyn StateMachine>)));
     let node = Node::start(config, Options { machines: Some(machines), ..Options::default() }).unwrap();
-    let settings =
-        Settings { listen, nodes: BTreeMap::from([(1, listen)]), groups: 1, forwards: false, clients_max: 1 };
+    let settings = Settings {
+        listen,
+        nodes: BTreeMap::from([(1, listen)]),
+        groups: 1,
+        forwards: false,
+        clients_max: 1,
+        threads: None,
+    };
     for _ in 0..100 {
         assert_eq!(Server::start(node.handle(), settings.clone()).unwrap().address(), listen);
     }

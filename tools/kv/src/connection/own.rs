@@ -110,7 +110,7 @@ pub(super) fn is_at_once(name: &[u8]) -> bool {
 
 /// Whether a command waits for groups or other nodes.
 pub(super) fn waits(name: &[u8]) -> bool {
-    ["watch", crate::others::NAME].iter().any(|own| is(name, own))
+    ["watch", "cluster", crate::others::NAME].iter().any(|own| is(name, own))
 }
 
 /// Whether a command must know which group has which keys.

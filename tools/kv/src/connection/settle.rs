@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use smallvec::SmallVec;
-use synod::{Entries, ExecutedBatch, GroupId, Pending, ProposeError, ReadError, Rejection};
-use tokio::task::block_in_place;
-use tokio::time::sleep;
+use synod::{Entries, ExecutedBatch, GroupId, Pending, ProposeError, Rejection};
 
 use super::{Connection, LOCKED_PAUSE, OUT_BYTES_MAX, READ_PATIENCE};
 use crate::command::Error;
@@ -17,6 +15,7 @@ use crate::others::unknown;
 use crate::reads;
 use crate::reply::Reply;
 use crate::server::Shared;
+use crate::stream::Stream;
 
 /// The longest entry: a little less than the log takes.
 const ENTRY_BYTES_MAX: usize = 63 << 20;
@@ -91,7 +90,10 @@ impl Writes {
     /// All of it, each with its outcome.
     async fn settle(&mut self) -> SmallVec<[(Batch, Written); 1]> {
         // Only the last batch may wait for other clients: a later one would overtake it.
-        let gathered = self.open.as_ref().and_then(|of| self.shared.gather.write(of.group, &of.entries, of.bytes));
+        let gathered = match &self.open {
+            Some(of) => self.shared.gather.write(of.group, &of.entries, of.bytes, self.shared.writers_wanted()).await,
+            None => None,
+        };
         if gathered.is_none() {
             self.send();
         }
@@ -99,21 +101,19 @@ impl Writes {
         for (batch, outcome) in std::mem::take(&mut self.sent) {
             told.push((batch, outcome.await.map(|done| done.answers)));
         }
-        if let Some((batch, written)) = self.open.take().zip(gathered) {
-            told.push((batch, written.await.unwrap_or(Err(ProposeError::Unknown))));
-        }
+        told.extend(self.open.take().zip(gathered));
         told
     }
 }
 
 impl Connection {
     /// Answers everything that was asked so far.
-    pub(super) async fn settle(&mut self) {
+    pub(super) async fn settle(&mut self, stream: &mut impl Stream) {
         if !self.writes.is_empty() {
             self.settle_writes().await;
         }
         if !self.reads.is_empty() {
-            self.settle_reads().await;
+            self.settle_reads(stream).await;
         }
     }
 
@@ -172,9 +172,10 @@ impl Connection {
                     self.reply(&Reply::Error(if is_unknown { unknown(error) } else { error.clone() }));
                 }
                 told if is_last && self.is_tried_again(told.as_ref().err()) => {
-                    match block_in_place(|| {
-                        self.others.execute_after(&self.shared, slot, group, &entry, told.as_ref().err())
-                    }) {
+                    let again = move |client: &mut Self| {
+                        client.others.execute_after(&client.shared, slot, group, &entry, told.as_ref().err())
+                    };
+                    match self.aside(again).await {
                         Ok(answer) => self.out.extend_from_slice(&answer),
                         Err(error) => {
                             self.reply(&Reply::Error(error.clone()));
@@ -208,7 +209,7 @@ impl Connection {
     }
 
     /// Answers reads. Their replies are made a few at a time, as each may be long.
-    async fn settle_reads(&mut self) {
+    async fn settle_reads(&mut self, stream: &mut impl Stream) {
         let mut reads = std::mem::take(&mut self.reads);
         let protocol = self.protocol;
         let mut since = Instant::now();
@@ -218,8 +219,7 @@ impl Connection {
                 let read = move |machine: &Machine| reads::execute(machine, vec![(reads, protocol)]).remove(0);
                 self.shared.handle.query(self.reads_from, self.consistency(), READ_PATIENCE, read).await
             } else {
-                let told = self.shared.gather.read(self.reads_from, reads, protocol).await;
-                told.unwrap_or(Err(ReadError::Stopping))
+                self.shared.gather.read(self.reads_from, reads, protocol).await
             };
             match told {
                 Ok((answers, rest)) => {
@@ -228,12 +228,12 @@ impl Connection {
                     if reads.len() < count {
                         since = Instant::now();
                     } else if since.elapsed() < READ_PATIENCE {
-                        sleep(LOCKED_PAUSE).await;
+                        self.shared.waits.sleep(LOCKED_PAUSE).await;
                     } else {
                         reads.skip(1);
                         self.reply(&Reply::Error("TRYAGAIN a transaction has locked the key".into()));
                     }
-                    if self.out.len() > OUT_BYTES_MAX && self.send().await.is_err() {
+                    if self.out.len() > OUT_BYTES_MAX && self.send(stream).await.is_err() {
                         self.ends = true;
                         return;
                     }

@@ -192,7 +192,10 @@ fn transactions_span_groups_and_lose_nothing_when_their_server_dies() {
 
 #[test]
 fn a_client_gets_its_replies_in_order_and_transactions_as_a_whole() {
-    let cluster = Cluster::start(1, 1);
+    [0, 1].map(Cluster::alone).iter().for_each(ask_in_order);
+}
+
+fn ask_in_order(cluster: &Cluster) {
     assert_eq!(cluster.ask("set a 1"), "+OK");
     let mut client = Client::connect(cluster.clients[&1]).unwrap();
     // Each command sees those before it, although all are sent at once.
@@ -230,7 +233,10 @@ fn a_client_gets_its_replies_in_order_and_transactions_as_a_whole() {
 
 #[test]
 fn a_bad_client_harms_only_itself() {
-    let cluster = Cluster::start(1, 1);
+    [0, 1].map(Cluster::alone).iter().for_each(misbehave);
+}
+
+fn misbehave(cluster: &Cluster) {
     assert_eq!(cluster.ask("set a 1"), "+OK");
     for (sent, reply) in [
         ("*1\r\n$9223372036854775808\r\n", "-ERR Protocol error: invalid bulk length"),
@@ -250,6 +256,38 @@ fn a_bad_client_harms_only_itself() {
     let mut clients: Vec<Client> = (0..CLIENTS_MAX).map(one).collect();
     assert_eq!(Client::connect(cluster.clients[&1]).unwrap().told(), "-ERR max number of clients reached");
     assert_eq!(clients[CLIENTS_MAX - 1].ask("get a"), "1");
+}
+
+#[test]
+fn writes_that_go_together_get_their_own_replies() {
+    for cluster in [0, 2].map(Cluster::alone) {
+        assert_eq!([cluster.ask("set a 1"), cluster.ask("set b 1")], ["+OK"; 2]);
+        let mut clients: Vec<_> = (0..CLIENTS_MAX - 2).map(|_| Client::connect(cluster.clients[&1]).unwrap()).collect();
+        for round in 1..=50 {
+            // `a` and `b` are in different groups, and every other client is on the other shard.
+            for (number, client) in clients.iter_mut().enumerate() {
+                client.send(&format!("incrby {{{}}}{number} {number}\r\n", ["a", "a", "b"][number % 3]));
+            }
+            for (number, client) in clients.iter_mut().enumerate() {
+                assert_eq!(client.told(), format!(":{}", round * number));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_server_that_is_dropped_ends_its_connections() {
+    for threads in [0, 1] {
+        let mut cluster = Cluster::stopped(1, 1, false);
+        cluster.threads.insert(1, threads);
+        let node = cluster.start_node(1);
+        let server = cluster.serve(&node, 1, cluster.clients[&1]);
+        let mut client = Client::connect(server.address()).unwrap();
+        assert!(client.ask("cluster slots").starts_with(":0 :16383"), "this waits for the shard");
+        drop(server);
+        client.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+        assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
+    }
 }
 
 #[test]

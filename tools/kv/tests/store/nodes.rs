@@ -19,6 +19,8 @@ pub(crate) struct Cluster {
     pub(crate) clients: BTreeMap<u64, SocketAddr>,
     running: BTreeMap<u64, (Server, Node)>,
     forwards: bool,
+    /// Those of each node's server. Whatever the machine is, some nodes have one, and others serve on their shards.
+    pub(crate) threads: BTreeMap<u64, usize>,
     _dir: tempfile::TempDir,
 }
 
@@ -33,8 +35,20 @@ impl Cluster {
         cluster
     }
 
+    /// One node with two shards and two groups, whose server has so many threads.
+    pub(crate) fn alone(threads: usize) -> Self {
+        let mut cluster = Self::stopped_with(1, 2, false, 2);
+        cluster.threads.insert(1, threads);
+        cluster.run(1);
+        cluster
+    }
+
     /// New nodes, none of which runs.
     pub(crate) fn stopped(nodes: u64, groups: u64, forwards: bool) -> Self {
+        Self::stopped_with(nodes, groups, forwards, 1)
+    }
+
+    fn stopped_with(nodes: u64, groups: u64, forwards: bool, shards: usize) -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let addresses = free_addresses(2 * nodes as usize);
         let (own, clients) = addresses.split_at(nodes as usize);
@@ -42,12 +56,14 @@ impl Cluster {
         let config = |node: u64| {
             let mut config = Config::new(0x5eed, node, dir.path().join(format!("node-{node}")), members.clone());
             (config.groups, config.segment_mib, config.retain_mib, config.wal_mib_max) = (groups, 4, 8, 64);
+            (config.shards, config.pin) = (shards, Some(false));
             config
         };
         let configs: Vec<Config> = (1..=nodes).map(config).collect();
         configs.iter().for_each(|config| Node::init(config).unwrap());
         let clients = (1..).zip(clients.iter().copied()).collect();
-        Self { configs, clients, running: BTreeMap::new(), forwards, _dir: dir }
+        let threads = (1..=nodes).map(|node| (node, usize::from(node % 2 == 0))).collect();
+        Self { configs, clients, running: BTreeMap::new(), forwards, threads, _dir: dir }
     }
 
     pub(crate) fn run(&mut self, node: u64) {
@@ -63,8 +79,14 @@ impl Cluster {
     }
 
     pub(crate) fn serve(&self, node: &Node, groups: u64, listen: SocketAddr) -> Server {
-        let settings =
-            Settings { listen, nodes: self.clients.clone(), groups, forwards: self.forwards, clients_max: CLIENTS_MAX };
+        let settings = Settings {
+            listen,
+            nodes: self.clients.clone(),
+            groups,
+            forwards: self.forwards,
+            clients_max: CLIENTS_MAX,
+            threads: Some(self.threads[&node.handle().node()]),
+        };
         Server::start(node.handle(), settings).unwrap()
     }
 
