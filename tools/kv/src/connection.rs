@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use synod::{Consistency, GroupId};
+use tokio::task::yield_now;
 
 use crate::across::{self, Plan};
 use crate::command::{self, Command, Error};
@@ -31,6 +32,9 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub(crate) const OUT_BYTES_MAX: usize = 1 << 20;
 /// How many commands of a client are on their way at a time.
 const PENDING_MAX: usize = 1024;
+/// For how long the commands of a pipeline may keep a thread, and after how many of them the clock is read.
+const TIME_SLICE: Duration = Duration::from_micros(200);
+const CLOCK_EVERY: u32 = 8;
 /// How long a client may take nothing of its replies.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The most that a transaction may hold.
@@ -47,6 +51,29 @@ struct Transaction {
     bytes: usize,
     /// One of them was refused.
     is_broken: bool,
+}
+
+/// Shares a thread: one read may bring thousands of commands that wait for nothing, and a shard must answer its peers meanwhile.
+#[derive(Default)]
+struct TimeSlice {
+    commands: u32,
+    since: Option<Instant>,
+}
+
+impl TimeSlice {
+    /// Counts a command, and says whether it is time to let other tasks run.
+    fn is_over(&mut self, now: impl FnOnce() -> Instant) -> bool {
+        self.commands += 1;
+        if !self.commands.is_multiple_of(CLOCK_EVERY) {
+            return false;
+        }
+        let now = now();
+        let is_over = now - *self.since.get_or_insert(now) > TIME_SLICE;
+        if is_over {
+            self.since = None;
+        }
+        is_over
+    }
 }
 
 /// What the server knows about a client.
@@ -103,6 +130,7 @@ impl Connection {
             }
             requests.push(&buffer[..read]);
             self.waits_since = None;
+            let mut slice = TimeSlice::default();
             while !self.ends {
                 match requests.next() {
                     Ok(Some(words)) if words.is_empty() => {}
@@ -119,6 +147,9 @@ impl Connection {
                 }
                 if self.out.len() > OUT_BYTES_MAX {
                     self.send(stream).await?;
+                }
+                if slice.is_over(Instant::now) {
+                    yield_now().await;
                 }
             }
             self.settle(stream).await;
@@ -341,5 +372,20 @@ impl Connection {
         // The client need not wait for the rest.
         self.ends |= self.send(stream).await.is_err();
         self.aside(move |client| across::do_chores(&client.shared, &mut client.others, chores)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pipeline_that_takes_long_gives_way() {
+        let begin = Instant::now();
+        let yields = |each: Duration| {
+            let mut slice = TimeSlice::default();
+            (0..160).filter(|command| slice.is_over(|| begin + each * *command)).count()
+        };
+        assert_eq!((yields(Duration::from_micros(1)), yields(TIME_SLICE)), (0, 10));
     }
 }
