@@ -44,7 +44,11 @@ fn metrics_count_what_happened_in_few_series() {
 
     let metrics = cluster.nodes[0].as_ref().unwrap().group_metrics();
     for family in metrics.families().iter().chain(&metrics.group_families()) {
-        assert!(include_str!("../../docs/monitoring.md").contains(family.name), "{} is not on the page", family.name);
+        assert!(
+            include_str!("../../../docs/monitoring.md").contains(family.name),
+            "{} is not on the page",
+            family.name
+        );
     }
 }
 

@@ -11,7 +11,6 @@ use std::fmt::Debug;
 use synod_sim::disk::{CrashChoice, Dice, History, OpKind, Outcome, Prefix, SimDisk, SimLog, Step, Subset};
 use synod_wal::DiskDone;
 
-#[path = "wal_crash/script.rs"]
 mod script;
 
 use script::{Done, append, config, run, start};

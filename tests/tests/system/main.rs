@@ -1,0 +1,32 @@
+//! Tests across crates. They are one program, which links once and overlaps the waits of all tests.
+
+mod answers;
+mod chaos;
+mod checkers;
+mod checkpoints;
+mod cluster;
+mod events;
+mod groups;
+mod growth;
+mod hostile;
+mod lane;
+mod lane_hostile;
+mod large;
+mod leadership;
+mod limits;
+mod log_store;
+mod model;
+mod monitoring;
+mod moving;
+mod quorums;
+mod repair;
+mod router;
+mod schedules;
+mod shard_streams;
+mod shards;
+mod simulator;
+mod tls;
+mod transport;
+mod wal_crash;
+mod wal_recycling;
+mod wal_rot;
