@@ -860,7 +860,8 @@ impl Driver {
                     reply: Box::new(move |layout| reply(LogReply::Layout { layout })),
                 }
             }
-            LogRequest::Logs { .. } | LogRequest::Readers { .. } => {
+            // The shard answers all others itself.
+            _ => {
                 let reply = tell.clone();
                 let reply = Box::new(move |told: Result<_, ReadError>| {
                     reply(told.unwrap_or_else(|error| LogReply::Failed { text: error.to_string() }));
