@@ -102,7 +102,7 @@ fn kept_of<R: Read>(mut decoder: Decoder<R>) -> Result<Kept, FormatError> {
 }
 
 impl Store {
-    /// The store of a shard in this cluster. Files that a crash left incomplete are deleted.
+    /// The store of a shard in this cluster. Files that a crash left incomplete are deleted, the others made durable.
     ///
     /// # Errors
     /// When the directory cannot be read or written.
@@ -112,6 +112,9 @@ impl Store {
                 files.remove(&name)?;
             }
         }
+        // A process that was killed may have named a checkpoint without syncing the name. The log will be trimmed up to it, and
+        // older checkpoints deleted.
+        files.sync_names()?;
         Self::look(files, cluster)
     }
 

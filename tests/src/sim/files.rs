@@ -235,3 +235,26 @@ impl Files for SimFiles {
         Box::new(self.clone())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use synod::Config;
+    use synod::simulation::SimStore;
+
+    use super::*;
+    use crate::shards::member;
+
+    #[test]
+    fn a_checkpoint_that_a_start_has_found_survives_a_power_cut() {
+        let name = format!("{:032x}-{:016x}.checkpoint", 7, 1);
+        for seed in 1..=16 {
+            let (mut files, mut dice) = (SimFiles::default(), Dice::new(seed));
+            // The process is killed before it syncs the name.
+            files.create(&name).and_then(|()| files.sync(&name)).unwrap();
+            files.end(false, &mut dice);
+            SimStore::open(&Config::new(7, 1, "", vec![member(1)]), files.again()).unwrap();
+            files.end(true, &mut dice);
+            assert_eq!(files.list().unwrap(), [name.as_str()], "seed {seed}");
+        }
+    }
+}
