@@ -5,7 +5,7 @@
 
 use std::{
     fs::{File, OpenOptions},
-    io,
+    io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
@@ -19,7 +19,7 @@ use crate::{
     disk::DiskConfig,
     ops::DiskError,
     recover::SegmentSource,
-    segment::{SegmentHeader, held_bytes, segment_generation, segment_name},
+    segment::{SEGMENT_BYTES_MIN, SegmentHeader, held_bytes, segment_generation, segment_name},
 };
 
 /// Suffix of a file that is still being created.
@@ -144,17 +144,36 @@ impl SegmentFiles {
     /// Frees the rest of a segment that ended at `bytes`, if another frame would have gone there. Nothing depends on
     /// it: if it fails, or a crash comes first, the file is only larger than it needs to be.
     pub(crate) fn shorten(&self, generation: u64, bytes: u64) {
-        let shorten = || {
-            let file = File::options().write(true).open(self.path(generation))?;
-            let size = file.metadata()?.len();
-            if held_bytes(size, bytes) < size { file.set_len(bytes) } else { Ok(()) }
-        };
-        match shorten() {
+        match self.try_shorten(generation, bytes) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(file = self.file(generation), %error, "the empty rest of an old segment stays");
             }
             _ => {}
         }
+    }
+
+    /// The file must keep the size that its header states: release bb8ef8d takes a shorter one for damage, and sets the
+    /// whole log aside. So it is replaced by a smaller segment with the same frames, as is a file that 3b0b169 truncated.
+    fn try_shorten(&self, generation: u64, bytes: u64) -> io::Result<()> {
+        let file = File::options().read(true).write(true).open(self.path(generation))?;
+        let mut page = [0; PAGE_BYTES];
+        file.read_exact_at(&mut page, 0)?;
+        let header = SegmentHeader::decode(&page).map_err(io::Error::other)?;
+        let (full, wanted) = (header.segment_bytes, bytes.max(SEGMENT_BYTES_MIN));
+        if held_bytes(full, bytes) == full || full <= wanted || file.metadata()?.len() < bytes {
+            return Ok(());
+        }
+        let unfinished = self.unfinished_path(generation);
+        if let Err(error) = copy_frames(&file, bytes, &SegmentHeader { segment_bytes: wanted, ..header }, &unfinished) {
+            tracing::debug!(file = self.file(generation), %error, "an old segment cannot be copied: it is made sparse");
+            let _ = std::fs::remove_file(&unfinished);
+            // This needs no room, which is what a full disk lacks.
+            file.set_len(bytes)?;
+            file.set_len(full)?;
+            return file.sync_all();
+        }
+        std::fs::rename(&unfinished, self.path(generation))?;
+        sync_directory(&self.directory)
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -233,6 +252,18 @@ impl SegmentFiles {
         let flags = if self.direct { direct_flag() } else { 0 };
         OpenOptions::new().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
     }
+}
+
+/// Durably writes a segment with this header, and with the frames of `source`, which end at `bytes`.
+fn copy_frames(mut source: &File, bytes: u64, header: &SegmentHeader, target: &Path) -> io::Result<()> {
+    let mut copy = File::create(target)?;
+    copy.write_all(&header.encode())?;
+    let frames = bytes - source.seek(SeekFrom::Start(PAGE_BYTES as u64))?;
+    if io::copy(&mut source.take(frames), &mut copy)? < frames {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    copy.set_len(header.segment_bytes)?;
+    copy.sync_all()
 }
 
 fn direct_flag() -> i32 {

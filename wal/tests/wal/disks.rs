@@ -160,8 +160,40 @@ fn starts_give_back_what_they_leave_empty() {
         assert_eq!(segments.iter().map(|segment| bytes(segment.generation)).sum::<u64>(), held);
         assert!(segments.len() == 10 && held < 3 * SEGMENT_BYTES, "{held} bytes in {} segments", segments.len());
         let (recovery, seen) = recovered(directory);
+        // Release bb8ef8d takes any other size for damage.
+        assert!(recovery.segments.iter().all(|segment| bytes(segment.generation) == segment.segment_bytes));
         assert_eq!((recovery.verdict, seen.len()), (Verdict::Clean, 20));
     });
+}
+
+#[test]
+fn a_truncated_segment_gets_the_size_of_its_header_even_if_it_cannot_be_copied() {
+    for can_copy in [true, false] {
+        with_each_disk(|open, directory| {
+            let mut log = RealLog::open(open, directory, SyncMode::Durable);
+            log.append_all(&bodies(2));
+            drop(log);
+            let (file, used) = (directory.join(segment_name(1)), recovered(directory).0.segments[0].bytes_used);
+            let as_written = fs::read(&file).unwrap();
+            let mut log = RealLog::open(open, directory, SyncMode::Durable);
+            let obstacle = file.with_extension("seg.tmp");
+            if !can_copy {
+                fs::create_dir(&obstacle).unwrap();
+            }
+            // As release 3b0b169 leaves it.
+            fs::write(&file, &as_written[..used as usize]).unwrap();
+            log.append_all(&bodies(2));
+            let is_whole = || fs::metadata(&file).unwrap().len() == recovered(directory).0.segments[0].segment_bytes;
+            let end = std::time::Instant::now() + std::time::Duration::from_secs(60);
+            while !is_whole() {
+                assert!(std::time::Instant::now() < end, "the file stays truncated");
+                std::thread::sleep(std::time::Duration::from_millis(5));
+            }
+            drop(log);
+            assert_eq!(fs::metadata(&file).unwrap().len(), if can_copy { used } else { SEGMENT_BYTES });
+            assert_eq!(recovered(directory).1.len(), 4);
+        });
+    }
 }
 
 #[test]
