@@ -5,6 +5,7 @@ pub(crate) mod apply;
 pub(crate) mod compact;
 pub(crate) mod configuration;
 pub(crate) mod directory;
+pub(crate) mod formats;
 pub(crate) mod indexes;
 pub(crate) mod kept;
 pub(crate) mod large;

@@ -154,6 +154,11 @@ impl<'a> Batch<'a> {
         if last == bytes.len() { Ok(batch) } else { Err(MalformedBatch) }
     }
 
+    /// The batch of the two [parts](Entries::parts) of a body.
+    pub(crate) fn of_parts(head: &'a [u8], bytes: &'a [u8]) -> Self {
+        Self { ends: &head[4..], bytes }
+    }
+
     /// A batch of one entry, whose length is in `end`.
     pub(crate) fn of_one(end: &'a [u8; 4], entry: &'a [u8]) -> Self {
         debug_assert!(u32::from_le_bytes(*end) as usize == entry.len());

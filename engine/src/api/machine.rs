@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::api::answers::Answers;
 use crate::api::batch::Batch;
+use crate::api::formats::{Format, Formats};
 use crate::api::outcome::GroupId;
 
 /// Why a state machine cannot go on.
@@ -136,6 +137,23 @@ pub trait StateMachine: std::any::Any + Send {
     /// Whether this machine accepts a batch whose first entries it holds already.
     fn skips_what_it_holds(&self) -> bool {
         false
+    }
+
+    /// The formats of entries and checkpoints that this machine reads and an earlier version of the program does not. Asked
+    /// when the group is created or recovered.
+    ///
+    /// A node records a format in its data directory before it first stores something in that format. It refuses to start
+    /// with a machine that has a lower version of a recorded format, and so do releases of Synod from before this method. Until
+    /// then, the node can go back to the earlier program. Nodes that still *run* the earlier program are not protected: propose
+    /// new entries only once all nodes can apply them.
+    fn formats(&self) -> Formats {
+        Formats::default()
+    }
+
+    /// The [formats](StateMachine::formats) that a checkpoint of the current state needs. Asked before each
+    /// [`StateMachine::checkpoint`] and after each [`StateMachine::restore`].
+    fn formats_of_state(&self) -> Vec<Format> {
+        Vec::new()
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
 
 use crate::api::batch::{Batch, Entries};
+use crate::api::formats::{Format, Formats};
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 /// Bytes of the number before an entry.
@@ -233,6 +234,16 @@ impl StateMachine for Router {
 
     fn skips_what_it_holds(&self) -> bool {
         true
+    }
+
+    fn formats(&self) -> Formats {
+        self.machines.iter().fold(Formats::default(), |all, (number, routed)| {
+            all.with_nested(number.to_le_bytes(), routed.machine.formats())
+        })
+    }
+
+    fn formats_of_state(&self) -> Vec<Format> {
+        self.machines.values().flat_map(|routed| routed.machine.formats_of_state()).collect()
     }
 }
 

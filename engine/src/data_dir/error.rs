@@ -82,7 +82,10 @@ pub enum DirectoryError {
     )]
     IntroducedDamaged(PathBuf),
     /// One of its own files was written by another release.
-    #[error("{0} has the format of another release: run the release that wrote it, or make the cluster anew")]
+    #[error(
+        "{0} has the format of another release: run the release that wrote it (`synod meta show` lists the formats that a \
+         directory uses). Nothing was changed"
+    )]
     Format(PathBuf),
     /// It was repaired: its groups continue elsewhere.
     #[error(

@@ -10,11 +10,13 @@
 //! The logs for one number of shards are an *era*. Changing the number begins a new era ([`crate::start::reshard`]): its logs
 //! have new ids, but the groups in them remain the replicas that they were.
 
+mod formats;
+
 use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use rkyv::rancor::Failure;
@@ -24,6 +26,7 @@ use rustix::fs::{FlockOperation, flock};
 use synod_core::{ReplicaId, Slot};
 use synod_transport::hello::ReplicaRule;
 
+use crate::api::formats::Format;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::{self, Away, Names, ShardMap};
 use crate::config::Config;
@@ -32,9 +35,12 @@ use crate::data_dir::peers;
 use crate::data_dir::sealed::{self, Broken};
 use crate::random::random_u128;
 use crate::state::directory::Birth;
+pub(crate) use formats::FormatsInUse;
 
 const MAGIC: [u8; 8] = *b"SYNODMET";
 pub(crate) const FORMAT: u32 = 8;
+/// [`FORMAT`] followed by [`FormatsInUse`]. Only written once a format is in use.
+pub(crate) const FORMAT_MARKED: u32 = 9;
 const META: &str = "meta";
 const LOCK: &str = "lock";
 const REPAIRED: &str = "repaired";
@@ -72,6 +78,9 @@ pub(crate) struct MetaV8 {
     pub(crate) replacement: bool,
     /// Groups that were moved between shards while the node ran, and where they are now.
     pub(crate) moved: Vec<MovedGroup>,
+    /// Stored beside the other fields, in [`FORMAT_MARKED`].
+    #[rkyv(with = rkyv::with::Skip)]
+    pub(crate) formats: FormatsInUse,
 }
 
 /// A group that was moved to another shard, or back.
@@ -211,6 +220,7 @@ impl MetaV8 {
                     replica: 7,
                 },
             ],
+            formats: FormatsInUse::default(),
         }
     }
 
@@ -239,7 +249,13 @@ impl MetaV8 {
             past: Vec::new(),
             replacement,
             moved: Vec::new(),
+            formats: FormatsInUse::default(),
         }
+    }
+
+    /// The version of the file that holds it.
+    pub(crate) fn file_format(&self) -> u32 {
+        if self.formats.is_empty() { FORMAT } else { FORMAT_MARKED }
     }
 
     /// The rules for which replica each group is.
@@ -279,6 +295,20 @@ impl MetaV8 {
         Self { era: self.era + 1, logs, past, moved, ..self.clone() }
     }
 
+    /// Whether a shard's log has replaced one that was set aside.
+    pub(crate) fn is_anew(&self, shard: usize) -> bool {
+        self.renewed.iter().any(|renewed| renewed.replica == self.logs[shard].log)
+    }
+
+    /// Makes a log that was set aside the shard's log again. Its groups are the replica `renewed`, if that is given, and
+    /// otherwise those that they were before the shard's first renewal.
+    pub(crate) fn undo_renewal(&mut self, shard: usize, log: u128, renewed: Option<u128>) {
+        self.logs[shard] = LogIds::new(log);
+        let (shards, shard) = (self.logs.len() as u32, shard as u32);
+        self.renewed.retain(|old| (old.shards, old.shard) != (shards, shard));
+        self.renewed.extend(renewed.map(|replica| Renewed { shards, shard, replica }));
+    }
+
     /// The home shard of a group when there are `shards` shards.
     fn home_shard(&self, moved: &MovedGroup, shards: usize) -> u32 {
         let home = if moved.made.is_some() { moved.group % self.first.len() as u64 } else { moved.group };
@@ -293,6 +323,13 @@ impl MetaV8 {
     /// The groups that are not at home, and where they are.
     pub(crate) fn places(&self, config: &Config) -> Vec<(GroupId, Away)> {
         places(&self.moved, config)
+    }
+
+    /// Fails if the directory at `path` uses a format of a later release.
+    fn check_formats(&self, path: &Path) -> Result<(), DirectoryError> {
+        let Some(reason) = self.formats.refusal_by_engine(path) else { return Ok(()) };
+        tracing::error!("{reason}");
+        Err(DirectoryError::Format(path.join(META)))
     }
 
     /// Fails unless the directory at `path` is the one that the config means; `shards` is checked if given.
@@ -360,7 +397,30 @@ pub(crate) struct DirectoryLock {
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
-    meta: Mutex<MetaV8>,
+    meta: Arc<Mutex<MetaV8>>,
+}
+
+/// Records formats in a directory that is in use, from any thread.
+#[derive(Clone, Debug)]
+pub(crate) struct Marker {
+    path: PathBuf,
+    meta: Arc<Mutex<MetaV8>>,
+}
+
+impl Marker {
+    /// Durably records that the directory uses a format. Call it before anything is written in that format.
+    pub(crate) fn require(&self, format: Format) -> Result<(), DirectoryError> {
+        let mut meta = self.meta.lock().expect("no holder panics");
+        if meta.formats.contains(format) {
+            return Ok(());
+        }
+        let mut next = meta.clone();
+        next.formats.insert(format.name(), format.version());
+        write_meta(&self.path, &next)?;
+        *meta = next;
+        tracing::warn!(%format, "the data directory now uses a new format: this node cannot be rolled back to a version without it");
+        Ok(())
+    }
 }
 
 impl Directory {
@@ -392,6 +452,7 @@ impl Directory {
         let lock = take_lock(path, lock.map_err(io_error(&lock_path))?)?;
         refuse_repaired(path)?;
         let mut meta = read_meta(path)?;
+        meta.check_formats(path)?;
         meta.check_owner(path, (cluster, Some(node), None))?;
         meta.check_groups(path, groups)?;
         if meta.phase_2 != phase_2 {
@@ -413,7 +474,7 @@ impl Directory {
                 RENEWAL[1..].iter().try_for_each(|step| step(path, &mut meta, shard))?;
             }
         }
-        let directory = Self { path: path.to_owned(), meta: Mutex::new(meta) };
+        let directory = Self { path: path.to_owned(), meta: Arc::new(Mutex::new(meta)) };
         directory.remove_other_eras();
         Ok((directory, lock))
     }
@@ -424,6 +485,10 @@ impl Directory {
         if let Err(error) = remove_other_eras(&self.path, self.meta().era) {
             tracing::warn!(%error, "what is left of another number of shards cannot be deleted");
         }
+    }
+
+    pub(crate) fn marker(&self) -> Marker {
+        Marker { path: self.path.clone(), meta: Arc::clone(&self.meta) }
     }
 
     /// The directory's path.
@@ -501,8 +566,7 @@ impl Directory {
 
     /// Whether a shard's log was begun anew, and so has nothing of an earlier era.
     pub(crate) fn is_anew(&self, shard: usize) -> bool {
-        let meta = self.meta();
-        meta.renewed.iter().any(|renewed| renewed.replica == meta.logs[shard].log)
+        self.meta().is_anew(shard)
     }
 
     /// Whether a shard's log may be a founder.
@@ -578,6 +642,7 @@ pub(crate) fn look_into(
     };
     refuse_repaired(path)?;
     let meta = read_meta(path)?;
+    meta.check_formats(path)?;
     meta.check_owner(path, (cluster, node, node.map(|_| shards)))?;
     meta.check_groups(path, groups)?;
     if meta.logs.iter().any(|log| log.aside != 0) {
@@ -641,7 +706,7 @@ const RENEWAL: [RenewalStep; 4] = [
     |path, meta, shard| {
         let logs = era_dir(path, meta.era);
         let log = log_dir(&logs, shard);
-        let aside = path.join(format!("shard-{shard}.damaged-{:016x}", meta.logs[shard].aside as u64));
+        let aside = aside_dir(path, shard, meta.logs[shard].aside);
         if log.try_exists().map_err(io_error(&log))? {
             fs::rename(&log, &aside).map_err(io_error(&aside))?;
         }
@@ -710,6 +775,28 @@ pub(crate) fn log_dir(path: &Path, shard: usize) -> PathBuf {
     path.join(format!("shard-{shard}"))
 }
 
+/// Where a shard's log is once it is set aside, within the node's directory.
+pub(crate) fn aside_dir(path: &Path, shard: usize, log: u128) -> PathBuf {
+    path.join(format!("{}{:016x}", aside_prefix(shard), log as u64))
+}
+
+/// All logs of a shard that are set aside.
+pub(crate) fn aside_dirs(path: &Path, shard: usize) -> io::Result<Vec<PathBuf>> {
+    let mut dirs = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(&aside_prefix(shard)) && entry.path().is_dir() {
+            dirs.push(entry.path());
+        }
+    }
+    dirs.sort();
+    Ok(dirs)
+}
+
+fn aside_prefix(shard: usize) -> String {
+    format!("shard-{shard}.damaged-")
+}
+
 fn opened_file(path: &Path, shard: usize) -> PathBuf {
     path.join(format!("shard-{shard}.opened"))
 }
@@ -757,14 +844,31 @@ fn read_meta(path: &Path) -> Result<MetaV8, DirectoryError> {
     decode_meta(&bytes).map_err(|broken| DirectoryError::broken(file, broken))
 }
 
+/// The archive of [`FORMAT_MARKED`].
+#[derive(Archive, Serialize, Deserialize)]
+struct MetaV9 {
+    meta: MetaV8,
+    formats: FormatsInUse,
+}
+
 pub(crate) fn decode_meta(bytes: &[u8]) -> Result<MetaV8, Broken> {
-    let archive = sealed::unseal(MAGIC, FORMAT, bytes)?;
-    rkyv::from_bytes::<MetaV8, Failure>(&archive).map_err(|_| Broken::Damaged)
+    match sealed::unseal(MAGIC, FORMAT, bytes) {
+        Err(Broken::Format) => {
+            let archive = sealed::unseal(MAGIC, FORMAT_MARKED, bytes)?;
+            let MetaV9 { meta, formats } = rkyv::from_bytes::<_, Failure>(&archive).map_err(|_| Broken::Damaged)?;
+            Ok(MetaV8 { formats, ..meta })
+        }
+        archive => rkyv::from_bytes::<MetaV8, Failure>(&archive?).map_err(|_| Broken::Damaged),
+    }
 }
 
 pub(crate) fn encode_meta(meta: &MetaV8) -> Vec<u8> {
-    let archive = rkyv::to_bytes::<Failure>(meta).expect("plain numbers always have an archive");
-    sealed::seal(MAGIC, FORMAT, &archive)
+    let archive = if meta.formats.is_empty() {
+        rkyv::to_bytes::<Failure>(meta)
+    } else {
+        rkyv::to_bytes::<Failure>(&MetaV9 { meta: meta.clone(), formats: meta.formats.clone() })
+    };
+    sealed::seal(MAGIC, meta.file_format(), &archive.expect("plain numbers always have an archive"))
 }
 
 pub(crate) fn write_meta(path: &Path, meta: &MetaV8) -> Result<(), DirectoryError> {

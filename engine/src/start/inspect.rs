@@ -93,7 +93,7 @@ impl Inspector {
             ("cluster", format!("{:032x}", meta.cluster)),
             ("node", meta.node.to_string()),
             ("running", self.is_running.to_string()),
-            ("format", meta::FORMAT.to_string()),
+            ("format", meta.file_format().to_string()),
             ("incarnation", format!("{:032x}", meta.incarnation)),
             ("starts", meta.boot.to_string()),
             ("groups", meta.groups.to_string()),
@@ -110,6 +110,7 @@ impl Inspector {
         facts.extend(
             meta.moved.iter().map(|moved| ("moved", format!("group {} to shard {}", moved.group, moved.shard))),
         );
+        facts.extend(meta.formats.iter().map(|(name, version)| ("uses", format!("{name} version {version}"))));
         facts
     }
 

@@ -11,6 +11,8 @@
 //! record and checkpoint, either directly or as part of the groups' uids, so nothing from one history is ever mistaken for
 //! part of the other.
 //!
+//! [`SetAsideLogs`] handles another case, without loss: intact logs that an earlier release has set aside.
+//!
 //! Invariants:
 //! - `examine` does not change the directories it looks at, and no one else uses them meanwhile.
 //! - The new directory belongs to a node only once it has its `meta` file, which is written last, by one rename. Before that
@@ -19,6 +21,7 @@
 mod copy;
 mod plan;
 pub(crate) mod record;
+mod set_aside;
 mod survey;
 
 use std::collections::btree_map::Entry;
@@ -44,6 +47,7 @@ use crate::state::payload::Payload;
 pub(crate) use copy::ShardWriter;
 use plan::{Evidence, Plan, plan};
 use record::quoted;
+pub use set_aside::{SetAsideFinding, SetAsideLogs};
 use survey::{Subject, Survivor};
 
 /// Marks a directory that a repair is creating, and says from which one.
@@ -203,8 +207,11 @@ impl Repair {
             )));
         }
         let config = Config { first_shards: Some(first_shards), ..config.clone() };
-        let meta =
+        let mut meta =
             MetaV8::draw(0, config.node, (config.shards, first_shards), (config.groups, config.phase_2), (false, true));
+        for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
+            meta.formats.insert(name, version);
+        }
         // The directories say which groups were made at run time.
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {

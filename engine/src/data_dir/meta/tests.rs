@@ -18,6 +18,7 @@ fn meta() -> MetaV8 {
         past: Vec::new(),
         replacement: false,
         moved: Vec::new(),
+        formats: FormatsInUse::default(),
     }
 }
 
@@ -192,4 +193,23 @@ proptest! {
         let bytes = if sealed { sealed::seal(MAGIC, FORMAT, &bytes) } else { bytes };
         let _ = decode_meta(&bytes);
     }
+}
+
+#[test]
+fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path();
+    Directory::init(path, &meta(), vec![1]).unwrap();
+    let marker = open(path).unwrap().0.marker();
+    for (name, version) in [("machine", 3), ("machine", 2), ("other", 1)] {
+        marker.require(Format::new(name, version)).unwrap();
+    }
+    let (directory, lock) = open(path).unwrap();
+    assert_eq!(directory.snapshot().formats.iter().collect::<Vec<_>>(), [("machine", 3), ("other", 1)]);
+    directory.marker().require(Format::new("synod.of-a-later-release", 1)).unwrap();
+    drop(lock);
+    let before = fs::read(path.join(META)).unwrap();
+    assert!(matches!(open(path), Err(DirectoryError::Format(_))));
+    assert!(matches!(look_into(path, (5, Some(2), 2), 4), Err(DirectoryError::Format(_))));
+    assert_eq!(fs::read(path.join(META)).unwrap(), before);
 }

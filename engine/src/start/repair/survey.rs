@@ -43,6 +43,8 @@ pub(crate) struct Survivor {
 /// A shard's log.
 pub(crate) struct ShardLog {
     pub(crate) dir: PathBuf,
+    /// It has no segment.
+    is_empty: bool,
     /// Why its votes may be incomplete, if so.
     pub(crate) damage: Option<String>,
     /// Where a torn tail was cut off, if there was one.
@@ -100,7 +102,10 @@ impl Subject {
 
 /// A group in a shard's log.
 pub(crate) struct FoundGroup {
+    pub(crate) id: GroupId,
     pub(crate) uid: u128,
+    /// Which of its stays on the node the log holds.
+    pub(crate) stay: u64,
     pub(crate) evidence: Evidence<Payload>,
     /// The effects of the slots that are gone from the log; for a group that came from another shard, also of the slots that
     /// came along.
@@ -132,13 +137,7 @@ impl Survivor {
             )));
         }
         let config = &Config { first_shards: Some(meta.first.len()), shards: meta.logs.len(), ..config.clone() };
-        let owner = Owner {
-            node: meta.node,
-            incarnation: meta.incarnation,
-            founders: (!meta.replacement).then(|| meta.first.clone()),
-            shards: meta.first.len(),
-        };
-        let peers = Peers::open(path, owner)?;
+        let peers = open_peers(path, &meta)?;
         let mut shards = Vec::new();
         for shard in 0..config.shards {
             shards.push(ShardLog::read(config, path, &meta, (shard, &peers), damaged_too)?);
@@ -163,7 +162,7 @@ impl Survivor {
             let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
             let genesis = subject.genesis(&shard.founders[(home % self.meta.first.len() as u64) as usize], 0);
             let replica = ReplicaId(self.meta.replica_at(home));
-            let nothing = FoundGroup::nothing(uid, replica, genesis, shard.damage.is_none());
+            let nothing = FoundGroup::nothing((subject.id, uid), replica, genesis, shard.damage.is_none());
             shard.groups.insert(uid, nothing);
         }
     }
@@ -179,12 +178,36 @@ impl ShardLog {
     ) -> Result<Self, RepairError> {
         let logs = &meta::era_dir(path, meta.era);
         let dir = meta::log_dir(logs, shard);
-        let expect =
-            Expect { shard: shard as u32, incarnation: meta.logs[shard].log, segment_bytes: config.segment_mib * MIB };
         let at = |error: io::Error| RepairError::Io { path: dir.clone(), error };
-        let mut damage =
+        let suspect =
             meta::suspect_reason(logs, shard).map_err(at)?.map(|reason| format!("{}: {reason}", dir.display()));
-        let mut checkpoints = look_at_checkpoints(&dir, meta.cluster)?;
+        let mut log = Self::read_at(config, (&dir, meta.logs[shard].log), meta, (shard, peers), suspect)?;
+        if log.is_empty && meta::was_opened(logs, shard).map_err(at)? {
+            return Err(RepairError::Refused(format!(
+                "the log in {} is lost: there is nothing to repair from. Put its files back (is its disk mounted?)",
+                dir.display()
+            )));
+        }
+        if let Some(damage) = &log.damage {
+            if !damaged_too {
+                return Err(RepairError::Damaged(damage.clone()));
+            }
+            log.groups.values_mut().for_each(|group| group.evidence.sound = false);
+        }
+        Ok(log)
+    }
+
+    /// Reads the log with this id in `dir`, up to any damage. `damage` is what is known against it already.
+    pub(super) fn read_at(
+        config: &Config,
+        (dir, log): (&Path, u128),
+        meta: &MetaV8,
+        (shard, peers): (usize, &Peers),
+        mut damage: Option<String>,
+    ) -> Result<Self, RepairError> {
+        let expect = Expect { shard: shard as u32, incarnation: log, segment_bytes: config.segment_mib * MIB };
+        let at = |error: io::Error| RepairError::Io { path: dir.to_owned(), error };
+        let mut checkpoints = look_at_checkpoints(dir, meta.cluster)?;
         let mut recoverer = Recoverer::default();
         let mut bases: HashMap<u128, ApplyState> = HashMap::new();
         // For logs that begin with rewritten records.
@@ -193,7 +216,7 @@ impl ShardLog {
         let mut torn = None;
         let mut empty = true;
         if dir.try_exists().map_err(at)? {
-            let recovered = recover(&mut FileSource::new(&dir), expect, &mut |place, _, header, body| {
+            let recovered = recover(&mut FileSource::new(dir), expect, &mut |place, _, header, body| {
                 empty = false;
                 recoverer.record(place, header, body);
                 // The last summary that recovery continued from; a repeated one says the same. The summary that a group
@@ -223,12 +246,6 @@ impl ShardLog {
                 Err(error) => return Err(RepairError::Refused(error.to_string())),
             }
         }
-        if empty && meta::was_opened(logs, shard).map_err(at)? {
-            return Err(RepairError::Refused(format!(
-                "the log in {} is lost: there is nothing to repair from. Put its files back (is its disk mounted?)",
-                dir.display()
-            )));
-        }
         if recoverer.malformed.is_some() {
             return Err(RepairError::Refused(format!(
                 "{} holds records that this version cannot read: run the version that wrote them",
@@ -248,7 +265,7 @@ impl ShardLog {
         while let Some(subject) = left.pop_front() {
             let (id, uid, home) = (subject.id, subject.uid(config), subject.home(config));
             if absent.contains(&uid) {
-                groups.insert(uid, FoundGroup::nothing(uid, ReplicaId(0), Configuration::default(), true));
+                groups.insert(uid, FoundGroup::nothing((id, uid), ReplicaId(0), Configuration::default(), true));
                 continue;
             }
             let (recovered, found, hole) = recoverer.finish_up_to_hole(uid);
@@ -276,17 +293,20 @@ impl ShardLog {
             let base = if found.gone < base.slot { begins.remove(&(uid, found.gone)).unwrap_or(base) } else { base };
             let came = found.indexes.iter().take_while(|(slot, _)| *slot <= base.slot);
             let readable = came.map(|(slot, index)| (*slot, found.indexes.slots(*slot), *index)).collect();
-            let mut group = FoundGroup { uid, evidence, base, readable, apply: found.apply, checkpoints: Vec::new() };
+            let mut group = FoundGroup {
+                id,
+                uid,
+                stay: found.stay,
+                evidence,
+                base,
+                readable,
+                apply: found.apply,
+                checkpoints: Vec::new(),
+            };
             group.find_checkpoints(&mut checkpoints);
             groups.insert(uid, group);
         }
-        if let Some(damage) = &damage {
-            if !damaged_too {
-                return Err(RepairError::Damaged(damage.clone()));
-            }
-            groups.values_mut().for_each(|group| group.evidence.sound = false);
-        }
-        Ok(Self { dir, damage, torn, index: recoverer.index, groups, founders })
+        Ok(Self { dir: dir.to_owned(), is_empty: empty, damage, torn, index: recoverer.index, groups, founders })
     }
 
     pub(crate) fn group(&self, uid: u128) -> &FoundGroup {
@@ -297,6 +317,17 @@ impl ShardLog {
     pub(crate) fn checkpoints(&self, cluster: u128) -> Result<Store, RepairError> {
         look_at_checkpoints(&self.dir, cluster)
     }
+}
+
+/// The `peers` file of the directory at `path`.
+pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairError> {
+    let owner = Owner {
+        node: meta.node,
+        incarnation: meta.incarnation,
+        founders: (!meta.replacement).then(|| meta.first.clone()),
+        shards: meta.first.len(),
+    };
+    Ok(Peers::open(path, owner)?)
 }
 
 /// The groups in a shard's log, except those that its directories name.
@@ -311,7 +342,7 @@ fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<Subject> {
 
 impl FoundGroup {
     /// A group that this node has nothing of.
-    fn nothing(uid: u128, replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
+    fn nothing((id, uid): (GroupId, u128), replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
         let evidence = Evidence {
             replica,
             sound,
@@ -323,7 +354,7 @@ impl FoundGroup {
             accepted: Vec::new(),
         };
         let (base, apply) = (ApplyState::default(), ApplyState::default());
-        Self { uid, evidence, base, readable: Vec::new(), apply, checkpoints: Vec::new() }
+        Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, checkpoints: Vec::new() }
     }
 
     /// Finds the intact checkpoints. After a crash, one may be ahead of the log: then it says what is chosen.

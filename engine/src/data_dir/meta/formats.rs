@@ -1,0 +1,59 @@
+//! The formats that a directory uses beyond those of release 3b0b169.
+//!
+//! They are listed in `meta`, which then has a version that bb8ef8d and 3b0b169 refuse before they change anything. Later
+//! releases read the list, and refuse the formats that they do not know.
+
+use std::path::Path;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
+use crate::api::formats::Format;
+use crate::state::formats::KNOWN;
+
+/// The beginning of the names of the engine's own formats.
+const ENGINE: &str = "synod.";
+
+/// The highest version in use of each format, by name.
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct FormatsInUse(Vec<(String, u32)>);
+
+impl FormatsInUse {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.0.iter().map(|(name, version)| (name.as_str(), *version))
+    }
+
+    pub(crate) fn contains(&self, format: Format) -> bool {
+        self.iter().any(|(name, version)| name == format.name() && version >= format.version())
+    }
+
+    pub(crate) fn insert(&mut self, name: &str, version: u32) {
+        match self.0.iter_mut().find(|(known, _)| known == name) {
+            Some((_, known)) => *known = version.max(*known),
+            None => self.0.push((name.to_owned(), version)),
+        }
+    }
+
+    /// Why this release cannot use the directory at `path`, if it cannot.
+    pub(crate) fn refusal_by_engine(&self, path: &Path) -> Option<String> {
+        self.refusal(path, KNOWN, |name| name.starts_with(ENGINE))
+    }
+
+    /// The same for a state machine that reads these formats. Other names may belong to the machines of other groups.
+    pub(crate) fn refusal_by_machine(&self, path: &Path, known: &[Format]) -> Option<String> {
+        self.refusal(path, known, |name| known.iter().any(|format| format.name() == name))
+    }
+
+    fn refusal(&self, path: &Path, known: &[Format], must_know: impl Fn(&str) -> bool) -> Option<String> {
+        let knows = |name, version| known.iter().any(|format| format.name() == name && format.version() >= version);
+        let (name, version) = self.iter().find(|(name, version)| must_know(name) && !knows(*name, *version))?;
+        Some(format!(
+            "{} holds data in the format {name} version {version}, which this program cannot read: run the version that \
+             wrote it",
+            path.display()
+        ))
+    }
+}

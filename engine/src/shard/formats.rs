@@ -1,0 +1,130 @@
+//! Keeps earlier releases from misreading what a shard stores.
+//!
+//! - Data that release 3b0b169, or an earlier version of a state machine, cannot read has a [`Format`]. The format is recorded
+//!   in the data directory before the data is written.
+//! - The first release, bb8ef8d, ignores the commands that set a group's retention and placement. It would trim entries that
+//!   the group has promised to keep, or vote in a group that has left the node. It accepts every `meta` file that 3b0b169
+//!   accepts, so a log with such commands gets a *fence* instead: a record that bb8ef8d refuses and later releases ignore.
+
+use std::sync::Arc;
+
+use synod_core::{Body, Record};
+
+use super::Shard;
+use crate::api::batch::Batch;
+use crate::api::formats::{Format, Formats};
+use crate::codec::persist::base_record;
+use crate::state::apply::ApplyState;
+use crate::state::directory::Order;
+use crate::state::formats::{of_command, of_state};
+use crate::state::payload::{BatchHeader, Payload};
+use crate::state::sessions::command::{Command, is_session};
+
+/// The uid in a fence. No group has it.
+pub(crate) const FENCE_UID: u128 = 0;
+
+/// Durably records a format in the node's data directory.
+pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send + Sync>;
+
+/// What a shard has done to keep earlier releases out.
+#[derive(Default)]
+pub(crate) struct FormatGuard {
+    /// `None` without a data directory, as in the simulator.
+    record: Option<RecordFormat>,
+    /// A format could not be recorded: no further frame may be written.
+    failed: bool,
+    /// Each segment begins with a fence.
+    fenced: bool,
+}
+
+impl FormatGuard {
+    pub(crate) fn new(record: RecordFormat) -> Self {
+        Self { record: Some(record), ..Self::default() }
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.failed
+    }
+}
+
+impl Shard {
+    /// Records a format in the data directory, unless it is there already. If that fails, the shard stops before it writes
+    /// another frame.
+    pub(crate) fn require_format(&mut self, format: Format) {
+        if let Some(Err(error)) = self.formats.record.as_ref().map(|record| record(format)) {
+            self.formats.failed = true;
+            self.fail(format!("the data directory cannot record that it now holds {format}: {error}"));
+        }
+    }
+
+    /// Records the formats of a group's state machine as it is now: before a checkpoint, and after a restore.
+    pub(crate) fn require_formats_of_state(&mut self, at: u32) {
+        let formats = self.groups[at as usize].machine.as_ref().map(|machine| machine.formats_of_state());
+        formats.into_iter().flatten().for_each(|format| self.require_format(format));
+    }
+
+    /// Called before a record is appended to the log. `received` is the receive buffer that holds its value.
+    #[inline]
+    pub(super) fn guard_record(&mut self, at: u32, record: &Record<Payload>, received: &[u8]) {
+        match record {
+            Record::Accept { value, .. } | Record::Learned { value, .. } => {
+                let Body::Batch(payload) = &value.body else { return };
+                let header = payload.header();
+                if header.client != 0 && !is_session(header.client) {
+                    self.guard_command(header);
+                } else if self.groups[at as usize].has_unused_formats && !value.is_stub() {
+                    self.guard_entries(at, payload, received);
+                }
+            }
+            Record::Installed { .. } => {
+                let state = &self.groups[at as usize].apply;
+                let (format, needs_fence) = (of_state(state), state.keep.is_some());
+                format.into_iter().for_each(|format| self.require_format(format));
+                self.fence_if(needs_fence);
+            }
+            Record::Promise { .. } | Record::Chosen => {}
+        }
+    }
+
+    fn guard_command(&mut self, BatchHeader { client, sequence, .. }: BatchHeader) {
+        of_command(client, sequence).into_iter().for_each(|format| self.require_format(format));
+        let sets_retention = matches!(Command::of(client, sequence), Some(Command::Keep(_)));
+        self.fence_if(sets_retention || matches!(Order::of(client, sequence), Some(Order::Piece(_))));
+    }
+
+    fn guard_entries(&mut self, at: u32, payload: &Payload, received: &[u8]) {
+        let group = &mut self.groups[at as usize];
+        let (unused, mut needed) = (&mut group.unused_formats, Vec::new());
+        payload.with_parts(received, |parts| match (payload.header().part, parts) {
+            (Some(part), [bytes]) if part.number == 0 => unused.take_needed(bytes, &mut needed),
+            (Some(_), _) => {}
+            (None, parts) => take_needed_by_batch(unused, parts, &mut needed),
+        });
+        group.has_unused_formats = !group.unused_formats.is_empty();
+        needed.into_iter().for_each(|format| self.require_format(format));
+    }
+
+    /// Called when a segment is opened: the one with the previous fence may be reclaimed.
+    pub(super) fn fence_segment(&mut self) {
+        // A summary with placements needs no fence: the first release refuses it.
+        let is_needed = std::mem::take(&mut self.formats.fenced);
+        self.fence_if(is_needed || self.groups.iter().any(|group| group.apply.keep.is_some()));
+    }
+
+    fn fence_if(&mut self, is_needed: bool) {
+        if is_needed && !self.formats.fenced {
+            self.formats.fenced = true;
+            let (header, body) = base_record(FENCE_UID, &ApplyState::default(), true);
+            self.frames.push(&header, &[&body]);
+        }
+    }
+}
+
+/// Like [`Formats::take_needed`] for each entry of a batch, whose body is in one piece, or split after the entries' ends.
+fn take_needed_by_batch(unused: &mut Formats, parts: &[&[u8]], needed: &mut Vec<Format>) {
+    let batch = match parts {
+        [head, bytes] => Ok(Batch::of_parts(head, bytes)),
+        _ => Batch::decode(parts[0]),
+    };
+    batch.iter().flat_map(Batch::iter).for_each(|entry| unused.take_needed(entry, needed));
+}

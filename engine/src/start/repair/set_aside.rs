@@ -1,0 +1,252 @@
+//! Brings back logs that were set aside although they are intact.
+//!
+//! Release 3b0b169 truncates the unused rest of old segments. Release bb8ef8d takes such a file for damage, sets the log aside,
+//! and begins an empty one as a new replica. If that happens on a majority, nobody can give the new replicas a vote.
+//!
+//! Putting the old log back is safe when it has all its votes and the new replica has cast none: to the other voters, the old
+//! replica was then only away. So a log comes back only if it is intact, has a truncated segment, and is the only log of its
+//! shard with votes.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use synod_core::{Ballot, ReplicaId};
+use synod_wal::disk::FileSource;
+use synod_wal::recover::SegmentSource;
+use synod_wal::{PAGE_BYTES, SegmentHeader, segment_name};
+
+use super::survey::{FoundGroup, ShardLog, open_peers};
+use super::{RepairError, at};
+use crate::api::groups::directory_number;
+use crate::config::Config;
+use crate::data_dir::meta::{self, DirectoryLock, MetaV8};
+use crate::data_dir::peers::Peers;
+use crate::data_dir::sealed;
+use crate::state::placements::replica_in;
+
+/// The logs that a stopped node has set aside. The node cannot start while this value lives.
+pub struct SetAsideLogs {
+    dir: PathBuf,
+    meta: MetaV8,
+    findings: Vec<SetAsideFinding>,
+    returning: Vec<Returning>,
+    _lock: DirectoryLock,
+}
+
+/// Whether the log that a shard has set aside can be brought back.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct SetAsideFinding {
+    /// The shard.
+    pub shard: usize,
+    /// How many entries the groups in the log have committed; or why the log cannot be brought back.
+    pub entries: Result<u64, String>,
+}
+
+/// A log that can be brought back.
+struct Returning {
+    shard: usize,
+    path: PathBuf,
+    log: u128,
+    /// The log that has taken its place.
+    replacement: u128,
+    /// The replica of the shard's groups, unless they are still those of the directory's earlier rules.
+    renewed: Option<u128>,
+    /// The uid and replica of each group that was moved to the shard and has voted there.
+    moved: Vec<(u128, u128)>,
+}
+
+/// One of a shard's logs, in its place or set aside.
+struct LogFiles {
+    path: PathBuf,
+    log: u128,
+    has_truncated_segment: bool,
+}
+
+type Step = fn(&SetAsideLogs, &Returning) -> Result<(), RepairError>;
+
+/// Each step is durable before the next begins. In between, a start finds the log lost or foreign, and changes nothing; after
+/// a crash the steps are repeated. Writing `meta` comes last.
+const STEPS: [Step; 2] = [SetAsideLogs::move_replacement_away, SetAsideLogs::move_into_place];
+
+impl SetAsideLogs {
+    /// Examines the directory of a stopped node. Nothing is changed.
+    ///
+    /// # Errors
+    /// When the directory is in use, belongs to another node, or cannot be read.
+    pub fn examine(config: &Config) -> Result<Self, RepairError> {
+        config.validate()?;
+        let cluster = config.cluster_id().expect("validated");
+        let (found, lock) = meta::look_into(&config.dir, (cluster, Some(config.node), config.shards), config.groups)?;
+        let config = &Config { first_shards: Some(found.first.len()), ..config.clone() };
+        let peers = open_peers(&config.dir, &found)?;
+        let (mut meta, mut findings, mut returning) = (found.clone(), Vec::new(), Vec::new());
+        for shard in (0..config.shards).filter(|shard| found.is_anew(*shard)) {
+            let entries = match examine_shard(config, &found, &peers, shard)? {
+                Ok((log, entries)) => {
+                    log.record_in(&mut meta, config);
+                    returning.push(log);
+                    Ok(entries)
+                }
+                Err(reason) => Err(reason),
+            };
+            findings.push(SetAsideFinding { shard, entries });
+        }
+        Ok(Self { dir: config.dir.clone(), meta, findings, returning, _lock: lock })
+    }
+
+    /// A finding for each shard whose log has replaced another.
+    pub fn findings(&self) -> &[SetAsideFinding] {
+        &self.findings
+    }
+
+    /// Puts back the logs that can be brought back, and sets their replacements aside. Nothing is deleted. If this is
+    /// interrupted, examine the directory and call it again.
+    ///
+    /// Only do this if the node gave `the file was cut short` as its reason for setting the logs aside. The files cannot show
+    /// that a log was set aside because peers had seen votes that it lacks.
+    ///
+    /// # Errors
+    /// When the file system refuses.
+    pub fn bring_back(self) -> Result<(), RepairError> {
+        self.move_logs(STEPS.len())?;
+        Ok(meta::write_meta(&self.dir, &self.meta)?)
+    }
+
+    fn move_logs(&self, steps: usize) -> Result<(), RepairError> {
+        self.returning.iter().try_for_each(|log| STEPS[..steps].iter().try_for_each(|step| step(self, log)))
+    }
+
+    fn logs(&self) -> PathBuf {
+        meta::era_dir(&self.dir, self.meta.era)
+    }
+
+    fn move_replacement_away(&self, log: &Returning) -> Result<(), RepairError> {
+        let place = meta::log_dir(&self.logs(), log.shard);
+        if log.path != place && place.try_exists().map_err(at(&place))? {
+            self.rename(&place, &meta::aside_dir(&self.dir, log.shard, log.replacement))?;
+        }
+        meta::note_opened(&self.logs(), log.shard).map_err(at(&self.dir))
+    }
+
+    fn move_into_place(&self, log: &Returning) -> Result<(), RepairError> {
+        self.rename(&log.path, &meta::log_dir(&self.logs(), log.shard))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), RepairError> {
+        fs::rename(from, to).map_err(at(from))?;
+        [self.dir.clone(), self.logs()].iter().try_for_each(|dir| sealed::sync_dir(dir).map_err(at(dir)))
+    }
+}
+
+impl Returning {
+    fn record_in(&self, meta: &mut MetaV8, config: &Config) {
+        meta.undo_renewal(self.shard, self.log, self.renewed);
+        for moved in &mut meta.moved {
+            let uid = moved.uid(config);
+            moved.replica = self.moved.iter().find(|(of, _)| *of == uid).map_or(moved.replica, |(_, replica)| *replica);
+        }
+    }
+}
+
+/// The log of a shard that can be brought back, with its number of entries; or why there is none.
+fn examine_shard(
+    config: &Config,
+    meta: &MetaV8,
+    peers: &Peers,
+    shard: usize,
+) -> Result<Result<(Returning, u64), String>, RepairError> {
+    let (logs, replacement) = (meta::era_dir(&config.dir, meta.era), meta.logs[shard].log);
+    let all = log_files(&config.dir, &logs, shard).map_err(at(&config.dir))?;
+    let is_accounted_for = all.iter().any(|files| files.log == replacement)
+        || meta::aside_dir(&config.dir, shard, replacement).is_dir()
+        || !meta::was_opened(&logs, shard).map_err(at(&logs))?;
+    if !is_accounted_for || meta::suspect_reason(&logs, shard).map_err(at(&logs))?.is_some() {
+        return Ok(Err("the log that replaced it is lost or damaged, and may have voted".into()));
+    }
+    let mut with_votes = Vec::new();
+    for files in all {
+        let read = match ShardLog::read_at(config, (&files.path, files.log), meta, (shard, peers), None) {
+            Err(RepairError::Refused(reason)) => return Ok(Err(reason)),
+            read => read?,
+        };
+        if read.damage.is_some() || read.groups.values().any(has_voted) {
+            if files.log == replacement {
+                return Ok(Err("the log that replaced it has voted since, so the node goes on with that one".into()));
+            }
+            with_votes.push((files, read));
+        }
+    }
+    let (files, read) = match <[_; 1]>::try_from(with_votes) {
+        Ok([only]) => only,
+        Err(none) if none.is_empty() => return Ok(Err("no log with votes is left of it".into())),
+        Err(several) => {
+            let paths: Vec<String> = several.iter().map(|(files, _)| files.path.display().to_string()).collect();
+            let paths = paths.join(", ");
+            return Ok(Err(format!("move all but the log that was set aside last out of the directory: {paths}")));
+        }
+    };
+    if let Some(damage) = &read.damage {
+        return Ok(Err(format!("it is damaged: {damage}")));
+    }
+    if !files.has_truncated_segment {
+        return Ok(Err(format!("{} was set aside for another reason than a truncated segment", files.path.display())));
+    }
+    let Some((renewed, moved)) = replicas(config, meta, (shard, files.log), &read) else {
+        return Ok(Err(format!("{} does not show as which replica it has voted", files.path.display())));
+    };
+    let of_users = read.groups.values().filter(|group| directory_number(group.id).is_none());
+    let entries = of_users.map(|group| group.apply.next_index - 1).sum();
+    Ok(Ok((Returning { shard, path: files.path, log: files.log, replacement, renewed, moved }, entries)))
+}
+
+fn has_voted(group: &FoundGroup) -> bool {
+    group.evidence.promised > Ballot::ZERO
+}
+
+/// Which replicas a log's groups were: see the fields of [`Returning`]. Setting the log aside has overwritten that in `meta`,
+/// but a group that has voted is the replica that its configuration names for this node.
+fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &ShardLog) -> Option<Replicas> {
+    let voted_as = |group: &FoundGroup| {
+        let voter = group.evidence.configuration.voters.iter().find(|voter| voter.node == config.node)?;
+        let ReplicaId(replica) = replica_in(voter.replica, group.stay);
+        has_voted(group).then_some(replica)
+    };
+    let voted = read.groups.values().filter_map(|group| Some((group, voted_as(group)?)));
+    let (moved, at_home): (Vec<_>, Vec<_>) =
+        voted.partition(|(group, _)| meta.moved.iter().any(|moved| moved.uid(config) == group.uid));
+    let fits = |renewed: &Option<u128>| {
+        let mut before = meta.clone();
+        before.undo_renewal(shard, log, *renewed);
+        at_home.iter().all(|(group, replica)| before.replica_at(config.shard_map().home(group.id)) == *replica)
+    };
+    let renewed = [None, Some(at_home.first()?.1)].into_iter().find(fits)?;
+    Some((renewed, moved.into_iter().map(|(group, replica)| (group.uid, replica)).collect()))
+}
+
+type Replicas = (Option<u128>, Vec<(u128, u128)>);
+
+/// The logs of a shard that have segments: the one in its place, and those that are set aside.
+fn log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFiles>> {
+    let mut paths = meta::aside_dirs(dir, shard)?;
+    paths.extend(Some(meta::log_dir(logs, shard)).filter(|place| place.is_dir()));
+    let mut all = Vec::new();
+    for path in paths {
+        let (mut log, mut has_truncated_segment) = (None, false);
+        for generation in FileSource::new(&path).generations()? {
+            let mut file = File::open(path.join(segment_name(generation)))?;
+            let mut page = [0; PAGE_BYTES];
+            match file.read_exact(&mut page) {
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
+                read => read?,
+            }
+            if let Ok(header) = SegmentHeader::decode(&page) {
+                log = Some(header.incarnation);
+                has_truncated_segment |= file.metadata()?.len() < header.segment_bytes;
+            }
+        }
+        all.extend(log.map(|log| LogFiles { path, log, has_truncated_segment }));
+    }
+    Ok(all)
+}
