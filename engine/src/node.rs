@@ -105,6 +105,14 @@ pub enum StartError {
     },
 }
 
+impl StartError {
+    /// Makes a [`StartError::Reshard`], which had this name in release bb8ef8d. A pattern needs the new name.
+    #[expect(non_snake_case, reason = "it stands in for the variant")]
+    pub const fn Rehome(error: RehomeError) -> Self {
+        Self::Reshard(error)
+    }
+}
+
 /// What happens when a node cannot go on; the argument says why. By default the reason is logged and the process ends at
 /// once, with status 1, or by an abort if the reason is a bug: a node must never limp on with a dead shard.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + std::marker::Sync>;
