@@ -696,6 +696,27 @@ impl Client {
         }
     }
 
+    /// Makes a node keep its log of a group from `index` on, or from its beginning if that is later, and returns what the log
+    /// then holds. The hold ends after `lease`, a minute at most, unless it is renewed with the same `id`; a zero `lease` ends
+    /// it now. It also ends when the node restarts, or when the log has three quarters of `wal_mib_max` or the disk is full.
+    ///
+    /// # Errors
+    /// When the node does not answer, runs an older release, or has no room to hold the log.
+    pub fn hold_log(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        id: u64,
+        index: u64,
+        lease: Duration,
+        timeout: Duration,
+    ) -> Result<LogInfo, ClientError> {
+        match self.ask_of_log(node, &LogRequest::Hold { group, id, index, lease_ms: milliseconds(lease) }, timeout)? {
+            LogReply::Logs { logs } => logs.first().copied().ok_or_else(|| ClientError::Unknown(name_of(group))),
+            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+        }
+    }
+
     /// The readers' places that a node stores, of one group or of all, by group number.
     ///
     /// # Errors

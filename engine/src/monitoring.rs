@@ -8,7 +8,9 @@ mod families;
 mod history;
 mod page;
 mod process;
+pub(crate) mod reports;
 pub(crate) mod server;
+mod tolerance;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +18,8 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 
 pub use families::{Buckets, Family, Sample, Value};
+pub use reports::Report;
+pub use tolerance::FaultTolerance;
 
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::metrics::Phases;
@@ -30,6 +34,8 @@ pub struct Metrics {
     pub node: NodeId,
     /// Its directory.
     pub dir: std::path::PathBuf,
+    /// Whether it is a witness, which keeps no entries and so serves no clients.
+    pub witness: bool,
     /// Whether it has started.
     pub stage: Stage,
     /// The shards that have answered; none unless it is running.
@@ -44,6 +50,8 @@ pub struct Metrics {
     pub certificate: Option<CertificateMetrics>,
     /// Connections that were refused for who or what they are.
     pub refused_connections: u64,
+    /// What the embedding program has [reported](crate::Handle::report).
+    pub report: Report,
 }
 
 /// Where a node is in its life.
@@ -89,6 +97,15 @@ pub struct ShardMetrics {
     pub log_stuck: bool,
     /// What has no room for proposals.
     pub lacks_room: Option<Overload>,
+    /// How many of its groups take no proposals, because this node or their leader has no room.
+    pub groups_refusing_writes: u64,
+    /// How many of the groups and directories in which it votes have stopped, or would stop with one more voter. Those that
+    /// were [given one or two copies](FaultTolerance::FewCopies) count only while a voter is unavailable.
+    pub groups_at_risk: u64,
+    /// What is wrong with the first of them.
+    pub first_risk: Option<String>,
+    /// A directory is fetching what it has missed, so groups may be missing here.
+    pub directory_catching_up: bool,
     /// The longest time since a checkpoint, or since the start, among groups that have applied entries since.
     pub checkpoint_age: Duration,
     /// How long the last heartbeat to each connected peer took.
@@ -150,6 +167,20 @@ pub struct GroupMetrics {
     pub log_bytes: u64,
 }
 
+/// How a replica of a group or directory is, in its own view.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub struct ReplicaHealth {
+    /// It lacks many slots, or its state machine is behind the log or is being restored.
+    pub catching_up: bool,
+    /// Its node was told to stop.
+    pub stopping: bool,
+    /// How many voters the group has.
+    pub voters: usize,
+    /// How many of them answer this node's heartbeats and have room on their disks, this replica included.
+    pub voters_available: usize,
+}
+
 /// Another node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -190,20 +221,47 @@ impl Metrics {
         self.stuck_shards.iter().map(stuck).collect()
     }
 
-    /// Why it should get no traffic; empty if it may.
+    /// Why a client that is sent here may not be served; empty if it can read and write every group of this node.
     pub fn unready(&self) -> Vec<String> {
+        [self.unready_for_reads(), self.write_obstacles()].concat()
+    }
+
+    /// Like [`Metrics::unready`], for a client that only reads.
+    pub fn unready_for_reads(&self) -> Vec<String> {
+        let witness = self.witness.then(|| "the node is a witness, which keeps no entries".into());
+        witness.into_iter().chain(self.read_obstacles()).collect()
+    }
+
+    fn read_obstacles(&self) -> Vec<String> {
         let mut why = self.stuck();
         match self.stage {
             Stage::Starting => why.push("the node is starting".into()),
             Stage::Stopping => why.push("the node is stopping".into()),
             Stage::Running => {}
         }
+        let full = self.shards.iter().filter(|shard| shard.log_stuck && shard.lacks_room.is_some());
+        why.extend(full.map(|shard| format!("the log of shard {} is stuck: it has no room", shard.shard)));
         for (state, words) in [(GroupState::NoLeader, "without a leader"), (GroupState::CatchingUp, "catching up")] {
             why.extend(
                 Some(self.groups_in(state)).filter(|count| *count > 0).map(|count| format!("groups {words}: {count}")),
             );
         }
+        if self.shards.iter().any(|shard| shard.directory_catching_up) {
+            why.push("the list of groups is catching up".into());
+        }
         why
+    }
+
+    fn write_obstacles(&self) -> Vec<String> {
+        let of_shard = |shard: &ShardMetrics| {
+            let why = shard.lacks_room.map_or("their leader has no room".into(), |what| what.to_string());
+            format!("shard {} refuses proposals in {} of its groups: {why}", shard.shard, shard.groups_refusing_writes)
+        };
+        self.shards.iter().filter(|shard| shard.groups_refusing_writes > 0).map(of_shard).collect()
+    }
+
+    pub(crate) fn groups_at_risk(&self) -> u64 {
+        self.shards.iter().map(|shard| shard.groups_at_risk).sum()
     }
 
     /// The threads and logs that stand still.
@@ -216,11 +274,12 @@ impl Metrics {
 
     /// Everything that a person should look at.
     pub fn problems(&self) -> Vec<String> {
-        let mut all = self.unready();
+        let mut all = [self.read_obstacles(), self.write_obstacles()].concat();
         all.extend(
             self.shards
                 .iter()
-                .filter_map(|of| Some(format!("shard {} refuses proposals: {}", of.shard, of.lacks_room?))),
+                .find_map(|shard| shard.first_risk.as_ref())
+                .map(|first| format!("groups that cannot lose another node: {}; {first}", self.groups_at_risk())),
         );
         all.extend(
             self.peers
@@ -228,6 +287,7 @@ impl Metrics {
                 .filter_map(|of| Some(format!("node {} is away: {}", of.node, of.round_trip.as_ref().err()?))),
         );
         all.extend(self.certificate.iter().flat_map(|certificate| certificate.problems.clone()));
+        all.extend_from_slice(&self.report.problems);
         all
     }
 }

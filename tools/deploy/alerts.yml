@@ -14,6 +14,24 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} knows no leader of some groups. `synod status` says who is missing."
+      - alert: SynodWritesRefused
+        expr: synod_groups_refusing_writes > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has groups that refuse writes for lack of room. `synod status` says what helps."
+      - alert: SynodNotReady
+        expr: synod_ready == 0 unless synod_witness == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot serve clients. Its /readyz says why."
+      - alert: SynodGroupsAtRisk
+        expr: synod_groups_at_risk > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} votes in groups or directories that cannot lose another node. Stop none, and see `synod status`."
       - alert: SynodShardStuck
         expr: synod_shard_stuck == 1
         for: 1m

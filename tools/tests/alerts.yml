@@ -1,4 +1,4 @@
-# For `promtool test rules`: every alert fires for the ill node, and none for the well one.
+# For `promtool test rules`: every alert fires for the ill node, and none for the others.
 rule_files: [../deploy/alerts.yml]
 tests:
   - interval: 1m
@@ -7,6 +7,15 @@ tests:
       - { series: 'up{instance="ill",job="synod"}', values: 0x20 }
       - { series: 'synod_groups_without_leader{instance="well"}', values: 0x19 3 }
       - { series: 'synod_groups_without_leader{instance="ill"}', values: 3x20 }
+      - { series: 'synod_groups_refusing_writes{instance="well"}', values: 0x20 }
+      - { series: 'synod_groups_refusing_writes{instance="ill"}', values: 1x20 }
+      - { series: 'synod_groups_at_risk{instance="well"}', values: 0x18 3 3 }
+      - { series: 'synod_groups_at_risk{instance="ill"}', values: 3x20 }
+      - { series: 'synod_ready{instance="well"}', values: 1x20 }
+      - { series: 'synod_ready{instance="witness"}', values: 0x20 }
+      - { series: 'synod_ready{instance="ill"}', values: 0x20 }
+      - { series: 'synod_witness{instance="witness"}', values: 1x20 }
+      - { series: 'synod_witness{instance="ill"}', values: 0x20 }
       - { series: 'synod_shard_stuck{instance="well"}', values: 0x20 }
       - { series: 'synod_shard_stuck{instance="ill"}', values: 1x20 }
       - { series: 'synod_groups{instance="well",state="leader"}', values: 100x20 }
@@ -39,4 +48,4 @@ tests:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - { labels: '{instance="ill"}', value: 11 }
+          - { labels: '{instance="ill"}', value: 14 }

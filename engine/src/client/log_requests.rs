@@ -10,11 +10,15 @@
 //! list of numbers, `[how many u64][number u64]...`. A later release adds numbers at the end of the list, which earlier ones
 //! skip; a number that an earlier release does not send is 0.
 
+mod admin;
+
 use super::protocol::SHARDS;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, Order};
+use crate::monitoring::ReplicaHealth;
 use crate::state::compact;
+pub use admin::{AdminReply, AdminRequest};
 
 const KEEP: u8 = 100;
 const LOGS: u8 = 101;
@@ -26,6 +30,8 @@ const HEALTH: u8 = 106;
 const PLACE: u8 = 107;
 const LAYOUT: u8 = 108;
 const DROP_GROUP: u8 = 109;
+const HOLD: u8 = 110;
+const ADMIN: u8 = 120;
 
 const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
@@ -35,6 +41,7 @@ const OF_READERS: u64 = 4;
 const OF_PEERS: u64 = 5;
 const OF_HEALTH: u64 = 6;
 const OF_LAYOUT: u64 = 7;
+const OF_ADMIN: u64 = 20;
 
 /// What a node answers to a request that it does not know.
 pub(crate) const MALFORMED: &str = "malformed request";
@@ -72,7 +79,7 @@ pub enum LogRequest {
     },
     /// What the node holds of a group's log, or of the logs of all groups of a shard. The answer is [`LogReply::Logs`].
     Logs {
-        /// The group, or [`SHARDS`] and the shard's number.
+        /// The group, a directory's name, or [`SHARDS`] and the shard's number.
         group: GroupId,
         /// For a shard only: list the groups with higher numbers than this. The answer has the first of them; to get all, ask
         /// again after the last one, until none comes.
@@ -135,6 +142,25 @@ pub enum LogRequest {
         /// How long the node may take.
         wait_ms: u32,
     },
+    /// Keep the node's log of a group for a short time, as far as the node has room: see
+    /// [`Client::hold_log`](super::Client::hold_log). The answer is [`LogReply::Logs`].
+    Hold {
+        /// The group.
+        group: GroupId,
+        /// Chosen at random by the client. A later request with the same id replaces this one.
+        id: u64,
+        /// The first index to keep.
+        index: u64,
+        /// For how long; 0 ends the hold.
+        lease_ms: u32,
+    },
+    /// A step of an admin command. The answer is [`LogReply::Admin`].
+    Admin {
+        /// The group or directory, or [`SHARDS`] and the shard's number.
+        group: GroupId,
+        /// The step.
+        request: AdminRequest,
+    },
 }
 
 impl LogRequest {
@@ -143,9 +169,10 @@ impl LogRequest {
         match self {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
             Self::PlaceReader { group, .. } | Self::DropReader { group, .. } => *group,
+            Self::Hold { group, .. } => *group,
             Self::Peers | Self::Health => SHARDS,
             Self::Place { order, .. } => order.key(),
-            Self::Layout { group, .. } | Self::DropGroup { group, .. } => *group,
+            Self::Layout { group, .. } | Self::DropGroup { group, .. } | Self::Admin { group, .. } => *group,
         }
     }
 
@@ -157,9 +184,11 @@ impl LogRequest {
             Self::Readers { after, .. } => (READERS, Some(*after), ""),
             Self::PlaceReader { index, name, .. } => (PLACE_READER, Some(*index), &**name),
             Self::DropReader { name, .. } => (DROP_READER, None, &**name),
+            Self::Hold { lease_ms, .. } => (HOLD, Some((*lease_ms).into()), ""),
             Self::Peers => (PEERS, None, ""),
             Self::Health => (HEALTH, None, ""),
             Self::Place { .. } => (PLACE, None, ""),
+            Self::Admin { .. } => (ADMIN, None, ""),
             Self::Layout { .. } => (LAYOUT, None, ""),
             Self::DropGroup { wait_ms, .. } => (DROP_GROUP, Some((*wait_ms).into()), ""),
         };
@@ -169,8 +198,10 @@ impl LogRequest {
         out.extend_from_slice(name.as_bytes());
         match self {
             Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
+            Self::Admin { request, .. } => out.extend(compact::encode(request)),
             Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
             Self::DropGroup { uid, .. } => put(&mut out, &halves(*uid)),
+            Self::Hold { id, index, .. } => put(&mut out, &[*id, *index]),
             _ => {}
         }
         out
@@ -186,12 +217,17 @@ impl LogRequest {
             READERS => Self::Readers { group, after: take(&mut rest)? },
             PLACE_READER => Self::PlaceReader { group, index: take(&mut rest)?, name: take_text(&mut rest)? },
             DROP_READER => Self::DropReader { group, name: take_text(&mut rest)? },
+            HOLD => {
+                let lease_ms = take(&mut rest)?.try_into().ok()?;
+                Self::Hold { group, id: take(&mut rest)?, index: take(&mut rest)?, lease_ms }
+            }
             PEERS => Self::Peers,
             HEALTH => Self::Health,
             PLACE => {
                 let (order, wait_ms): (Order, u32) = compact::decode(std::mem::take(&mut rest))?;
                 (order.key() == group).then_some(Self::Place { order, wait_ms })?
             }
+            ADMIN => Self::Admin { group, request: compact::decode(std::mem::take(&mut rest))? },
             LAYOUT => {
                 compact::decode(std::mem::take(&mut rest)).map(|(from, count)| Self::Layout { group, from, count })?
             }
@@ -223,21 +259,42 @@ pub struct LogInfo {
     pub bytes: u64,
     /// Why the node has no room for proposals of the group, and for how many seconds.
     pub refuses: Option<(Overload, u64)>,
+    /// Whether the group has a state machine on this node. Earlier releases send neither this nor the fields that follow.
+    pub has_machine: Option<bool>,
+    /// How many more bytes the shard's log takes of groups that keep their entries until they are trimmed; `None` also if
+    /// this group's state machine takes checkpoints, which let the log go.
+    pub room_bytes: Option<u64>,
+    /// How the replica is.
+    pub health: Option<ReplicaHealth>,
 }
 
 impl LogInfo {
-    fn numbers(&self) -> [u64; 9] {
+    fn numbers(&self) -> [u64; 14] {
         let [low, high] = halves(self.uid);
         let keep = self.keep.map_or(0, Keep::number);
         // Which one, counted from 1.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
-        [self.group, self.first_index, self.next_index, keep, low, high, self.bytes, why, seconds]
+        let (machine, room) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
+        let flags = optional(self.health.map(|health| u64::from(health.catching_up) | u64::from(health.stopping) << 1));
+        let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
+        let (Self { group, first_index, next_index, bytes, .. }, voters, available) =
+            (*self, voters as u64, voters_available as u64);
+        [group, first_index, next_index, keep, low, high, bytes, why, seconds, machine, room, flags, voters, available]
     }
 
-    fn of_numbers([group, first_index, next_index, keep, low, high, bytes, why, seconds]: [u64; 9]) -> Self {
+    fn of_numbers(numbers: [u64; 14]) -> Self {
+        let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
+        let [machine, room, flags, voters, available] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
         let (keep, refuses) = (Keep::of_number(keep), why.map(|why| (why, seconds)));
-        Self { group, uid: whole(low, high), keep, first_index, next_index, bytes, refuses }
+        let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
+            catching_up: flags & 1 != 0,
+            stopping: flags & 2 != 0,
+            voters: voters as usize,
+            voters_available: available as usize,
+        });
+        let (uid, has_machine, room_bytes) = (whole(low, high), optional_flag(machine), room.checked_sub(1));
+        Self { group, uid, keep, first_index, next_index, bytes, refuses, has_machine, room_bytes, health }
     }
 }
 
@@ -289,6 +346,12 @@ pub struct NodeHealth {
     pub certificate_not_after: Option<u64>,
     /// Where it serves its metrics, if it does.
     pub metrics: Option<String>,
+    /// Whether `/readyz` says 200. Earlier releases send neither this nor the next two fields.
+    pub ready: Option<bool>,
+    /// Whether `/readyz?read` says 200.
+    pub ready_for_reads: Option<bool>,
+    /// The free space on the file system of its data directory.
+    pub disk_free_bytes: Option<u64>,
     /// What is wrong with its certificates and shards, and what to do.
     pub problems: Vec<String>,
 }
@@ -329,6 +392,8 @@ pub enum LogReply {
         /// All nodes, and the groups that were asked for.
         layout: Layout,
     },
+    /// The outcome of a step of an admin command.
+    Admin(AdminReply),
 }
 
 impl LogReply {
@@ -342,11 +407,13 @@ impl LogReply {
             Self::Peers { .. } => OF_PEERS,
             Self::Health { .. } => OF_HEALTH,
             Self::Layout { .. } => OF_LAYOUT,
+            Self::Admin(_) => OF_ADMIN,
         };
         let mut out = MAGIC.to_vec();
         put(&mut out, &[kind]);
         match self {
             Self::Done => {}
+            Self::Admin(reply) => out.extend(compact::encode(reply)),
             Self::Layout { layout } => out.extend(compact::encode(layout)),
             Self::Failed { text } => out.extend_from_slice(text.as_bytes()),
             Self::Logs { logs } => {
@@ -364,7 +431,9 @@ impl LogReply {
                 }
             }
             Self::Health { health } => {
-                put_list(&mut out, &[health.certificate_not_after.unwrap_or(0)]);
+                let [ready, reads] = [health.ready, health.ready_for_reads].map(|is| optional(is.map(u64::from)));
+                let not_after = health.certificate_not_after.unwrap_or(0);
+                put_list(&mut out, &[not_after, ready, reads, optional(health.disk_free_bytes)]);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
                 put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
@@ -389,6 +458,7 @@ impl LogReply {
         let mut rest = body.strip_prefix(&MAGIC)?;
         let reply = match take(&mut rest)? {
             DONE => Self::Done,
+            OF_ADMIN => Self::Admin(compact::decode(std::mem::take(&mut rest))?),
             OF_LAYOUT => Self::Layout { layout: compact::decode(std::mem::take(&mut rest))? },
             FAILED => Self::Failed { text: take_text(&mut rest)? },
             OF_LOGS => Self::Logs { logs: take_all(&mut rest, |rest| Some(LogInfo::of_numbers(take_list(rest)?)))? },
@@ -398,15 +468,20 @@ impl LogReply {
                     Some(ReaderPlace { group, uid: whole(low, high), name: take_counted(rest)?, index, next_index })
                 })?,
             },
-            OF_HEALTH => Self::Health {
-                health: NodeHealth {
-                    certificate_not_after: take_list(&mut rest).map(|[seconds]| (seconds > 0).then_some(seconds))?,
+            OF_HEALTH => {
+                let [not_after, ready, ready_for_reads, disk_free] = take_list(&mut rest)?;
+                let health = NodeHealth {
+                    certificate_not_after: (not_after > 0).then_some(not_after),
+                    ready: optional_flag(ready),
+                    ready_for_reads: optional_flag(ready_for_reads),
+                    disk_free_bytes: disk_free.checked_sub(1),
                     version: take_counted(&mut rest)?,
                     lone_write: take_counted(&mut rest)?,
                     metrics: Some(take_counted(&mut rest)?).filter(|address| !address.is_empty()),
                     problems: take_all(&mut rest, take_counted)?,
-                },
-            },
+                };
+                Self::Health { health }
+            }
             OF_PEERS => Self::Peers {
                 peers: take_all(&mut rest, |rest| {
                     let [node, waited_for, away, seconds] = take_list(rest)?;
@@ -419,6 +494,16 @@ impl LogReply {
         };
         rest.is_empty().then_some(reply)
     }
+}
+
+/// A number that may be absent: earlier releases send 0.
+fn optional(number: Option<u64>) -> u64 {
+    number.map_or(0, |number| number.saturating_add(1))
+}
+
+/// Reads an [`optional`] number that stands for a `bool`.
+fn optional_flag(number: u64) -> Option<bool> {
+    number.checked_sub(1).map(|flag| flag > 0)
 }
 
 fn halves(uid: u128) -> [u64; 2] {
@@ -494,12 +579,26 @@ mod tests {
             LogRequest::Peers,
             LogRequest::Health,
             LogRequest::DropGroup { group: 9, uid: u128::MAX - 5, wait_ms: 700 },
+            LogRequest::Hold { group: 9, id: u64::MAX, index: 17, lease_ms: 30_000 },
         ]
     }
 
     fn log() -> LogInfo {
         let (keep, refuses) = (Some(Keep::Window), Some((Overload::Disk, 31)));
-        LogInfo { group: 7, uid: u128::MAX - 5, keep, first_index: 3, next_index: 9, bytes: 5000, refuses }
+        let health = Some(ReplicaHealth { catching_up: true, stopping: false, voters: 3, voters_available: 2 });
+        let (has_machine, room_bytes) = (Some(false), Some(0));
+        LogInfo {
+            group: 7,
+            uid: u128::MAX - 5,
+            keep,
+            first_index: 3,
+            next_index: 9,
+            bytes: 5000,
+            refuses,
+            has_machine,
+            room_bytes,
+            health,
+        }
     }
 
     fn replies() -> Vec<LogReply> {
@@ -521,6 +620,9 @@ mod tests {
                     lone_write: "ring".into(),
                     certificate_not_after: Some(9),
                     metrics: None,
+                    ready: Some(false),
+                    ready_for_reads: Some(true),
+                    disk_free_bytes: Some(0),
                     problems: vec!["one".into()],
                 },
             },
@@ -557,7 +659,9 @@ mod tests {
         };
         let later = [&log().numbers()[..], &[1, 2, 3]].concat();
         assert_eq!(reply(&later), Some(LogReply::Logs { logs: vec![log(); 2] }));
-        let earlier = LogInfo { uid: 0, keep: None, next_index: 0, bytes: 0, refuses: None, ..log() };
+        let released = LogInfo { has_machine: None, room_bytes: None, health: None, ..log() };
+        assert_eq!(reply(&log().numbers()[..9]), Some(LogReply::Logs { logs: vec![released, log()] }));
+        let earlier = LogInfo { uid: 0, keep: None, next_index: 0, bytes: 0, refuses: None, ..released };
         assert_eq!(reply(&[7, 3]), Some(LogReply::Logs { logs: vec![earlier, log()] }));
     }
 

@@ -2,7 +2,7 @@
 
 use synod_transport::tls::Access;
 
-use super::log_requests::LogRequest;
+use super::log_requests::{AdminRequest, LogRequest};
 use super::protocol::Request;
 
 /// How the answer begins if a client lacks the role. Nothing was done then.
@@ -36,9 +36,13 @@ impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
+            // A hold expires, and gives way before the log is full.
+            Self::Hold { .. } => Access::Read,
             // A place holds the log, and can fill the disk.
             Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
             Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
+            Self::Admin { request: AdminRequest::Forgotten, .. } => Access::Read,
+            Self::Admin { .. } => Access::Admin,
         }
     }
 }

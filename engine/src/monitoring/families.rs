@@ -132,7 +132,31 @@ impl Metrics {
         let (peers, certificate) = (|| self.peers.iter(), self.certificate.as_ref());
         let mut all = vec![
             family("synod_build_info", "Which release and node this is.", [(info, gauge(true))]),
-            family("synod_ready", "Whether the node may take traffic.", [plain(gauge(self.unready().is_empty()))]),
+            family(
+                "synod_ready",
+                "Whether clients can read and write here.",
+                [plain(gauge(self.unready().is_empty()))],
+            ),
+            family(
+                "synod_ready_for_reads",
+                "Whether clients can read here.",
+                [plain(gauge(self.unready_for_reads().is_empty()))],
+            ),
+            family(
+                "synod_witness",
+                "Whether the node is a witness, which serves no clients.",
+                [plain(gauge(self.witness))],
+            ),
+            family(
+                "synod_groups_refusing_writes",
+                "Groups for whose proposals this node or their leader has no room.",
+                [plain(gauge(self.shards.iter().map(|shard| shard.groups_refusing_writes).sum::<u64>()))],
+            ),
+            family(
+                "synod_groups_at_risk",
+                "Groups and directories that have stopped, or would stop with one more voter.",
+                [plain(gauge(self.groups_at_risk()))],
+            ),
             family(
                 "synod_shard_stuck",
                 "Whether a shard's thread or log stands still.",
@@ -182,6 +206,7 @@ impl Metrics {
             ),
         ];
         all.extend(self.shard_families());
+        all.extend_from_slice(&self.report.families);
         all
     }
 

@@ -160,6 +160,7 @@ impl Site {
                 text(StatusCode::METHOD_NOT_ALLOWED, "use GET")
             }
             "/healthz" => check((self.measure)(false).unhealthy()),
+            "/readyz" if request.uri().query() == Some("read") => check((self.measure)(false).unready_for_reads()),
             "/readyz" => check((self.measure)(false).unready()),
             "/metrics" => expose((self.measure)(false).families().into_iter().chain(process::families()).collect()),
             "/metrics/groups" => expose((self.measure)(true).group_families()),
@@ -167,7 +168,10 @@ impl Site {
                 let metrics = (self.measure)(false);
                 (StatusCode::OK, ("text/html; charset=utf-8", page::render(&metrics, &self.history())))
             }
-            _ => text(StatusCode::NOT_FOUND, "there are /, /metrics, /metrics/groups, /healthz and /readyz"),
+            _ => text(
+                StatusCode::NOT_FOUND,
+                "there are /, /metrics, /metrics/groups, /healthz, /readyz and /readyz?read",
+            ),
         }
     }
 }

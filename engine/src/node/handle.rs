@@ -28,6 +28,7 @@ use crate::clock::now_ns;
 use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::data_dir::pins::{NotedPin, Pins, Placing};
+use crate::monitoring::reports::{Report, Reports};
 use crate::node::mailbox::{Mail, Post};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::group::Reply;
@@ -55,6 +56,7 @@ pub struct Handle {
     large: LargeBudget,
     placement: Arc<Placement>,
     pins: Arc<Pins>,
+    pub(super) reports: Arc<Reports>,
 }
 
 /// An answer for an async caller, as a future or by a blocking wait.
@@ -178,7 +180,13 @@ impl Handle {
         large: LargeBudget,
         pins: Arc<Pins>,
     ) -> Self {
-        Self { posts: posts.into(), node, placement, large, pins }
+        Self { posts: posts.into(), node, placement, large, pins, reports: Arc::default() }
+    }
+
+    /// Shows the problems and gauges of a part of the embedding program with the node's own, in place of the last report of
+    /// this `source`. They do not change whether the node is ready.
+    pub fn report(&self, source: &'static str, report: Report) {
+        self.reports.set(source, report);
     }
 
     /// This node's number.

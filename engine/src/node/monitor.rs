@@ -9,7 +9,7 @@ use super::{Node, Shared, certificates};
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{NodeHealth, PeerInfo};
 use crate::monitoring::server::Server;
-use crate::monitoring::{Metrics, PeerMetrics, ShardMetrics, Stage};
+use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
 use crate::node::mailbox::{Mail, Post};
 use crate::shard::request::ShardRequest;
 
@@ -22,12 +22,12 @@ pub(super) type Overdue = Vec<(usize, Receiver<ShardMetrics>)>;
 impl Node {
     /// The node's numbers now. This waits for the shards, for at most half a second: never call it on one of them.
     pub fn metrics(&self) -> Metrics {
-        self.shared.metrics(&self.posts, false)
+        self.shared.metrics(&self.posts, false).with(&self.handle.reports)
     }
 
     /// Like [`Node::metrics`], with the numbers of each group.
     pub fn group_metrics(&self) -> Metrics {
-        self.shared.metrics(&self.posts, true)
+        self.shared.metrics(&self.posts, true).with(&self.handle.reports)
     }
 
     /// A node that cannot be watched still runs.
@@ -35,7 +35,9 @@ impl Node {
         let Some(config) = self.shared.config.metrics.as_ref().filter(|config| config.enabled) else { return };
         let (shared, posts, bound) =
             (Arc::clone(&self.shared), self.posts.clone(), Arc::clone(&self.shared.metrics_address));
-        let server = Server::start(config.listen, bound, move |each_group| shared.metrics(&posts, each_group));
+        let reports = Arc::clone(&self.handle.reports);
+        let server =
+            Server::start(config.listen, bound, move |each_group| shared.metrics(&posts, each_group).with(&reports));
         self.server = server.inspect_err(|error| tracing::warn!(%error, "the server of metrics cannot start")).ok();
     }
 }
@@ -68,6 +70,7 @@ impl Shared {
             cluster: self.config.cluster.clone(),
             node: self.config.node,
             dir: self.config.dir.clone(),
+            witness: self.config.is_witness(self.config.node),
             stage: if asked.is_empty() && stage == Stage::Running { Stage::Starting } else { stage },
             peers: self.peers_away().into_iter().map(peer).collect(),
             shards,
@@ -76,6 +79,7 @@ impl Shared {
                 .map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)).into()),
             certificate: self.tls.as_deref().map(certificates::metrics),
             refused_connections: self.refused.load(Ordering::Relaxed),
+            report: Report::default(),
         }
     }
 
@@ -121,6 +125,9 @@ impl Shared {
             lone_write: lone_write.into(),
             certificate_not_after: self.tls.as_ref().map(|tls| tls.expiry().not_after()),
             metrics: self.metrics_address.get().map(ToString::to_string),
+            ready: Some(metrics.unready().is_empty()),
+            ready_for_reads: Some(metrics.unready_for_reads().is_empty()),
+            disk_free_bytes: metrics.disk.map(|(free, _)| free),
             problems: metrics
                 .stuck()
                 .into_iter()

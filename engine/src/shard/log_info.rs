@@ -3,27 +3,36 @@
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use super::Shard;
+use super::group::Group;
 use super::pins::PINS_MAX;
-use crate::api::limits::GROUPS_TOLD_MAX;
+use crate::api::keep::Keep;
+use crate::api::limits::{GROUPS_TOLD_MAX, MIB};
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace};
 use crate::client::protocol::SHARDS;
 
 /// How much of a reply a log or a reader takes up, without its name.
-const TOLD_BYTES: usize = 64;
+const TOLD_BYTES: usize = 128;
 const _: () = assert!(
     (GROUPS_TOLD_MAX + PINS_MAX) * (TOLD_BYTES + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
     "a frame holds all that is told at once"
 );
 
 impl Shard {
-    /// Answers a request that changes nothing.
-    pub(super) fn tell_of_logs(&self, asked: &LogRequest) -> Result<LogReply, ReadError> {
+    /// Answers a request that needs neither the disk nor another node.
+    pub(super) fn tell_of_logs(&mut self, asked: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *asked {
             LogRequest::Logs { group, after } => {
                 let places = if group >= SHARDS { self.places_after(after) } else { self.place_of(group)? };
-                LogReply::Logs { logs: places.into_iter().map(|at| self.log_info(at)).collect() }
+                self.logs_reply(places)
+            }
+            LogRequest::Hold { group, id, index, lease_ms } => {
+                let places = self.place_of(group)?;
+                match places.iter().try_for_each(|at| self.hold(*at, id, index, u64::from(lease_ms) * 1_000_000)) {
+                    Ok(()) => self.logs_reply(places),
+                    Err(text) => LogReply::Failed { text },
+                }
             }
             LogRequest::Readers { group, after } => {
                 let places = if group >= SHARDS { self.read_after(after) } else { self.place_of(group)? };
@@ -34,7 +43,7 @@ impl Shard {
                     if readers.len() >= GROUPS_TOLD_MAX {
                         break;
                     }
-                    let log = self.log_info(at);
+                    let log = self.log_info(at, 0);
                     readers.extend(self.readers(at).map(|(name, index)| ReaderPlace::new(&log, name, index)));
                 }
                 LogReply::Readers { readers }
@@ -42,17 +51,32 @@ impl Shard {
             LogRequest::Keep { .. }
             | LogRequest::PlaceReader { .. }
             | LogRequest::DropReader { .. }
+            | LogRequest::Admin { .. }
             | LogRequest::Peers
             | LogRequest::Place { .. }
             | LogRequest::Layout { .. }
             | LogRequest::DropGroup { .. }
-            | LogRequest::Health => {
-                unreachable!("the driver has these carried out elsewhere")
-            }
+            | LogRequest::Health => LogReply::Failed { text: "a shard cannot answer this request by itself".into() },
         })
     }
 
-    fn log_info(&self, at: u32) -> LogInfo {
+    fn logs_reply(&self, places: Vec<u32>) -> LogReply {
+        let room_bytes = self.room_until_trimmed();
+        LogReply::Logs { logs: places.into_iter().map(|at| self.log_info(at, room_bytes)).collect() }
+    }
+
+    /// How many more bytes the groups that keep their entries until they are trimmed may write before they are refused.
+    fn room_until_trimmed(&self) -> u64 {
+        let kept = |keep| {
+            let groups = self.groups.iter().filter(move |group| self.keep_of(group) == Some(keep));
+            groups.map(Group::kept_bytes).sum::<u64>()
+        };
+        let reserve = 4 * self.made.maker.config.segment_mib * MIB;
+        let promised = kept(Keep::UntilTrimmed) + kept(Keep::Window).min(self.retention.bytes);
+        self.writer.bytes_max().saturating_sub(reserve + promised)
+    }
+
+    fn log_info(&self, at: u32, room_bytes: u64) -> LogInfo {
         let group = &self.groups[at as usize];
         LogInfo {
             group: group.names.id,
@@ -62,12 +86,15 @@ impl Shard {
             next_index: group.apply.next_index,
             bytes: group.kept_bytes(),
             refuses: self.lack_of_room(at).map(|why| (why, self.full_for_ns() / 1_000_000_000)),
+            has_machine: Some(group.machine.is_some() || group.checkpoints.away),
+            room_bytes: (!group.checkpoints.taken).then_some(room_bytes),
+            health: Some(self.replica_health(at)),
         }
     }
 
-    /// The place of a group; none if there is no such group.
+    /// The place of a group or directory; none if there is no such group.
     fn place_of(&self, group: GroupId) -> Result<Vec<u32>, ReadError> {
-        match (self.group_at(group), self.not_readable_here(group)) {
+        match (self.electorate_at(group), self.not_readable_here(group)) {
             (None, ReadError::Moving) => Err(ReadError::Moving),
             (at, _) => Ok(at.into_iter().collect()),
         }

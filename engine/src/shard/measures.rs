@@ -1,20 +1,19 @@
 //! What a shard counts, and what it shows to [`monitoring`](crate::monitoring).
 
+mod health;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
 use super::Shard;
+use super::group::GroupKind;
 use super::links::Peer;
 use crate::api::outcome::{ProposeError, Rejection};
 use crate::metrics::histogram;
 use crate::monitoring::{GroupMetrics, GroupState, ShardMetrics};
 
-/// A replica that lacks no more slots than this has caught up: under load it always lacks a few.
-const LAG_MAX: u64 = 64;
-/// The same for entries that a state machine still has to get from the log.
-const REPLAY_MAX: u64 = 1024;
 /// How many groups in trouble a shard names.
 const TROUBLED_MAX: usize = 20;
 /// Why proposals fail. All are shown from the start: a rate needs the 0 before the first.
@@ -71,24 +70,28 @@ impl Shard {
             log_bytes_max: self.writer.bytes_max(),
             log_stuck: self.wal_stuck(),
             lacks_room: None,
+            groups_refusing_writes: 0,
+            groups_at_risk: 0,
+            first_risk: None,
+            directory_catching_up: false,
             checkpoint_age: Duration::ZERO,
             round_trips: connected
                 .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
                 .collect(),
         };
-        for (at, group) in (0..).zip(&self.groups).filter(|(_, group)| group.kind.is_visible() && !group.ending) {
+        for (at, group) in (0..).zip(&self.groups).filter(|(_, group)| group.kind != GroupKind::Gone && !group.ending) {
+            if let Some(risk) = self.risk(at) {
+                metrics.groups_at_risk += 1;
+                metrics.first_risk.get_or_insert_with(|| self.describe_risk(at, &risk));
+            }
+            if !group.kind.is_visible() {
+                metrics.directory_catching_up |= self.is_catching_up(at);
+                continue;
+            }
             let (leader, lag, checkpoints) = (self.leader_of(at), group.replica.lag(), &group.checkpoints);
-            let replays = group.feeding && group.apply.next_index.saturating_sub(group.machine_next) > REPLAY_MAX;
             let state = match leader {
                 None => GroupState::NoLeader,
-                _ if lag > LAG_MAX
-                    || replays
-                    || checkpoints.away
-                    || checkpoints.lacks
-                    || checkpoints.fetch.is_some() =>
-                {
-                    GroupState::CatchingUp
-                }
+                _ if self.is_catching_up(at) => GroupState::CatchingUp,
                 Some(leader) if leader == self.node => GroupState::Leader,
                 _ if group.replica.votes() => GroupState::Follower,
                 _ => GroupState::Learner,
@@ -97,7 +100,9 @@ impl Shard {
             if let Some(leader) = leader {
                 *metrics.leaders.entry(leader).or_default() += 1;
             }
-            metrics.lacks_room = metrics.lacks_room.or_else(|| self.lack_of_room(at));
+            let lacks_room = self.lack_of_room(at);
+            metrics.lacks_room = metrics.lacks_room.or(lacks_room);
+            metrics.groups_refusing_writes += u64::from(lacks_room.is_some());
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.now_ns.saturating_sub(since_ns.max(self.measures.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));

@@ -2,6 +2,8 @@
 //!
 //! A reader's *place* is a pin that never expires. Invariant: the log is trimmed only up to the place that is durable. So a
 //! start never finds a place before the log's beginning because the reader had moved on since it was recorded.
+//!
+//! A *hold* is a pin for a client, such as an export. It is not stored, has a short lease, and gives way before the log is full.
 
 use super::Shard;
 use crate::api::outcome::GroupId;
@@ -12,6 +14,9 @@ use crate::marks::{Mark, mark};
 
 /// How many readers may pin a group's log.
 pub(super) const PINS_MAX: usize = 64;
+/// How many of them may be holds: clients that only read must not crowd out named readers.
+const HOLDS_MAX: usize = 16;
+const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
 
 /// A reader that needs the log.
 #[derive(Clone, Copy, Debug)]
@@ -21,6 +26,7 @@ pub(crate) struct Pin {
     until_ns: Option<u64>,
     /// False for a new reader's place until it is durable.
     pub(super) is_noted: bool,
+    is_hold: bool,
 }
 
 /// A step in setting a reader's place. It takes two steps, and between them the place is made durable.
@@ -43,6 +49,12 @@ impl Shard {
             return Some(format!("the trimming of group {id} is paused on this node: let it go on first"));
         }
         let (name, pin) = of.pins.iter().find(|(_, pin)| pin.index < before)?;
+        if pin.is_hold {
+            let index = pin.index;
+            return Some(format!(
+                "an export holds the log of group {id} from index {index} on: try again when it has ended"
+            ));
+        }
         let end = if pin.until_ns.is_some() { "unpin it" } else { "drop it (`synod reader drop`)" };
         Some(format!(
             "a reader named {name:?} has pinned the log of group {id} from index {} on: {end}, or trim up to there",
@@ -70,8 +82,37 @@ impl Shard {
         if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
             return Err(too_many());
         }
-        pins.insert(name, Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_noted: true });
+        pins.insert(name, Pin { index, until_ns: Some(now_ns.saturating_add(age_ns)), is_noted: true, is_hold: false });
         Ok(())
+    }
+
+    /// Begins or renews a client's hold, from `index` on or from the log's beginning; a lease of 0 ends it.
+    pub(super) fn hold(&mut self, at: u32, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
+        // No reader's name has a control character.
+        let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
+        let until_ns = Some(self.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
+        let group = &mut self.groups[at as usize];
+        let index = index.max(group.first_index());
+        let pins = &mut group.checkpoints.pins;
+        pins.remove(&name);
+        if lease_ns == 0 {
+            return Ok(());
+        }
+        if !has_room {
+            return Err("its log or disk is nearly full: raise `wal_mib_max`, or make room".into());
+        }
+        if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
+            return Err(format!("too many readers hold the log of group {}", group.names.id));
+        }
+        pins.insert(name, Pin { index, until_ns, is_noted: true, is_hold: true });
+        Ok(())
+    }
+
+    /// Whether the log is far enough from the limits at which proposals are refused.
+    fn has_room_for_holds(&self) -> bool {
+        self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
+            && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
+            && self.writer.starved().is_none()
     }
 
     /// Takes one step in setting a reader's place; returns the group's uid.
@@ -102,7 +143,7 @@ impl Shard {
                 if pins.len() == PINS_MAX {
                     return Err(too_many());
                 }
-                pins.insert(name, Pin { index, until_ns: None, is_noted: false });
+                pins.insert(name, Pin { index, until_ns: None, is_noted: false, is_hold: false });
             }
         }
         Ok(group.names.uid)
@@ -122,7 +163,10 @@ impl Shard {
                 let group = &mut self.groups[at as usize];
                 // Otherwise an earlier group of this number had this reader.
                 if pin.is_of(group.names.uid) {
-                    group.checkpoints.pins.insert(pin.name, Pin { index: pin.index, until_ns: None, is_noted: true });
+                    group
+                        .checkpoints
+                        .pins
+                        .insert(pin.name, Pin { index: pin.index, until_ns: None, is_noted: true, is_hold: false });
                 }
                 continue;
             }
@@ -155,11 +199,17 @@ impl Shard {
     }
 
     pub(super) fn expire_pins(&mut self, at: u32) {
-        let now_ns = self.now_ns;
+        if self.groups[at as usize].checkpoints.pins.is_empty() {
+            return;
+        }
+        let (now_ns, has_room) = (self.now_ns, self.has_room_for_holds());
         let group = &mut self.groups[at as usize];
         let id = group.names.id;
         group.checkpoints.pins.retain(|name, pin| {
             let stays = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
+            if pin.is_hold {
+                return stays && has_room;
+            }
             if !stays {
                 mark(Mark::PinExpired);
                 tracing::warn!(
@@ -220,6 +270,24 @@ mod tests {
         assert!(place(&mut shard, "reader", PlaceStep::Drop).is_ok());
         assert!(place(&mut shard, "reader", PlaceStep::MoveOn(11)).is_ok());
         assert_eq!(places(&shard), [], "it was dropped while its place was written down");
+    }
+
+    #[test]
+    fn a_hold_ends_with_its_lease_and_leaves_room_for_readers() {
+        let mut shard = started_with(1);
+        shard.hold(0, 7, 0, u64::MAX).unwrap();
+        assert_eq!(shard.pinned(0), (1, 1, 60), "from the log's beginning, for a minute at most");
+        shard.hold(0, 7, 5, 2_000_000_000).unwrap();
+        assert_eq!((shard.pinned(0), places(&shard)), ((5, 1, 2), vec![]));
+        assert!(shard.pinned_below(0, 6).unwrap().contains("an export holds"));
+        shard.hold(0, 7, 5, 0).unwrap();
+        assert_eq!(shard.pinned(0).1, 0);
+        (0..HOLDS_MAX as u64).for_each(|id| shard.hold(0, id, 5, 1_000).unwrap());
+        assert!(shard.hold(0, 99, 5, 1_000).unwrap_err().contains("too many"));
+        place(&mut shard, "reader", PlaceStep::Hold(9)).unwrap();
+        shard.now_ns += 1_000;
+        shard.expire_pins(0);
+        assert_eq!(shard.pinned(0), (9, 1, 0));
     }
 
     #[test]

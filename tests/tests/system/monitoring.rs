@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, mpsc};
 
+use synod::monitoring::Report;
 use synod::{Entries, MetricsConfig, Node, Options};
 use synod_sim::{Cluster, free_addresses, http_get, wait_until};
 
@@ -80,6 +81,18 @@ fn a_node_is_ready_only_with_leaders_and_says_when_a_shard_is_stuck() {
         scope.spawn(|| while http_get(address, "/metrics", "*/*").is_some() {});
         cluster.stop_node(1);
     });
+}
+
+#[test]
+fn a_program_reports_beside_the_node_and_does_not_make_it_unready() {
+    let (mut cluster, address) = prepare(1, 2);
+    cluster.start_node(1);
+    cluster.node(1).report("cache", Report::default().problem("the cache is cold").gauge("cache_warm", "Help.", 0.0));
+    wait_page(address, "/", 200, "the cache is cold");
+    wait_page(address, "/metrics", 200, "cache_warm 0");
+    wait_page(address, "/readyz", 200, "ok");
+    cluster.node(1).report("cache", Report::default());
+    wait_page(address, "/", 200, "All is well");
 }
 
 #[test]

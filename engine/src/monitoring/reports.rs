@@ -1,0 +1,55 @@
+//! Problems and gauges of the program that embeds the node, shown beside the node's own.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use super::Metrics;
+use super::families::{Family, Value, family, plain};
+
+/// The health of one part of the embedding program: see [`Handle::report`](crate::Handle::report).
+#[derive(Clone, Debug, Default)]
+pub struct Report {
+    pub(crate) problems: Vec<String>,
+    pub(crate) families: Vec<Family>,
+}
+
+impl Report {
+    /// Adds a problem that a person should look at, for `synod status` and the status page.
+    #[must_use]
+    pub fn problem(mut self, text: impl Into<String>) -> Self {
+        self.problems.push(text.into());
+        self
+    }
+
+    /// Adds a gauge to `/metrics`. Its name must be unique on the node.
+    #[must_use]
+    pub fn gauge(mut self, name: &'static str, help: &'static str, value: f64) -> Self {
+        self.families.push(family(name, help, [plain(Value::Gauge(value))]));
+        self
+    }
+}
+
+impl Metrics {
+    pub(crate) fn with(self, reports: &Reports) -> Self {
+        Self { report: reports.merged(), ..self }
+    }
+}
+
+/// The latest report of each source.
+#[derive(Debug, Default)]
+pub(crate) struct Reports(Mutex<BTreeMap<&'static str, Report>>);
+
+impl Reports {
+    pub(crate) fn set(&self, source: &'static str, report: Report) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(source, report);
+    }
+
+    pub(crate) fn merged(&self) -> Report {
+        let mut all = Report::default();
+        for report in self.0.lock().unwrap_or_else(PoisonError::into_inner).values() {
+            all.problems.extend_from_slice(&report.problems);
+            all.families.extend_from_slice(&report.families);
+        }
+        all
+    }
+}

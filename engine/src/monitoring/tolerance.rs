@@ -1,0 +1,59 @@
+//! Whether a group's configuration survives the loss of a voter. Nodes and `synod status` both judge by this rule.
+
+use crate::api::outcome::NodeId;
+
+/// What becomes of a group whose voters are all healthy when any one of them stops.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum FaultTolerance {
+    /// The others elect a leader and commit.
+    Survives,
+    /// The group stops, as its owner has chosen: it was given one or two copies.
+    FewCopies,
+    /// The group stops: it is down to one or two voters, although this node has a replica that could vote.
+    UnusedReplica(NodeId),
+    /// The group stops: it has three voters or more, and one of its quorums needs all of them.
+    QuorumOfAll,
+}
+
+impl FaultTolerance {
+    /// Judges a configuration by its `version`, its number of `voters`, and the larger of its two quorums.
+    ///
+    /// `learners` are the running nodes that have a replica without a vote, each with whether it was introduced to the
+    /// running cluster. A placed group has none: it has exactly the copies that were ordered.
+    pub fn of(version: u64, voters: usize, quorum: usize, learners: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
+        // Witnesses need no rule of their own: no quorum that commits consists of witnesses alone.
+        if voters > quorum {
+            return Self::Survives;
+        }
+        if voters > 2 {
+            return Self::QuorumOfAll;
+        }
+        // It takes one change to take a founder's vote away, and two to give a later node a vote and take it away again.
+        let may_have_voted = |(_, introduced): &(NodeId, bool)| version > u64::from(*introduced);
+        learners.into_iter().find(may_have_voted).map_or(Self::FewCopies, |(node, _)| Self::UnusedReplica(node))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use synod_core::Quorums;
+
+    use super::FaultTolerance::{self, *};
+
+    #[test]
+    fn a_group_survives_if_both_quorums_can_do_without_a_voter() {
+        let judge = |voters, phase_2| FaultTolerance::of(0, voters, Quorums::of(voters, phase_2).both(), []);
+        assert_eq!([1, 2, 3, 4].map(|voters| judge(voters, 0)), [FewCopies, FewCopies, Survives, Survives]);
+        assert_eq!([1, 2, 3].map(|phase_2| judge(3, phase_2)), [QuorumOfAll, Survives, QuorumOfAll]);
+        assert_eq!([1, 2, 4, 5].map(|phase_2| judge(5, phase_2)), [QuorumOfAll, Survives, Survives, QuorumOfAll]);
+    }
+
+    #[test]
+    fn two_voters_are_deliberate_unless_a_third_node_has_lost_its_vote() {
+        let judge = |version, introduced| FaultTolerance::of(version, 2, 2, [(3, introduced)]);
+        assert_eq!([0, 1, 2].map(|version| judge(version, false)), [FewCopies, UnusedReplica(3), UnusedReplica(3)]);
+        assert_eq!([0, 1, 2].map(|version| judge(version, true)), [FewCopies, FewCopies, UnusedReplica(3)]);
+        assert_eq!(FaultTolerance::of(7, 2, 2, []), FewCopies);
+    }
+}
