@@ -1,29 +1,28 @@
 //! `synod status`: who leads, and how far every node has got.
 
 mod json;
+mod look;
 mod placement;
 mod report;
+mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use synod::client::Client;
-use synod::client::log_requests::{LogInfo, PeerInfo};
-use synod::{Cluster, GroupId, Keep, NodeId, Overload, time_text};
+use synod::client::log_requests::PeerInfo;
+use synod::monitoring::ReplicaHealth;
+use synod::{Cluster, GroupId, Keep, NodeId, Overload, directory_group, time_text};
 
 use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::target::ClusterFile;
-use crate::terminal::{Progress, complain, say};
-use crate::waiting::{QUIET, note};
+use crate::terminal::{complain, say};
 use report::Report;
 
 /// How long a node that is up may take to say what it holds.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The pause between two looks at a cluster that is not whole yet.
-const PAUSE: Duration = Duration::from_millis(50);
 /// Empties a terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
@@ -60,6 +59,11 @@ What is wrong, if anything, comes first, on stderr. Then there is a line for eac
   keep        how long the log keeps entries (`synod group keep`); `-` if the
               node runs an older release
 
+--wait returns when any one node can be stopped, and every group and directory goes on. For that, all nodes and all \
+voters are up and have caught up; each voter has its vote, hears from the other voters, and has room in its log and on \
+its disk; no group is moving; and no quorum needs every voter. A cluster or a placed group that was given one or two \
+copies cannot lose a node: --wait then only waits for those copies, and a line says so.
+
 The exit status is 1 if a group has no leader, or if --wait runs out of time.";
 
 /// Show who leads each group, and how far each node is
@@ -68,8 +72,7 @@ The exit status is 1 if a group has no leader, or if --wait runs out of time.";
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// First wait, for at most so many seconds, until you can stop any one node: all nodes are up, every group has a
-    /// leader, and no node lacks entries or still waits to get its vote back
+    /// First wait, for at most so many seconds, until you can stop any one node and everything goes on
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
     /// Show a line for each node instead: its release, certificate and status page, and how it writes its log
@@ -99,6 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             json::render(client.cluster(), &report)
         } else {
             report.problems.iter().for_each(complain);
+            report.note().filter(|_| args.wait.is_some()).into_iter().for_each(complain);
             if args.placement {
                 placement::table(&report.survey)
             } else if args.nodes {
@@ -114,34 +118,6 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         report.failure.iter().for_each(complain);
         std::thread::sleep(Duration::from_secs(seconds));
     }
-}
-
-/// Asks again until the cluster is whole; returns what is still missing when the time is up.
-fn wait(client: &mut Client, cluster: &Cluster, survey: &mut Survey, patience: Duration) -> Option<String> {
-    let start = Instant::now();
-    let mut progress = Progress::new();
-    let mut told = false;
-    loop {
-        // Newly chosen entries need a moment to reach all nodes, so a node only has to have what was chosen at the
-        // previous look.
-        let before = std::mem::replace(survey, Survey::take(client, cluster));
-        let lacks = survey.lacks(cluster, &before).or_else(|| survey.lacks_vote(client))?;
-        if patience <= start.elapsed() {
-            return Some(lacks);
-        }
-        if !told && QUIET <= start.elapsed() {
-            told = true;
-            note(&lacks);
-        }
-        progress.update(|| lacks);
-        std::thread::sleep(PAUSE);
-    }
-}
-
-/// What each node that is up says about the others; a node of an older release says nothing.
-fn ask_for_peers(client: &mut Client, survey: &Survey) -> BTreeMap<NodeId, Vec<PeerInfo>> {
-    let up = survey.answers().map(|info| info.node);
-    up.filter_map(|node| Some((node, client.peers(node, PATIENCE).ok()?))).collect()
 }
 
 /// Which nodes the groups wait for, and why.
@@ -181,35 +157,21 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
 type Logs = BTreeMap<(NodeId, GroupId), Held>;
 
 /// What a node holds of a group's log.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Held {
     first_index: u64,
     keep: Option<Keep>,
     bytes: u64,
     /// Why it takes no proposals, and for how many seconds now.
     refuses: Option<(Overload, u64)>,
-}
-
-/// Asks the nodes that are up for their logs. Those of an older release do not say, nor does one that has just gone
-/// down.
-fn ask_for_logs(client: &mut Client, survey: &Survey) -> Logs {
-    let up = survey.answers().map(|info| info.node);
-    let logs = up.flat_map(|node| {
-        let logs = client.logs(node, PATIENCE).unwrap_or_default();
-        let held = |log: LogInfo| {
-            let LogInfo { first_index, keep, bytes, refuses, .. } = log;
-            Held { first_index, keep, bytes, refuses }
-        };
-        logs.into_iter().map(move |log| ((node, log.group), held(log)))
-    });
-    logs.collect()
+    health: Option<ReplicaHealth>,
 }
 
 /// Says which nodes take no proposals for lack of room: since when, which group holds most, and what would help.
 fn lacks_room(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
-        let logs = || logs.range((node, 0)..=(node, GroupId::MAX)).map(|((_, group), log)| (*group, log));
+        let logs = || logs.range((node, 0)..(node, directory_group(0))).map(|((_, group), log)| (*group, log));
         let (refused, (why, seconds)) = logs().find_map(|(group, log)| Some((group, log.refuses?)))?;
         let (largest, Held { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
         let (what, cure) = match why {
@@ -309,7 +271,7 @@ mod tests {
 
     use super::*;
 
-    fn info(group: u64, leader: u64, epoch: u64) -> GroupInfoV1 {
+    pub(super) fn info(group: u64, leader: u64, epoch: u64) -> GroupInfoV1 {
         GroupInfoV1 {
             group,
             leader,
@@ -336,7 +298,7 @@ mod tests {
         }
     }
 
-    fn cluster() -> Cluster {
+    pub(super) fn cluster() -> Cluster {
         let member = |node: u64| Member { node, address: format!("127.0.0.1:{}", 7000 + node).parse().unwrap() };
         Cluster { cluster: "1".repeat(32), groups: 2, shards: 1, members: vec![member(1), member(2), member(3)] }
     }
@@ -350,7 +312,7 @@ mod tests {
         let two = up(2, vec![info(1, 2, 5)]);
         let survey = Survey { layout: Default::default(), nodes: vec![one, two, down] };
         // Node 1 runs an older release.
-        let held = Held { first_index: 501, keep: Some(Keep::UntilTrimmed), bytes: 0, refuses: None };
+        let held = Held { first_index: 501, keep: Some(Keep::UntilTrimmed), ..Held::default() };
         let logs = Logs::from([((2, 1), held)]);
         let table = table(&cluster(), &survey, &logs);
         let words: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -400,7 +362,7 @@ mod tests {
 
     #[test]
     fn a_node_without_room_says_since_when_and_what_would_help() {
-        let held = |mib: u64, refuses| Held { first_index: 1, keep: None, bytes: mib << 20, refuses };
+        let held = |mib: u64, refuses| Held { bytes: mib << 20, refuses, ..Held::default() };
         let full = Some((Overload::Disk, 31));
         let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
         let lines = lacks_room(&logs);
@@ -408,28 +370,6 @@ mod tests {
         for words in ["node 2", "for 31 s", "disk is full", "Group 2 holds most, 812 MiB", "`synod trim`"] {
             assert!(lines[0].contains(words), "{} should say {words}", lines[0]);
         }
-    }
-
-    #[test]
-    fn a_cluster_is_whole_when_nobody_lacks_what_was_chosen_before() {
-        let survey = |chosen: [Option<u64>; 3]| {
-            let node = |(node, chosen): (u64, Option<u64>)| match chosen {
-                None => (node, Err(ClientError::Failed("no".into()))),
-                Some(slot) => {
-                    let at = |group| GroupInfoV1 { chosen_slot: slot, applied_slot: slot, ..info(group, 1, 3) };
-                    (node, Ok(NodeInfo { node, process: 4000, groups: vec![at(1), at(2)] }))
-                }
-            };
-            Survey { layout: Default::default(), nodes: (1..).zip(chosen).map(node).collect() }
-        };
-        let before = survey([Some(17), Some(12), None]);
-        let lacks = |chosen| survey(chosen).lacks(&cluster(), &before);
-        assert_eq!(lacks([Some(20), Some(17), Some(18)]), None);
-        assert_eq!(lacks([Some(20), Some(16), Some(18)]).unwrap(), "node 2 lacks 1 slot of group 1");
-        assert_eq!(lacks([Some(20), Some(17), None]).unwrap(), "node 3 does not answer");
-        let mut leaderless = survey([Some(17); 3]);
-        leaderless.nodes.iter_mut().for_each(|(_, node)| node.as_mut().unwrap().groups[1].epoch = 0);
-        assert_eq!(leaderless.lacks(&cluster(), &before).unwrap(), "group 2 has no leader");
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! What all nodes of a cluster say about themselves.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use synod::client::protocol::{GroupInfoV1, ReplyV1, Request};
+use synod::client::protocol::GroupInfoV1;
 use synod::client::{Client, ClientError, NodeInfo};
 use synod::placement::Layout;
 use synod::{Cluster, GroupId, NodeId, directory_group};
@@ -12,7 +12,8 @@ use synod::{Cluster, GroupId, NodeId, directory_group};
 /// A node that is up answers at once; this limit is for one that hangs.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Every node's answer, in the order of the cluster file; then those of other nodes that hold placed groups.
+/// Every node's answer, in the order of the cluster file; then those of other nodes that hold placed groups or were added.
+#[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) nodes: Vec<(NodeId, Result<NodeInfo, ClientError>)>,
     /// Where the groups are that are placed on nodes.
@@ -22,7 +23,7 @@ pub(crate) struct Survey {
 impl Survey {
     /// Asks every node.
     pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
-        let mut nodes: Vec<_> =
+        let nodes: Vec<_> =
             cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
         let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
         // The node that knows most comes first.
@@ -37,11 +38,24 @@ impl Survey {
         });
         let mut layout = up.into_iter().find_map(|node| client.layout(node, PATIENCE).ok()).unwrap_or_default();
         layout.groups.retain(|of| of.policy.is_some());
-        let mut others: BTreeSet<NodeId> =
-            layout.groups.iter().flat_map(|of| of.nodes.iter().chain(&of.leaving)).copied().collect();
-        others.retain(|node| cluster.members.iter().all(|member| member.node != *node));
-        nodes.extend(others.into_iter().map(|node| (node, client.info(node, PATIENCE))));
-        Self { nodes, layout }
+        let holders = layout.groups.iter().flat_map(|of| of.nodes.iter().chain(&of.leaving)).copied().collect();
+        let mut survey = Self { nodes, layout };
+        survey.add(client, holders);
+        survey
+    }
+
+    /// Asks those of `nodes` that were not asked yet.
+    pub(crate) fn add(&mut self, client: &mut Client, mut nodes: BTreeSet<NodeId>) {
+        nodes.retain(|node| self.nodes.iter().all(|(asked, _)| asked != node));
+        self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, PATIENCE))));
+    }
+
+    /// The replicas of a group on the nodes that are up.
+    pub(crate) fn replicas(&self, group: GroupId) -> impl Iterator<Item = (NodeId, &GroupInfoV1)> {
+        self.answers().filter_map(move |up| {
+            let at = up.groups.binary_search_by_key(&group, |info| info.group).ok()?;
+            Some((up.node, &up.groups[at]))
+        })
     }
 
     /// The nodes that have a group, or should.
@@ -94,53 +108,6 @@ impl Survey {
         groups
             .filter(|group| *group <= cluster.groups || self.layout.group(*group).is_some() || is_there(*group))
             .find(|group| self.leader(*group).is_none())
-    }
-
-    /// Why it is not yet true that any one node can be stopped: a node is down, a group has no leader, or a node lacks
-    /// what was chosen when `before` was taken.
-    pub(crate) fn lacks(&self, cluster: &Cluster, before: &Self) -> Option<String> {
-        if let Some((node, _)) = self.nodes.iter().find(|(_, answer)| answer.is_err()) {
-            return Some(format!("node {node} does not answer"));
-        }
-        if let Some(group) = self.leaderless(cluster) {
-            return Some(format!("group {group} has no leader"));
-        }
-        self.groups(cluster).into_iter().find_map(|group| {
-            if self.copies_lacking(group) > 0 {
-                return Some(format!("group {group} lacks a copy"));
-            }
-            if self.layout.group(group).is_some_and(|of| {
-                self.answers().any(|up| !of.nodes.contains(&up.node) && self.group(up.node, group).is_some())
-            }) {
-                return Some(format!("group {group} is moving"));
-            }
-            let of_nodes = || self.holders(group);
-            let chosen = of_nodes().filter_map(|node| Some(before.group(node, group)?.chosen_slot)).max()?;
-            let behind = |node| Some((node, chosen.checked_sub(self.group(node, group)?.applied_slot)?));
-            let (node, slots) = of_nodes().filter_map(behind).find(|(_, slots)| *slots > 0)?;
-            Some(format!("node {node} lacks {slots} slot{} of group {group}", if slots == 1 { "" } else { "s" }))
-        })
-    }
-
-    /// Which node is a voter of a group, but cannot vote yet: it has a new log, and waits for the vote of its lost one.
-    pub(crate) fn lacks_vote(&self, client: &mut Client) -> Option<String> {
-        let mut without = BTreeMap::<GroupId, Vec<NodeId>>::new();
-        for up in self.answers() {
-            // A placed group lacks a copy then.
-            let learns = up.groups.iter().filter(|info| !info.votes && self.layout.group(info.group).is_none());
-            learns.for_each(|info| without.entry(info.group).or_default().push(up.node));
-        }
-        without.into_iter().find_map(|(group, nodes)| {
-            let leader = self.leader(group)?;
-            match client.call(leader, &Request::Membership { group }, PATIENCE) {
-                Ok(ReplyV1::Membership { voters, .. }) => {
-                    let node = nodes.into_iter().find(|node| voters.contains(node))?;
-                    Some(format!("node {node} has no vote in group {group} yet"))
-                }
-                Ok(_) => None,
-                Err(_) => Some(format!("node {leader} does not answer")),
-            }
-        })
     }
 
     pub(crate) fn answers(&self) -> impl Iterator<Item = &NodeInfo> {

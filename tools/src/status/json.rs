@@ -6,7 +6,7 @@ use synod::{Cluster, GroupId, NodeId, hosts};
 use super::report::Report;
 
 pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
-    let Report { survey, health, problems, failure, .. } = report;
+    let Report { survey, health, verdict, problems, failure, .. } = report;
     let nodes = survey.nodes.iter().map(|(node, answer)| {
         let (member, layout) = (cluster.members.iter().find(|of| of.node == *node), survey.layout.node(*node));
         let health = health.get(node);
@@ -18,6 +18,8 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
             "up": answer.is_ok(),
             "error": answer.as_ref().err().map(ToString::to_string),
             "process": answer.as_ref().ok().map(|up| up.process),
+            "ready": health.and_then(|of| of.ready),
+            "ready_for_reads": health.and_then(|of| of.ready_for_reads),
             "release": health.map(|of| &of.version),
             "lone_write": health.map(|of| &of.lone_write),
             "metrics": health.map(|of| &of.metrics),
@@ -40,6 +42,8 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
         "cluster": cluster.cluster,
         "ok": failure.is_none() && problems.is_empty(),
         "problems": failure.iter().chain(problems).collect::<Vec<_>>(),
+        "can_stop_any_node": verdict.as_ref().is_ok_and(Vec::is_empty),
+        "notes": Vec::from_iter(report.note()),
         "nodes": nodes.collect::<Value>(),
         "groups": groups.collect::<Value>(),
     });

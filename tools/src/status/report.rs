@@ -1,38 +1,66 @@
 //! One look at a cluster: all that its nodes say, and what is wrong.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use synod::NodeId;
 use synod::client::log_requests::{NodeHealth, PeerInfo};
 use synod::client::{Client, Connector};
+use synod::{GroupId, NodeId};
 
-use super::{Logs, PATIENCE, ask_for_logs, ask_for_peers, lacks_room, wait, why_leaderless};
+use super::look::Look;
+use super::verdict::{Obstacle, Verdict, differing, judge, name};
+use super::{Logs, PATIENCE, lacks_room, why_leaderless};
 use crate::survey::Survey;
-use crate::waiting::{Waiting, Whom};
+use crate::terminal::Progress;
+use crate::waiting::{QUIET, Waiting, Whom, note};
 
 /// Two nodes that are up may take so many seconds to find each other.
 const CONNECT_SECONDS: u64 = 5;
+/// The pause between two looks at a cluster.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Without `--wait`: how long entries may be in flight before a node counts as lagging.
+const LAG_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) struct Report {
     pub(super) survey: Survey,
     pub(super) logs: Logs,
     /// Nodes of an older release do not say.
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
+    pub(super) verdict: Verdict,
+    /// Together with `failure`, this is empty only if the verdict is good and all nodes but witnesses are ready.
     pub(super) problems: Vec<String>,
     /// Why the command fails.
     pub(super) failure: Option<String>,
 }
 
+/// Looks until the verdict is good or the time is up. Without a `timeout`, only a lag is given time.
+fn look_until_good(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Look, Verdict) {
+    let waiting = Waiting::new(cluster, Whom::All, "to say how far it is");
+    let mut look = Look::take(client, cluster);
+    drop(waiting);
+    let mut verdict = judge(cluster, &look, &look);
+    let (start, mut progress, mut is_noted) = (Instant::now(), Progress::new(), false);
+    while let Err(obstacle) = &verdict {
+        let grace = if matches!(obstacle, Obstacle::Lags { .. }) { LAG_GRACE } else { Duration::ZERO };
+        if timeout.unwrap_or_default().max(grace) <= start.elapsed() {
+            break;
+        }
+        if QUIET <= start.elapsed() && !std::mem::replace(&mut is_noted, true) {
+            note(obstacle);
+        }
+        progress.update(|| obstacle.to_string());
+        std::thread::sleep(PAUSE);
+        let before = std::mem::replace(&mut look, Look::take(client, cluster));
+        verdict = judge(cluster, &look, &before);
+    }
+    (look, verdict)
+}
+
 impl Report {
-    /// With `patience`, first waits for so many seconds for a whole cluster.
-    pub(super) fn take(client: &mut Client, cluster: &Connector, patience: Option<u32>) -> Self {
-        let waiting = Waiting::new(cluster, Whom::All, "to say how far it is");
-        let mut survey = Survey::take(client, cluster);
-        drop(waiting);
-        let lacks =
-            patience.and_then(|seconds| wait(client, cluster, &mut survey, Duration::from_secs(seconds.into())));
-        let (logs, peers) = (ask_for_logs(client, &survey), ask_for_peers(client, &survey));
+    /// With `wait`, first waits for so many seconds until any one node can be stopped.
+    pub(super) fn take(client: &mut Client, cluster: &Connector, wait: Option<u32>) -> Self {
+        let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
+        let (Look { survey, logs, peers, .. }, verdict) = look_until_good(client, cluster, timeout);
 
         let down = survey.nodes.iter().filter_map(|(_, answer)| Some(answer.as_ref().err()?.to_string()));
         let mut problems: Vec<String> = down
@@ -52,13 +80,41 @@ impl Report {
             }
         }
         problems.extend(apart(&peers));
-        problems.extend(differing(&survey));
-        problems.extend(cluster.warning());
+        problems.extend(differing(&survey).map(|obstacle| obstacle.to_string()));
+
+        let obstacle = verdict.as_ref().err().map(|obstacle| format!("no node can be stopped yet: {obstacle}"));
         let failure = match survey.leaderless(cluster) {
             Some(group) => Some(format!("group {group} has no leader: {}", why_leaderless(&survey, &peers))),
-            None => lacks.map(|lacks| format!("no node can be stopped yet: {lacks}")),
+            None if wait.is_some() => obstacle,
+            None => {
+                let is_said = matches!(verdict, Err(Obstacle::Down(_) | Obstacle::Differ(..))) && !problems.is_empty();
+                problems.extend(obstacle.filter(|_| !is_said));
+                None
+            }
         };
-        Self { survey, logs, health, problems, failure }
+        if failure.is_none() && problems.is_empty() {
+            let is_witness = |node| {
+                survey.answers().any(|up| up.node == node && up.groups.iter().any(|info| info.witness))
+                    || survey.layout.node(node).is_some_and(|layout| layout.witness)
+            };
+            let unready = health.iter().filter(|(node, health)| health.ready == Some(false) && !is_witness(**node));
+            problems.extend(
+                unready.map(|(node, _)| format!("node {node} is not ready for clients: its status page says why")),
+            );
+        }
+        problems.extend(cluster.warning());
+        Self { survey, logs, health, verdict, problems, failure }
+    }
+
+    /// Says which groups are exempt from the promise of `--wait`.
+    pub(super) fn note(&self) -> Option<String> {
+        let exempt: &[GroupId] = self.verdict.as_ref().ok()?;
+        let first = name(*exempt.first()?);
+        let (who, verb) = match exempt.len() - 1 {
+            0 => (first, "was"),
+            more => (format!("{first} and {more} more"), "were"),
+        };
+        Some(format!("{who} {verb} given only one or two copies, and cannot go on while one of them is stopped"))
     }
 
     pub(super) fn nodes_table(&self) -> String {
@@ -93,16 +149,4 @@ fn apart(peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> Vec<String> {
             Some(format!("node {from} has no connection to node {to}: {}", away(to, from).and(away(from, to))?))
         })
         .collect()
-}
-
-/// The first group of which two nodes have applied as much, but not the same.
-fn differing(survey: &Survey) -> Option<String> {
-    let mut seen = BTreeMap::new();
-    let replicas = survey.answers().flat_map(|up| up.groups.iter().map(|info| (up.node, info)));
-    replicas.filter(|(_, info)| !info.witness).find_map(|(node, info)| {
-        let (other, chain) = *seen.entry((info.group, info.applied_slot)).or_insert((node, info.chain));
-        let cure = "if this lasts, stop the one that differs from most, and keep its directory";
-        (chain != info.chain)
-            .then(|| format!("nodes {other} and {node} hold different entries of group {}: {cure}", info.group))
-    })
 }

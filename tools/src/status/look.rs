@@ -1,0 +1,105 @@
+//! Gathers the facts that the [verdict](super::verdict) needs. Nodes of earlier releases report only some of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod::client::log_requests::{LogInfo, PeerInfo};
+use synod::client::protocol::{ReplyV1, Request};
+use synod::client::{Client, ClientError, NodeInfo};
+use synod::{Cluster, GroupId, NodeId, directory_group};
+
+use super::{Held, Logs, PATIENCE};
+use crate::survey::Survey;
+
+/// One look at a cluster.
+#[derive(Default)]
+pub(super) struct Look {
+    /// The nodes of the cluster file and of placed groups, and all other voters.
+    pub(super) survey: Survey,
+    /// The nodes that are up, with their directories in the place of groups.
+    pub(super) directories: Survey,
+    pub(super) directory_count: u64,
+    pub(super) logs: Logs,
+    pub(super) peers: BTreeMap<NodeId, Vec<PeerInfo>>,
+    /// The voters of the groups and directories in which some voter may be missing from the survey, or may not vote yet.
+    pub(super) voters: BTreeMap<GroupId, Vec<NodeId>>,
+    /// The nodes that were introduced to the running cluster.
+    pub(super) introduced: BTreeSet<NodeId>,
+    /// The first node that answered the survey, and failed to answer later.
+    pub(super) silent: Option<NodeId>,
+}
+
+impl Look {
+    pub(super) fn take(client: &mut Client, cluster: &Cluster) -> Self {
+        let survey = Survey::take(client, cluster);
+        // The first release has no layout, and cannot change its number of shards.
+        let directory_count =
+            Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
+        let mut look = Self { survey, directory_count, ..Self::default() };
+        look.ask_nodes_from(client, 0);
+        // With a node down the verdict is clear, and each of its groups would cost a request.
+        let known = look.survey.nodes.len();
+        if look.survey.answers().count() == known {
+            look.ask_for_voters(client, cluster);
+            look.survey.add(client, look.voters.values().flatten().copied().collect());
+            look.ask_nodes_from(client, known);
+        }
+        look
+    }
+
+    /// All groups and then all directories, each with the survey that has it.
+    pub(super) fn electorates(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
+        let directories = (0..self.directory_count).map(|number| (directory_group(number), &self.directories));
+        self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
+    }
+
+    fn ask_nodes_from(&mut self, client: &mut Client, skipped: usize) {
+        let up = self.survey.nodes[skipped..].iter().filter(|(_, answer)| answer.is_ok());
+        for node in up.map(|(node, _)| *node).collect::<Vec<_>>() {
+            if self.ask_node(client, node).is_err_and(|error| !error.is_older_release()) {
+                self.silent.get_or_insert(node);
+            }
+        }
+    }
+
+    /// The requests that the first release does not know come last.
+    fn ask_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
+        let names = || (0..self.directory_count).map(directory_group);
+        let groups = names().filter_map(|name| client.group_info(node, name, PATIENCE).transpose());
+        let groups = groups.collect::<Result<_, _>>()?;
+        self.directories.nodes.push((node, Ok(NodeInfo { node, process: 0, groups })));
+        self.introduced.extend(client.introductions(node, PATIENCE)?.iter().map(|introduction| introduction.node));
+        let mut logs = client.logs(node, PATIENCE)?;
+        for name in names() {
+            logs.extend(client.log(node, name, PATIENCE)?);
+        }
+        self.logs.extend(logs.into_iter().map(
+            |LogInfo { group, first_index, keep, bytes, refuses, health, .. }| {
+                ((node, group), Held { first_index, keep, bytes, refuses, health })
+            },
+        ));
+        self.peers.insert(node, client.peers(node, PATIENCE)?);
+        Ok(())
+    }
+
+    /// Asks for a group's voters only if the survey cannot account for all of them: there may be very many groups.
+    fn ask_for_voters(&mut self, client: &mut Client, cluster: &Cluster) {
+        let is_unclear = |(group, survey): (GroupId, &Survey)| {
+            let (node, newest) = survey.replicas(group).max_by_key(|(_, info)| (info.configuration, info.votes))?;
+            let voting =
+                survey.replicas(group).filter(|(_, info)| info.votes && info.configuration == newest.configuration);
+            // The two quorums overlap, so together they exceed the number of voters.
+            let at_most = (newest.phase_1 + newest.phase_2).saturating_sub(1) as usize;
+            let voters =
+                self.logs.get(&(node, group)).and_then(|log| log.health).map_or(at_most, |health| health.voters);
+            (survey.layout.group(group).is_none() && voting.count() < voters).then_some((group, node))
+        };
+        for (group, node) in self.electorates(cluster).filter_map(is_unclear).collect::<Vec<_>>() {
+            let Ok(ReplyV1::Membership { voters, .. }) = client.call(node, &Request::Membership { group }, PATIENCE)
+            else {
+                self.silent.get_or_insert(node);
+                return;
+            };
+            self.voters.insert(group, voters);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! The promise of `status --wait`: any one node can be stopped now, and every group and directory goes on.
+//!
+//! It holds if each has a leader, all its voters could lead or vote at once, and its configuration
+//! [survives](FaultTolerance) the loss of one. All voters must be well even where there are some to spare, and learners must have
+//! caught up: a script that restarts one node after the other must wait for the last one.
+
+use std::collections::BTreeMap;
+
+use synod::client::protocol::GroupInfoV1;
+use synod::monitoring::FaultTolerance;
+use synod::{Cluster, GroupId, NodeId, directory_group};
+
+use super::look::Look;
+use crate::survey::Survey;
+
+/// Why the promise does not hold.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Obstacle {
+    #[error("node {0} does not answer")]
+    Down(NodeId),
+    #[error(
+        "node {0} votes in {group}, but is not in the cluster file and does not answer: start it, or give its votes to \
+         another node (`synod member replace`)", group = name(*.1)
+    )]
+    LostVoter(NodeId, GroupId),
+    #[error("{} has no leader", name(*.0))]
+    NoLeader(GroupId),
+    #[error("node {0} knows no leader of {group}", group = name(*.1))]
+    KnowsNoLeader(NodeId, GroupId),
+    #[error("group {0} lacks a copy")]
+    LacksCopy(GroupId),
+    #[error("group {0} is moving")]
+    Moving(GroupId),
+    #[error("node {0} has no vote in {group} yet", group = name(*.1))]
+    NoVote(NodeId, GroupId),
+    #[error("node {0} is stopping")]
+    Stopping(NodeId),
+    #[error("node {0} has no room for proposals of {group}", group = name(*.1))]
+    NoRoom(NodeId, GroupId),
+    #[error("node {0} has no connection to node {1}: {2}")]
+    Apart(NodeId, NodeId, String),
+    #[error("node {node} gets heartbeats from only {available} of the {voters} voters of {}, itself included", name(*.group))]
+    Unheard { node: NodeId, group: GroupId, available: usize, voters: usize },
+    #[error("node {0} is catching up in {group}, or its state machine is", group = name(*.1))]
+    CatchingUp(NodeId, GroupId),
+    #[error("node {node} lacks {slots} slot{} of {}", if *.slots == 1 { "" } else { "s" }, name(*.group))]
+    Lags { node: NodeId, group: GroupId, slots: u64 },
+    #[error(
+        "nodes {0} and {1} hold different entries of group {2}: if this lasts, stop the one that differs from most, and keep \
+         its directory"
+    )]
+    Differ(NodeId, NodeId, GroupId),
+    #[error(
+        "{} has too few voters left to lose one: give node {node} a vote (`synod member add`), or stop that node and take it \
+         out of the cluster file", name(*.group)
+    )]
+    UnusedReplica { node: NodeId, group: GroupId },
+    #[error(
+        "{} needs all its {voters} voters to {}: choose another quorum (`synod member quorum`)",
+        name(*.group), if *.to_elect { "elect a leader" } else { "commit" }
+    )]
+    QuorumOfAll { group: GroupId, voters: usize, to_elect: bool },
+}
+
+pub(super) fn name(group: GroupId) -> String {
+    group.checked_sub(directory_group(0)).map_or(format!("group {group}"), |number| format!("directory {number}"))
+}
+
+/// If the promise holds: the groups and directories that are exempt, because they were given one or two copies.
+pub(super) type Verdict = Result<Vec<GroupId>, Obstacle>;
+
+/// Newly chosen entries need a moment to reach all nodes, so a node only has to have what was chosen at the look `before`.
+pub(super) fn judge(cluster: &Cluster, look: &Look, before: &Look) -> Verdict {
+    let down = look.survey.nodes.iter().find(|(_, answer)| answer.is_err()).map(|(node, _)| *node);
+    if let Some(node) = down.or(look.silent) {
+        // Voters are looked up only when the nodes of the file answer.
+        let votes_in = look.voters.iter().find(|(_, voters)| down.is_some() && voters.contains(&node));
+        return Err(votes_in.map_or(Obstacle::Down(node), |(group, _)| Obstacle::LostVoter(node, *group)));
+    }
+    if let Some(group) = look.survey.leaderless(cluster) {
+        return Err(Obstacle::NoLeader(group));
+    }
+    let (mut exempt, mut lag) = (Vec::new(), None);
+    for (group, survey) in look.electorates(cluster) {
+        let is_directory = group >= directory_group(0);
+        let leader = match survey.leader(group).and_then(|node| survey.group(node, group)) {
+            Some(leader) => leader,
+            None if is_directory => return Err(Obstacle::NoLeader(group)),
+            // It is just being created or dropped.
+            None => continue,
+        };
+        check_placement(survey, group)?;
+        let voters = voters(look, survey, leader)?;
+        // No client reads a directory's learners.
+        let replicas: Vec<_> = survey.replicas(group).filter(|(_, info)| info.votes || !is_directory).collect();
+        for (node, info) in &replicas {
+            check_replica(look, *node, info, &voters)?;
+        }
+        if is_exempt(look, survey, leader, &voters)? {
+            exempt.push(group);
+        }
+        let before = if is_directory { &before.directories } else { &before.survey };
+        lag = lag.or_else(|| first_lag(&replicas, before, leader));
+    }
+    differing(&look.survey).or(lag).map_or(Ok(exempt), Err)
+}
+
+fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {
+    let Some(placed) = survey.layout.group(group) else { return Ok(()) };
+    if survey.copies_lacking(group) > 0 {
+        return Err(Obstacle::LacksCopy(group));
+    }
+    if placed.moving || survey.replicas(group).any(|(node, _)| !placed.nodes.contains(&node)) {
+        return Err(Obstacle::Moving(group));
+    }
+    Ok(())
+}
+
+/// A group's voters, if each has a replica that votes under the leader's configuration.
+fn voters(look: &Look, survey: &Survey, leader: &GroupInfoV1) -> Result<Vec<NodeId>, Obstacle> {
+    let group = leader.group;
+    let voting = survey.replicas(group).filter(|(_, info)| info.votes && info.configuration == leader.configuration);
+    let voting: Vec<NodeId> = voting.map(|(node, _)| node).collect();
+    let voters = look.voters.get(&group).or(survey.layout.group(group).map(|placed| &placed.nodes));
+    match voters.into_iter().flatten().find(|node| !voting.contains(node)) {
+        Some(node) => Err(Obstacle::NoVote(*node, group)),
+        None => Ok(voting),
+    }
+}
+
+fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId]) -> Result<(), Obstacle> {
+    let (group, log) = (info.group, look.logs.get(&(node, info.group)));
+    let health = log.and_then(|log| log.health).unwrap_or_default();
+    if health.stopping {
+        return Err(Obstacle::Stopping(node));
+    }
+    if health.catching_up {
+        return Err(Obstacle::CatchingUp(node, group));
+    }
+    if !voters.contains(&node) {
+        return Ok(());
+    }
+    // Any voter may be the next leader. The first release reports only its log's size.
+    if log.map_or(info.log_bytes >= info.log_bytes_max, |log| log.refuses.is_some()) {
+        return Err(Obstacle::NoRoom(node, group));
+    }
+    let mut peers = look.peers.get(&node).into_iter().flatten().filter(|peer| voters.contains(&peer.node));
+    if let Some((peer, (_, why))) = peers.find_map(|peer| Some((peer.node, peer.away.as_ref()?))) {
+        return Err(Obstacle::Apart(node, peer, why.clone()));
+    }
+    if health.voters_available < health.voters {
+        return Err(Obstacle::Unheard { node, group, available: health.voters_available, voters: health.voters });
+    }
+    if info.leader == 0 {
+        return Err(Obstacle::KnowsNoLeader(node, group));
+    }
+    Ok(())
+}
+
+/// Judges a group's configuration; true if the group was given one or two copies.
+fn is_exempt(look: &Look, survey: &Survey, leader: &GroupInfoV1, voters: &[NodeId]) -> Result<bool, Obstacle> {
+    let GroupInfoV1 { group, configuration, phase_1, phase_2, .. } = *leader;
+    let learners = survey.replicas(group).filter(|(node, _)| !voters.contains(node));
+    let learners = learners.map(|(node, _)| (node, look.introduced.contains(&node)));
+    match FaultTolerance::of(configuration, voters.len(), phase_1.max(phase_2) as usize, learners) {
+        FaultTolerance::Survives => Ok(false),
+        FaultTolerance::FewCopies => Ok(true),
+        FaultTolerance::UnusedReplica(node) => Err(Obstacle::UnusedReplica { node, group }),
+        _ => Err(Obstacle::QuorumOfAll { group, voters: voters.len(), to_elect: phase_1 > phase_2 }),
+    }
+}
+
+fn first_lag(replicas: &[(NodeId, &GroupInfoV1)], before: &Survey, leader: &GroupInfoV1) -> Option<Obstacle> {
+    let group = leader.group;
+    let chosen = before.replicas(group).map(|(_, info)| info.chosen_slot).max().unwrap_or(leader.chosen_slot);
+    let (node, info) = replicas.iter().find(|(_, info)| info.applied_slot < chosen)?;
+    Some(Obstacle::Lags { node: *node, group, slots: chosen - info.applied_slot })
+}
+
+/// The first group of which two nodes have applied as much, but not the same. One of them is about to stop.
+pub(super) fn differing(survey: &Survey) -> Option<Obstacle> {
+    let mut seen = BTreeMap::new();
+    let replicas = survey.answers().flat_map(|up| up.groups.iter().map(|info| (up.node, info)));
+    replicas.filter(|(_, info)| !info.witness).find_map(|(node, info)| {
+        let (other, chain) = *seen.entry((info.group, info.applied_slot)).or_insert((node, info.chain));
+        (chain != info.chain).then_some(Obstacle::Differ(other, node, info.group))
+    })
+}
+
+#[cfg(test)]
+mod tests;
