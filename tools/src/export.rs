@@ -23,8 +23,12 @@ Examples:
 The export has all entries that are committed when the command begins. The cluster keeps running. If the node that is \
 being read fails, the command goes on with another one. `synod import` puts the entries into a new group.
 
-If the log was trimmed, the export begins with the first entry that is left, and the command says so. If you ask with \
---from for an entry that is gone, the command fails.
+The nodes keep the entries that the export has yet to read, unless their log reaches three quarters of `wal_mib_max` or \
+their disk is full. If the export is killed, they let go after 15 seconds.
+
+If the log was trimmed, the export begins with the first entry that is left, and the command says so. If the group has a \
+state machine, such as that of `synod kv`, the rest of a trimmed log is no backup: the command then fails, unless you ask \
+for a part of the log with --from. It also fails if --from names an entry that is gone.
 
 The command writes to FILE.unfinished, and renames it to FILE when everything is on disk. Until then, an existing \
 FILE stays as it was. If the command fails, it deletes the unfinished file. If it is killed, that file stays, and the \
@@ -62,8 +66,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let start = Instant::now();
     let unfinished = if args.out == Path::new("-") { None } else { Some(Unfinished::begin(&args.out)?) };
     let mut log = Log::open(&cluster, args.group, args.node)?;
+    log.hold(args.from.unwrap_or(1));
     let last_index = log.last_index()?;
-    let first_index = first_index(args, log.first_index, last_index)?;
+    let first_index = first_index(args, &mut log, last_index)?;
     if let Some(to) = args.to.filter(|to| !(first_index..=last_index).contains(to)) {
         return Err(ToolError::Failed(format!("--to {to} is not among the indexes {first_index} to {last_index}")));
     }
@@ -88,9 +93,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Where the export begins, if the nodes asked have entries from `begin` to `last`.
-fn first_index(args: &Args, begin: u64, last: u64) -> Result<u64, ToolError> {
-    let Args { group, from, .. } = args;
+/// Where the export begins, if the group's last index is `last`.
+fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> {
+    let (Args { group, from, .. }, begin) = (args, log.first_index);
     match *from {
         Some(from) if from < begin => Err(ToolError::Failed(format!(
             "the log of group {group} was trimmed, and index {from} is gone: export what is left with `--from {begin}`"
@@ -98,7 +103,18 @@ fn first_index(args: &Args, begin: u64, last: u64) -> Result<u64, ToolError> {
         Some(from) if last + 1 < from => Err(ToolError::Failed(format!(
             "the log of group {group} ends with index {last}: there is no index {from} yet"
         ))),
-        Some(from) => Ok(from),
+        Some(from) => {
+            if from > 1 && log.has_machine() {
+                complain(format_args!(
+                    "group {group} has a state machine: this part of its log is no backup of its state"
+                ));
+            }
+            Ok(from)
+        }
+        None if begin > 1 && log.has_machine() => Err(ToolError::Failed(format!(
+            "an export of group {group} would be no backup: its log begins at index {begin}, and only its state machine has the \
+             effects of earlier entries; back up the state machine's data, or ask for the rest of the log with `--from {begin}`"
+        ))),
         None => {
             if begin > 1 {
                 complain(format_args!("the log of group {group} was trimmed: this export begins at index {begin}"));

@@ -7,7 +7,7 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use crate::ahead::read_ahead;
 use crate::backup::format::{Broken, Origin, Reader, Totals, number_of};
 use crate::backup::log::Log;
 use crate::backup::note::Note;
+use crate::backup::retention::Retention;
 use crate::error::{ToolError, at};
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{Progress, complain};
@@ -31,6 +32,11 @@ Examples:
 
 The group must be new or empty, and nobody else may write to it during the import. The entries get the indexes from 1 \
 on, whatever indexes they had before.
+
+The group keeps all that is imported. If it kept only a window of its newest entries, the import first makes it keep \
+them until they are trimmed, which takes the role `admin`. If a node has no room for the file, nothing is appended; the \
+size of stdin cannot be checked beforehand. A group with a state machine keeps the entries' effects instead, and takes \
+only an export that begins at index 1.
 
 If an import is interrupted, run the same command again. It appends only what is missing, so no entry is imported \
 twice, even if the import or a node was killed. To make this possible, the import keeps a small file, its note, next \
@@ -55,6 +61,12 @@ pub(crate) struct Args {
     /// The file in which the import remembers how far it is [default: next to the export]
     #[arg(long, value_name = "FILE", required_if_eq("export", "-"))]
     note: Option<PathBuf>,
+    /// Let a group that keeps a window go on doing so, even if it then deletes imported entries
+    #[arg(long)]
+    window: bool,
+    /// Give a state machine an export that lacks the beginning of its log
+    #[arg(long)]
+    partial: bool,
     /// The file to import; `-` is stdin
     #[arg(value_name = "EXPORT")]
     export: PathBuf,
@@ -75,15 +87,17 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     check_group(&cluster, args.group)?;
     let start = Instant::now();
-    let (name, input): (_, Box<dyn Read + Send>) = if args.export == Path::new("-") {
-        ("stdin".into(), Box::new(std::io::stdin()))
+    let (name, size, input): (_, _, Box<dyn Read + Send>) = if args.export == Path::new("-") {
+        ("stdin".into(), None, Box::new(std::io::stdin()))
     } else {
-        (args.export.display().to_string(), Box::new(File::open(&args.export).map_err(at(&args.export))?))
+        let file = File::open(&args.export).map_err(at(&args.export))?;
+        let size = file.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.len());
+        (args.export.display().to_string(), size, Box::new(file))
     };
     let broken = |broken: Broken, before: &str| ToolError::Failed(format!("{name}: {broken}; {before}"));
     let mut export = Reader::open(input).map_err(|error| broken(error, "nothing was appended"))?;
     let note = Note::open(&args.note(&cluster), (number_of(&cluster), args.group), export.origin)?;
-    let mut import = Import::begin(&cluster, args.group, export.origin, note)?;
+    let mut import = Import::begin(&cluster, args, export.origin, note)?;
     let found = import.found;
     let mut progress = Progress::new();
     let (input, blocks) = read_ahead();
@@ -100,6 +114,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let Totals { entries, bytes } = loop {
         let (before, block) = blocks.next(|look| import.wait(look))?;
         let Totals { entries, bytes } = before;
+        import.bytes_left = size.map(|size| size.saturating_sub(before.encoded_bytes()));
         match block {
             Ok(Some(block)) => import.bring(entries, &block)?,
             Ok(None) => break before,
@@ -139,12 +154,30 @@ struct Import {
     found: u64,
     /// How many it has, as far as that is known.
     held: u64,
+    retention: Retention,
+    /// About how much of the export is still to be brought, if its size is known.
+    bytes_left: Option<u64>,
+    /// Whether the group was made ready to keep it. That waits for the first append: a refused import changes nothing.
+    is_prepared: bool,
 }
 
 impl Import {
     /// Ends what an earlier import may still have in flight, and looks at what the group has.
-    fn begin(cluster: &Connector, group: GroupId, origin: Origin, note: Note) -> Result<Self, ToolError> {
+    fn begin(cluster: &Connector, args: &Args, origin: Origin, note: Note) -> Result<Self, ToolError> {
+        let group = args.group;
         let mut log = Log::open(cluster, group, None)?;
+        let retention = match (log.has_machine(), args.window) {
+            (true, _) => Retention::Machine,
+            (false, true) => Retention::AsItIs,
+            (false, false) => Retention::All,
+        };
+        if retention == Retention::Machine && origin.first_index > 1 && !args.partial {
+            return Err(ToolError::Failed(format!(
+                "the export begins at index {}, so it is no backup: the state machine of group {group} would lack the effects \
+                 of all earlier entries; nothing was appended; if you want just these entries, say --partial",
+                origin.first_index
+            )));
+        }
         if let Some(session) = note.session {
             // It may have expired long ago: then nothing is in flight, and this does nothing.
             log.client.close_session(group, session)?;
@@ -158,7 +191,18 @@ impl Import {
                 log.first_index
             )));
         }
-        Ok(Self { log, group, origin, note, session: None, found: held, held })
+        Ok(Self {
+            log,
+            group,
+            origin,
+            note,
+            session: None,
+            found: held,
+            held,
+            retention,
+            bytes_left: None,
+            is_prepared: false,
+        })
     }
 
     /// Makes sure that the group gets the entries of a block, which follow the first `before` entries of the export.
@@ -261,6 +305,9 @@ impl Import {
     }
 
     fn session(&mut self, before: u64) -> Result<&mut Session, ToolError> {
+        if !std::mem::replace(&mut self.is_prepared, true) {
+            self.retention.prepare(&mut self.log, self.bytes_left)?;
+        }
         if self.session.is_none() {
             let id = self.log.client.open_session(self.group)?;
             self.note.begin(id, before)?;
@@ -282,7 +329,7 @@ impl Import {
         }
         let more = (entries < self.held).then(|| self.differs(entries + 1, "the export ends before that"));
         self.note.end();
-        more.map_or(Ok(()), Err)
+        more.map_or_else(|| self.retention.verify(&mut self.log), Err)
     }
 
     /// The error for an entry in the group that the export does not have.

@@ -93,6 +93,13 @@ pub(crate) struct Totals {
     pub(crate) bytes: u64,
 }
 
+impl Totals {
+    /// The size of the entries in an export, with their lengths.
+    pub(crate) fn encoded_bytes(self) -> u64 {
+        self.bytes + self.entries * LENGTH_BYTES as u64
+    }
+}
+
 /// Writes an export.
 pub(crate) struct Writer<W> {
     out: W,

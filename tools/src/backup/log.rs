@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use synod::client::log_requests::LogInfo;
 use synod::client::{Client, ClientError, Connector};
 use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 
+use super::hold::Hold;
 use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::waiting::{Waiting, Whom};
@@ -19,10 +21,13 @@ const HOLD: Duration = Duration::from_secs(3);
 /// The nodes that have a group's entries, and what was read last.
 pub(crate) struct Log {
     pub(crate) client: Client,
-    group: GroupId,
-    /// The first one is asked first.
-    nodes: Vec<NodeId>,
-    /// The first index that one of them had when this was created.
+    pub(crate) group: GroupId,
+    /// The first one is asked first. Each with the first index that it had when this was created, or when the hold began.
+    nodes: Vec<(NodeId, u64)>,
+    /// Whether a node has a checkpoint of the group.
+    has_checkpoint: bool,
+    hold: Option<Hold>,
+    /// The first index that one of them had then.
     pub(crate) first_index: u64,
     read: CommittedEntries,
     pub(crate) waiting: Waiting,
@@ -60,8 +65,44 @@ impl Log {
                 ToolError::from,
             ));
         }
-        let nodes = nodes.into_iter().map(|(.., node)| node).collect();
-        Ok(Self { client, group, nodes, first_index, read: CommittedEntries::default(), waiting })
+        let nodes = nodes.into_iter().map(|(first_index, _, node)| (node, first_index)).collect();
+        let has_checkpoint = survey.replicas(group).any(|(_, info)| info.checkpoint_index > 0);
+        Ok(Self {
+            client,
+            group,
+            nodes,
+            has_checkpoint,
+            hold: None,
+            first_index,
+            read: CommittedEntries::default(),
+            waiting,
+        })
+    }
+
+    /// Keeps the nodes from trimming the entries from `index` on before they are read.
+    pub(crate) fn hold(&mut self, index: u64) {
+        let nodes: Vec<NodeId> = self.nodes.iter().map(|(node, _)| *node).collect();
+        let (hold, beginnings) = Hold::begin(self.client.connector(), self.group, &nodes, index);
+        for (node, first_index) in &mut self.nodes {
+            *first_index = beginnings.get(node).copied().unwrap_or(*first_index);
+        }
+        self.nodes.sort_by_key(|(_, first_index)| *first_index);
+        (self.first_index, self.hold) = (self.nodes[0].1, Some(hold));
+    }
+
+    /// What each node says about its log now.
+    pub(crate) fn logs(&mut self) -> Vec<(NodeId, Result<LogInfo, ClientError>)> {
+        let ask = |&(node, _): &(NodeId, u64)| {
+            let log = self.client.log(node, self.group, HOLD);
+            (node, log.and_then(|log| log.ok_or_else(|| ClientError::Unknown(format!("group {}", self.group)))))
+        };
+        self.nodes.iter().map(ask).collect()
+    }
+
+    /// Whether the group has a state machine. On nodes of earlier releases, only a checkpoint shows it.
+    pub(crate) fn has_machine(&mut self) -> bool {
+        self.has_checkpoint
+            || self.logs().into_iter().any(|(_, log)| log.is_ok_and(|log| log.has_machine == Some(true)))
     }
 
     /// The index of the last entry that was committed when this was called; 0 if there is none.
@@ -73,6 +114,7 @@ impl Log {
     pub(crate) fn entries_from(&mut self, index: u64) -> Result<impl Iterator<Item = &[u8]>, ToolError> {
         let read = &self.read;
         if !(read.first_index..read.first_index + read.entries.len() as u64).contains(&index) {
+            self.hold.iter().for_each(|hold| hold.advance(index));
             let read = self.ask(|client, node, group| {
                 let read = client.read(node, group, index, HOLD)?;
                 if read.entries.is_empty() || read.first_index != index {
@@ -82,7 +124,10 @@ impl Log {
             });
             self.read = read.map_err(|error| match error {
                 // The entry was there when the command began.
-                ClientError::Trimmed { .. } => ToolError::Failed(format!("{error} since a moment ago; try again")),
+                ClientError::Trimmed { .. } => {
+                    let why = self.hold.as_ref().map_or("try again".into(), Hold::why_lost);
+                    ToolError::Failed(format!("{error} since a moment ago; {why}"))
+                }
                 other => other.into(),
             })?;
         }
@@ -101,7 +146,7 @@ impl Log {
             let mut trimmed = 0;
             let mut last = None;
             for _ in 0..self.nodes.len() {
-                match question(&mut self.client, self.nodes[0], self.group) {
+                match question(&mut self.client, self.nodes[0].0, self.group) {
                     Ok(answer) => {
                         self.waiting.note(true, false);
                         return Ok(answer);

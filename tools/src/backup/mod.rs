@@ -2,8 +2,10 @@
 
 pub(crate) mod format;
 pub(crate) mod held;
+pub(crate) mod hold;
 pub(crate) mod log;
 pub(crate) mod note;
+pub(crate) mod retention;
 
 /// Takes the next bytes of a record whose length was checked.
 fn take<const BYTES: usize>(rest: &mut &[u8]) -> [u8; BYTES] {

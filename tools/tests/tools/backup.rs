@@ -9,12 +9,14 @@ use std::process::{ChildStdin, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use synod::{Entries, GroupId, NodeId};
+use synod::client::log_requests::LogInfo;
+use synod::{Entries, GroupId, Keep, NodeId};
+use synod_sim::free_addresses;
 use synod_sim::relay::Relay;
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::{TestCluster, input};
-use crate::process::{Finished, Running, arg, check, run, run_with_input, temporary, wait_for};
+use crate::process::{Finished, PATIENCE, Running, arg, check, run, run_with_input, temporary, wait_for};
 
 /// The arguments of an export or an import.
 fn args<'a>(command: &'a str, file: &'a str, group: &'a str, more: &[&'a str]) -> Vec<&'a str> {
@@ -432,4 +434,130 @@ fn an_export_has_what_was_committed_when_it_began() {
     cluster.serve(follower);
     import(&cluster, 2, &path).success();
     check_entries(&cluster, 2, &lines(0, 800));
+}
+
+/// Lines of 1000 bytes, each with its number.
+fn numbered(count: u32) -> Vec<u8> {
+    (0..count).flat_map(|number| format!("{number:0999}\n").into_bytes()).collect()
+}
+
+/// One node whose windows hold 4 MiB together, and whose log holds 40.
+fn small_window(groups: u64) -> TestCluster {
+    TestCluster::start_with(1, groups, 1, |config| {
+        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 40)
+    })
+}
+
+fn log_of(cluster: &TestCluster, group: GroupId) -> LogInfo {
+    cluster.client().log(1, group, PATIENCE).unwrap().unwrap()
+}
+
+#[test]
+fn an_import_keeps_all_that_it_brings_or_fails_before_it_begins() {
+    let (from, to, dir) = (TestCluster::start(1, 1, 1), small_window(2), temporary());
+    let (lines, file) = (numbered(14_000), dir.path().join("all.export"));
+    from.append_all(1, &lines).success();
+    export(&from, 1, &["--out", arg(&file)]).success();
+
+    // The loss must be asked for, and a second run does not call the rest a success.
+    let lossy = to.run(&format!("import --group 2 --window {}", arg(&file)));
+    assert!(lossy.status.success() && lossy.stderr.contains("keeps only its newest entries"), "{}", lossy.stderr);
+    wait_for("the window", || (log_of(&to, 2).first_index > 1).then_some(()));
+    import(&to, 2, &file).check_failure(&["nothing was appended", "new group"]);
+
+    to.run("group create --group 3").success();
+    let imported = import(&to, 3, &file);
+    assert!(imported.stderr.contains("from now on it keeps all"), "{}", imported.stderr);
+    imported.success();
+    to.append_all(1, &numbered(9_000)).success();
+    to.check_tails(3, &lines);
+
+    let small = TestCluster::start_with(1, 1, 1, |config| {
+        (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 20);
+    });
+    import(&small, 1, &file).check_failure(&["needs 14 MiB", "log of node 1", "nothing was appended", "wal_mib_max"]);
+    let untouched = log_of(&small, 1);
+    assert_eq!((untouched.next_index, untouched.keep), (1, Some(Keep::Window)));
+}
+
+#[test]
+fn an_import_fails_if_its_group_is_made_a_window_and_loses_entries() {
+    let (from, to, dir) = (TestCluster::start(1, 1, 1), small_window(1), temporary());
+    from.append_all(1, &numbered(14_000)).success();
+    let whole = export(&from, 1, &["--out", "-"]).success();
+    let (note, file) = (dir.path().join("note"), to.cluster_file());
+    let mut import = Running::start(&args("import", arg(&file), "1", &["--note", arg(&note), "-"]));
+    let mut stdin = import.take_stdin();
+    let (most, end) = whole.split_at(whole.len() - 24);
+    stdin.write_all(most).unwrap();
+    wait_for("all entries", || (to.leader(1).1 > 14_000).then_some(()));
+    to.run("group keep --group 1 window").success();
+    wait_for("the window", || (log_of(&to, 1).first_index > 1).then_some(()));
+    stdin.write_all(end).unwrap();
+    drop(stdin);
+    import.finish().check_failure(&["has lost those before index"]);
+}
+
+#[test]
+fn the_trimmed_log_of_a_state_machine_is_no_backup() {
+    let cluster = TestCluster::prepare(1, 1, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let (address, dir) = (free_addresses(1)[0], temporary());
+    let client = format!("--client=1={address}");
+    let _node = Running::start(&["kv", "serve", &client, "--config", arg(&cluster.config_file(1))]);
+    let set = |key: u32| {
+        let mut connection = redis::Client::open(format!("redis://{address}"))?.get_connection()?;
+        redis::cmd("set").arg(key).arg(&[7_u8; 200_000][..]).exec(&mut connection)
+    };
+    wait_for("the store", || set(0).ok());
+    let file = dir.path().join("store.export");
+    export(&cluster, 1, &["--out", arg(&file)]).success();
+    let whole = fs::read(&file).unwrap();
+
+    (1..60).for_each(|key| wait_for("a key", || set(key).ok()));
+    wait_for("a trimmed log", || (log_of(&cluster, 1).first_index > 1).then_some(()));
+    export(&cluster, 1, &["--out", arg(&file)]).check_failure(&["no backup", "state machine", "--from"]);
+    assert!(fs::read(&file).unwrap() == whole && names_in(dir.path()) == ["store.export"]);
+
+    let part = export(&cluster, 1, &["--out", arg(&file), "--from", &cluster.leader(1).1.to_string()]);
+    assert!(part.stderr.contains("no backup"), "{}", part.stderr);
+    part.success();
+    import(&cluster, 1, &file).check_failure(&["no backup", "nothing was appended", "--partial"]);
+}
+
+/// An export of group 1 that has begun, and is blocked until the test reads on.
+fn blocked_export(cluster: &TestCluster) -> (Running, std::io::PipeReader) {
+    let (mut output, pipe) = std::io::pipe().unwrap();
+    let file = cluster.cluster_file();
+    let export = Running::start_with(&args("export", arg(&file), "1", &["--out", "-"]), |command| {
+        command.stdout(Stdio::from(pipe));
+    });
+    output.read_exact(&mut [0; 1000]).unwrap();
+    (export, output)
+}
+
+#[test]
+fn a_slow_export_holds_a_window_but_neither_for_ever_nor_until_the_log_is_full() {
+    let cluster = small_window(1);
+    let info = || cluster.client().leader(1).unwrap().1;
+    cluster.append_all(1, &numbered(3_500)).success();
+    let (export, mut output) = blocked_export(&cluster);
+    cluster.append_all(1, &numbered(14_000)).success();
+    std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+    let exported = export.finish();
+    assert!(exported.stderr.contains("exported 3500 entries"), "{}", exported.stderr);
+    assert_eq!(info().pins, 0);
+    wait_for("the window", || (info().first_index > 3_500).then_some(()));
+
+    let (export, mut output) = blocked_export(&cluster);
+    cluster.append_all(1, &numbered(44_000)).success();
+    std::io::copy(&mut output, &mut std::io::sink()).unwrap();
+    let overtaken = export.finish();
+    assert!(!overtaken.status.success() && overtaken.stderr.contains("nearly full"), "{}", overtaken.stderr);
+
+    // A killed export leaves only a lease.
+    wait_for("room", || (info().log_bytes < 20 << 20).then_some(()));
+    drop(blocked_export(&cluster));
+    let left = info();
+    assert!(left.pins == 0 || (1..=15).contains(&left.pin_seconds), "{left:?}");
+    assert!(cluster.client().readers(1, None, PATIENCE).unwrap().is_empty());
 }

@@ -1,0 +1,137 @@
+//! Makes sure that the group of an import keeps all that the import brings.
+//!
+//! A group with a state machine keeps the entries' effects there. Any other has only its log, which must have room for the
+//! entries, and must not be a window.
+
+use std::io::Write;
+use std::time::Duration;
+
+use synod::client::ClientError;
+use synod::client::log_requests::LogInfo;
+use synod::{Keep, NodeId};
+
+use super::log::Log;
+use crate::error::ToolError;
+use crate::terminal::complain;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Records and padding add less than this fraction to an export's size in the log.
+const OVERHEAD_DIVISOR: u64 = 32;
+
+/// What each node of the group says about its log.
+type Logs = Vec<(NodeId, Result<LogInfo, ClientError>)>;
+
+fn answers(logs: &Logs) -> impl Iterator<Item = (NodeId, &LogInfo)> {
+    logs.iter().filter_map(|(node, log)| Some((*node, log.as_ref().ok()?)))
+}
+
+fn is_window(logs: &Logs) -> bool {
+    answers(logs).any(|(_, log)| log.keep == Some(Keep::Window))
+}
+
+/// The first index that every node still has.
+fn first_index(logs: &Logs) -> u64 {
+    answers(logs).map(|(_, log)| log.first_index).max().unwrap_or(1)
+}
+
+/// How an import treats its group's retention.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Retention {
+    /// The state machine has the entries' effects.
+    Machine,
+    /// The log must keep every entry.
+    All,
+    /// The user accepts that a window drops the oldest entries.
+    AsItIs,
+}
+
+impl Retention {
+    /// Called before the first append, when about `bytes` of the export are left, if that is known. If it fails, the group is
+    /// as it was.
+    pub(crate) fn prepare(self, log: &mut Log, bytes: Option<u64>) -> Result<(), ToolError> {
+        let (group, logs) = (log.group, log.logs());
+        if self == Self::Machine || self == Self::AsItIs && is_window(&logs) {
+            return Ok(());
+        }
+        if let Some(bytes) = bytes {
+            check_room(log, &logs, bytes + bytes / OVERHEAD_DIVISOR)?;
+        }
+        let keeps_all =
+            |(_, log): &(_, Result<LogInfo, _>)| log.as_ref().is_ok_and(|log| log.keep == Some(Keep::UntilTrimmed));
+        if self == Self::AsItIs || logs.iter().all(keeps_all) {
+            return Ok(());
+        }
+        let refused = |error: &ClientError| {
+            ToolError::Failed(format!(
+                "group {group} keeps only its newest entries, and the import cannot change that: {error}; nothing was \
+                 appended; run `synod group keep --group {group} until_trimmed` first, or accept the loss with --window"
+            ))
+        };
+        if let Some(older) =
+            logs.iter().find_map(|(_, log)| log.as_ref().err().filter(|error| error.is_older_release()))
+        {
+            return Err(refused(older));
+        }
+        check_whole(log, &logs, is_window(&logs))?;
+        // A node that is down may have `window` as its default. That alone does not justify a failure.
+        let changed = log.client.keep_log(group, Keep::UntilTrimmed);
+        if is_window(&logs) || answers(&logs).next().is_none() {
+            changed.map_err(|error| refused(&error))?;
+            // This is no error, so it does not look like one.
+            let _ = writeln!(
+                std::io::stderr(),
+                "synod import: group {group} kept only its newest entries; from now on it keeps all until they are trimmed \
+                 (see `synod group keep`)"
+            );
+            let logs = log.logs();
+            check_whole(log, &logs, true)?;
+        }
+        Ok(())
+    }
+
+    /// Called when all entries are committed.
+    pub(crate) fn verify(self, log: &mut Log) -> Result<(), ToolError> {
+        let logs = log.logs();
+        match self {
+            Self::All => check_whole(log, &logs, is_window(&logs))?,
+            Self::AsItIs if is_window(&logs) => {
+                let (group, first) = (log.group, first_index(&logs));
+                complain(format_args!(
+                    "group {group} keeps only its newest entries: for now those from index {first} on"
+                ));
+            }
+            Self::AsItIs | Self::Machine => {}
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a window has dropped entries. In a log that is no window, somebody has trimmed them on purpose.
+fn check_whole(log: &Log, logs: &Logs, is_window: bool) -> Result<(), ToolError> {
+    match first_index(logs) {
+        first if is_window && first > 1 => Err(ToolError::Failed(format!(
+            "group {} has kept only its newest entries, and has lost those before index {first}: import into a new group",
+            log.group
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn check_room(log: &mut Log, logs: &Logs, bytes: u64) -> Result<(), ToolError> {
+    for (node, info) in answers(logs) {
+        let on_disk = log.client.health(node, TIMEOUT).ok().and_then(|health| health.disk_free_bytes);
+        for (room, place, cure) in
+            [(info.room_bytes, "log", "raise `wal_mib_max`"), (on_disk, "disk", "make room there")]
+        {
+            if let Some(room) = room.filter(|room| *room < bytes) {
+                return Err(ToolError::Failed(format!(
+                    "the import needs {} MiB, and the {place} of node {node} has room for {} MiB; nothing was appended; {cure}, \
+                     or trim other groups",
+                    bytes.div_ceil(1 << 20),
+                    room >> 20
+                )));
+            }
+        }
+    }
+    Ok(())
+}
