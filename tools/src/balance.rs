@@ -1,5 +1,7 @@
 //! `synod balance`: plans the moves that make the nodes even, or empty one, and carries them out.
 
+mod marks;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -8,11 +10,12 @@ use synod::placement::{Layout, Load, Move, NodeLayout, Order, plan};
 use synod::{GroupId, MembershipChange, NodeId, directory_group};
 
 use crate::error::ToolError;
-use crate::orders::insist;
+use crate::orders::{insist, may_have_taken_effect};
 use crate::placement::{PAUSE, list, moved, still_moving};
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
 use crate::waiting::{Waiting, Whom};
+use marks::{Marks, drained_nodes};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -29,12 +32,16 @@ A group that is still on all nodes keeps as many copies as it has voters, and th
 was placed with --zones stays in them. One placed with --nodes moves only if its node is drained.
 
 --drain takes all replicas and votes off a node, dead or alive, and it gets no new ones until --undrain. If that is not \
-possible for every group, nothing is changed.
+possible for every group, nothing is changed. A command that fails later takes its --drain and --undrain back; groups \
+that have moved by then stay where they are. Of two drains at once that are not possible together, one goes on.
 
 To have this done by itself, by the numbers of replicas and leaders alone, set `balance_seconds` in the nodes' configs.";
 
 /// How long a node that is up may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How often an order is tried again, after a pause, if it is refused and nothing else has changed: a concurrent one may be
+/// in flight.
+const RETRIES: u32 = 2;
 /// For how long commits are counted.
 const SAMPLE: Duration = Duration::from_secs(1);
 
@@ -71,31 +78,67 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     let mut waiting = Waiting::new(&cluster, Whom::Leader(directory_group(0)), "to say where the groups are");
-    let mut layout = look(&mut client, args)?;
+    let layout = with_marks(&client.current_layout()?, args)?;
+    let layout = with_voters(&mut client, layout)?;
     waiting.note(true, false);
     let loads = measure(&mut client, &layout);
-    let mut moves = planned(&layout, &loads, args)?;
+    let moves = planned(&layout, &loads, args)?;
     if args.dry_run {
         moves.iter().for_each(|step| show(&layout, step));
         say(format_args!("groups that would move: {}\n", moves.len()));
         return Ok(());
     }
-    for directory in 0..layout.directories {
-        for (node, drained) in args.marks() {
-            insist(args.timeout(), |_| false, || client.place(&Order::Drain { directory, node, drained }))?;
-        }
-        drain_directory(&mut client, &layout, directory)?;
-    }
-    let mut count = 0;
-    // Groups that were moving at first are not in the first plan. Loads change, so only that one goes by them.
-    while !moves.is_empty() || under_way(&layout).next().is_some() {
-        count += carry_out(&mut client, (&layout, &loads), moves.into(), args)?;
-        layout = look(&mut client, args)?;
-        moves = planned(&layout, &BTreeMap::new(), args)?;
-    }
+    let mut marks = Marks::default();
+    let outcome = set_marks(&mut client, &mut marks, args).and_then(|()| balance(&mut client, loads, args));
+    let count = outcome.map_err(|error| marks.undo(&mut client, error))?;
     say(format_args!("groups that have moved: {count}\n"));
     args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
     Ok(())
+}
+
+/// Marks the nodes as the flags say, provided that the result has a plan.
+fn set_marks(client: &mut Client, marks: &mut Marks, args: &Args) -> Result<(), ToolError> {
+    let (mut refusals, mut tried) = (0, None);
+    while args.marks().next().is_some() {
+        let before = client.current_layout()?;
+        let layout = with_voters(client, with_marks(&before, args)?)?;
+        planned(&layout, &BTreeMap::new(), args)?;
+        let Err(error) = args.marks().try_for_each(|mark| marks.set(client, (&before, &layout), mark, args.timeout()))
+        else {
+            break;
+        };
+        let drained = Some(drained_nodes(&layout));
+        refusals = if std::mem::replace(&mut tried, drained) == tried { refusals + 1 } else { 1 };
+        if refusals > RETRIES || may_have_taken_effect(&error) {
+            return Err(error.into());
+        }
+        std::thread::sleep(SAMPLE / 2);
+    }
+    Ok(())
+}
+
+/// Plans and moves until nothing is left to do. Returns how many moves it has ordered.
+fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args) -> Result<usize, ToolError> {
+    let mut count = 0;
+    loop {
+        let layout = client.current_layout()?;
+        if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|of| !of.drained)) {
+            return Err(ToolError::Failed(format!("another command has undrained node {node}")));
+        }
+        let layout = with_voters(client, layout)?;
+        let moves = planned(&layout, &loads, args)?;
+        let is_done = moves.is_empty() && under_way(&layout).next().is_none();
+        // A healthy node keeps its votes in the directories until the drain can no longer fail for lack of a move.
+        let loses_vote = |of: &NodeLayout| of.drained && (is_done || !of.up || of.full);
+        for directory in 0..layout.directories {
+            drain_directory(client, &layout, directory, loses_vote)?;
+        }
+        if is_done {
+            return Ok(count);
+        }
+        // Groups that were moving at first are not in the first plan. Loads change, so only that one goes by them.
+        count += carry_out(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
+    }
 }
 
 impl Args {
@@ -110,14 +153,18 @@ impl Args {
 }
 
 /// The layout, with the nodes drained as the flags say.
-fn look(client: &mut Client, args: &Args) -> Result<Layout, ToolError> {
-    let (leader, _) = client.leader(directory_group(0))?;
-    let mut layout = client.layout(leader, PATIENCE)?;
+fn with_marks(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
+    let mut layout = layout.clone();
     for (node, drained) in args.marks() {
         let known = list(&layout.nodes.iter().map(|of| of.node).collect::<Vec<_>>());
         let unknown = || ToolError::Failed(format!("there is no node {node}: the cluster's nodes are {known}"));
         layout.nodes.iter_mut().find(|of| of.node == node).ok_or_else(unknown)?.drained = drained;
     }
+    Ok(layout)
+}
+
+/// The layout, with the voters of the groups that were never placed.
+fn with_voters(client: &mut Client, mut layout: Layout) -> Result<Layout, ToolError> {
     for of in layout.groups.iter_mut().filter(|of| of.policy.is_none() && of.nodes.is_empty()) {
         of.nodes = client.membership(of.group)?.voters;
     }
@@ -187,8 +234,8 @@ fn carry_out(
             && free <= Instant::now()
             && let Some(step) = moves.pop_front()
         {
-            let Some(version) = order(client, &step, args.timeout())? else {
-                // Somebody else has moved it, so the plan is out of date.
+            let Some(version) = order(client, layout, &step, args.timeout())? else {
+                // Somebody else has moved it or drained a node, so the plan is out of date.
                 moves.clear();
                 break;
             };
@@ -218,8 +265,8 @@ fn carry_out(
     Ok(ordered)
 }
 
-/// Gives the group's new version; `None` if it no longer has the one that the move starts from.
-fn order(client: &mut Client, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
+/// Gives the group's new version; `None` if the layout is no longer the one that the move was planned for.
+fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
     // The version makes it safe to repeat, as after a change of leaders.
     let mut place = || insist(limit, |_| false, || client.place(&order));
@@ -228,20 +275,32 @@ fn order(client: &mut Client, step: &Move, limit: Duration) -> Result<Option<u64
         place()
     });
     match placed {
-        Err(_) if client.locate(step.group)?.is_none_or(|now| now.version != step.version) => Ok(None),
-        placed => Ok(placed?),
+        Ok(version) => Ok(version),
+        Err(error) => {
+            let now = client.current_layout()?;
+            let is_moved = now.group(step.group).is_none_or(|of| of.version != step.version);
+            if is_moved || drained_nodes(&now) != drained_nodes(layout) { Ok(None) } else { Err(error.into()) }
+        }
     }
 }
 
-/// Gives the votes that drained nodes have in a directory to others, in zones without a voter if there are any.
-fn drain_directory(client: &mut Client, layout: &Layout, number: u64) -> Result<(), ToolError> {
+/// Gives the votes that some nodes have in a directory to others, in zones without a voter if there are any.
+fn drain_directory(
+    client: &mut Client,
+    layout: &Layout,
+    number: u64,
+    loses_vote: impl Fn(&NodeLayout) -> bool,
+) -> Result<(), ToolError> {
     let directory = directory_group(number);
     let _waiting = Waiting::new(client.connector(), Whom::Leader(directory), "to change who votes");
-    let mut failures = 0;
+    let (mut failures, mut version) = (0, None);
     loop {
         let now = client.membership(directory)?;
+        if version.replace(now.version) != Some(now.version) {
+            failures = 0;
+        }
         let voters = || now.voters.iter().filter_map(|node| layout.node(*node));
-        let Some(old) = voters().filter(|of| of.drained).min_by_key(|of| of.up) else { return Ok(()) };
+        let Some(old) = voters().filter(|of| loses_vote(of)).min_by_key(|of| of.up) else { return Ok(()) };
         let may_vote =
             |of: &&NodeLayout| of.obstacle().is_none() && of.witness == old.witness && !now.voters.contains(&of.node);
         let neighbours = |of: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(of)).count();
@@ -251,7 +310,10 @@ fn drain_directory(client: &mut Client, layout: &Layout, number: u64) -> Result<
         match client.change_membership(directory, now.version, change) {
             Ok(next) => say(format_args!("directory {number}: {} -> {}\n", list(&now.voters), list(&next.voters))),
             // The leader or the version may have changed in between.
-            Err(_) if failures < 2 => failures += 1,
+            Err(_) if failures < RETRIES => {
+                failures += 1;
+                std::thread::sleep(SAMPLE);
+            }
             Err(error) => return Err(ToolError::Failed(format!("directory {number}: {error}"))),
         }
     }

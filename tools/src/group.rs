@@ -1,10 +1,10 @@
 //! `synod group`: groups that are created and dropped while the cluster runs, moving groups between nodes and shards, and how
 //! long their logs keep entries.
 
+use synod::GroupId;
 use synod::client::Client;
 use synod::client::protocol::MadeGroupV1;
-use synod::placement::Order;
-use synod::{GroupError, GroupId};
+use synod::placement::{GroupLayout, Order, Policy, Replicas};
 
 use crate::error::ToolError;
 use crate::orders::insist;
@@ -26,7 +26,8 @@ Examples:
   synod group keep   --cluster demo/cluster.toml --group 2 window
 
 A new group has a replica on every node, unless --copies, --zones or --nodes chooses some. Its number must be higher \
-than `groups` in the nodes' configs.
+than `groups` in the nodes' configs. Of several commands that create the same number at once, one succeeds; the others fail \
+and change nothing.
 
 `place` moves any group to other nodes while it is in use. The old ones delete it once all new ones have it and vote. \
 The move goes on if this command or a node is killed. `synod balance` keeps a group in its --zones, and on its --nodes. \
@@ -147,32 +148,7 @@ struct List {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
-        Action::Create(Create { target, phase_2, keep, on }) => {
-            let mut client = target.client()?;
-            let waiting = orders(&client, format!("to make group {}", target.group));
-            let exists = |text: &str| text.starts_with(&GroupError::Exists(target.group).to_string());
-            match on.replicas() {
-                Some(replicas) => {
-                    let order = Order::Create { group: target.group, replicas, phase_2: *phase_2 };
-                    let version = insist(target.timeout(), exists, || client.place(&order))?;
-                    show_placed(&mut client, target, version.unwrap_or(0))?;
-                }
-                None => match insist(target.timeout(), exists, || client.create_group(target.group, *phase_2))? {
-                    Some(made) => show(&[made]),
-                    None => say(format_args!("group {} is created\n", target.group)),
-                },
-            }
-            drop(waiting);
-            if let Some(keep) = keep {
-                tell(&mut client, target.group, *keep).map_err(|error| {
-                    let (group, keep) = (target.group, synod::Keep::from(*keep));
-                    ToolError::Failed(format!(
-                        "group {group} was created, but not told how long to keep its entries ({error}): run \
-                         `synod group keep --cluster FILE --group {group} {keep}`"
-                    ))
-                })?;
-            }
-        }
+        Action::Create(args) => create(args)?,
         Action::Keep(Keeping { target, keep }) => {
             tell(&mut target.client()?, target.group, *keep)?;
         }
@@ -180,7 +156,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
-            let order = Order::Place { group: target.group, replicas, force: *force };
+            let order = Order::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
                 match insist(target.timeout(), |text| text.contains("is moving already"), || client.place(&order))? {
                     Some(version) => break version,
@@ -188,7 +164,15 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                     None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
                 }
             };
-            show_placed(&mut client, target, version)?;
+            let layout = placement::wait(&mut client, (target.group, version), target.timeout())?;
+            if layout.version != version && !satisfies(&layout, &replicas) {
+                return Err(ToolError::Failed(format!(
+                    "another order has replaced this one: group {} is on nodes {}",
+                    target.group,
+                    placement::list(&layout.nodes)
+                )));
+            }
+            show_placed(&layout);
         }
         Action::Drop(target) => {
             let mut client = target.client()?;
@@ -207,11 +191,49 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Says where a group is, once the order of this version is carried out.
-fn show_placed(client: &mut Client, target: &Target, version: u64) -> Result<(), ToolError> {
-    let layout = placement::wait(client, (target.group, version), target.timeout())?;
-    say(format_args!("group {} is on nodes {}\n", target.group, placement::list(&layout.nodes)));
+/// Only the command that has created the group goes on to the next step, and only with that very group.
+fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError> {
+    let (mut client, group, replicas) = (target.client()?, target.group, on.replicas());
+    let _waiting = orders(&client, format!("to make group {group}"));
+    let made = match &replicas {
+        Some(replicas) => client.create_group_on(group, *phase_2, replicas)?,
+        None => client.create_group(group, *phase_2)?,
+    };
+    let keep = keep.map(synod::Keep::from);
+    if let Some(keep) = keep {
+        client.keep_log_of(made, keep).map_err(|error| {
+            ToolError::Failed(format!(
+                "group {group} was created, but not told how long to keep its entries ({error}): if `synod group list` \
+                 still shows uid {:032x}, run `synod group keep --cluster FILE --group {group} {keep}`",
+                made.uid
+            ))
+        })?;
+    }
+    match replicas {
+        Some(_) => show_placed(&placement::wait(&mut client, (group, 0), target.timeout())?),
+        None => show(&[made]),
+    }
+    keep.into_iter().for_each(|keep| show_keep(group, keep));
     Ok(())
+}
+
+/// Whether a group is placed as an order has asked. Balancing keeps a group's policy, and its number of copies.
+fn satisfies(layout: &GroupLayout, replicas: &Replicas) -> bool {
+    let is = |policy, copies| layout.policy == Some(policy) && layout.nodes.len() == copies;
+    match replicas {
+        Replicas::Copies(copies) => is(Policy::Free, *copies),
+        Replicas::Zones(zones) => is(Policy::Zones, zones.len()),
+        Replicas::Nodes(nodes) => layout.nodes == *nodes,
+        _ => false,
+    }
+}
+
+fn show_placed(GroupLayout { group, nodes, .. }: &GroupLayout) {
+    say(format_args!("group {group} is on nodes {}\n", placement::list(nodes)));
+}
+
+fn show_keep(group: GroupId, keep: synod::Keep) {
+    say(format_args!("the log of group {group} keeps entries: {keep}\n"));
 }
 
 /// Sets how long a group's log keeps its entries.
@@ -219,7 +241,7 @@ fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError
     let keep = keep.into();
     let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to note how long it keeps entries");
     client.keep_log(group, keep)?;
-    say(format_args!("the log of group {group} keeps entries: {keep}\n"));
+    show_keep(group, keep);
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `synod member introduce`: tells a running cluster about a node; and shows which introduced nodes its nodes know.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -37,8 +37,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let member = Member { node: args.node, address: args.address };
     let _waiting = Waiting::new(&cluster, Whom::All, format!("to know node {}", args.node));
     let (mut known, mut failure) = (false, None);
+    let forgotten = forgotten(&cluster);
+    if forgotten.contains(&args.node) {
+        return Err(was_forgotten(args.node));
+    }
     // It does not introduce itself.
-    for asked in cluster.members.iter().map(|member| member.node).filter(|asked| *asked != args.node) {
+    let is_asked = |asked: &NodeId| *asked != args.node && !forgotten.contains(asked);
+    for asked in cluster.members.iter().map(|member| member.node).filter(is_asked) {
         match client.introduce(asked, member, args.witness, PATIENCE) {
             Ok(of) => {
                 known = true;
@@ -47,6 +52,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             Err(error @ ClientError::Connection { .. }) => {
                 say(format_args!("node {asked} does not answer: it is told by the others when it is back\n"));
                 failure.get_or_insert(error.to_string());
+            }
+            // The introduction has taken effect, and no node can take it back.
+            Err(error) if known => {
+                return Err(ToolError::Failed(format!(
+                    "node {} is introduced to the nodes above, which pass that on, but node {asked} refuses it: {error}",
+                    args.node
+                )));
             }
             Err(error) => return Err(ToolError::Failed(format!("node {asked}: {error}"))),
         }
@@ -79,9 +91,23 @@ fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec
     knowing
 }
 
-/// Shows the introduced nodes, if there are any.
+/// The nodes that any node has forgotten.
+fn forgotten(cluster: &Connector) -> BTreeSet<NodeId> {
+    let mut client = cluster.client();
+    cluster.members.iter().flat_map(|member| client.forgotten(member.node, PATIENCE).unwrap_or_default()).collect()
+}
+
+fn was_forgotten(node: NodeId) -> ToolError {
+    ToolError::Failed(format!("node {node} was forgotten, which is permanent: a new node needs another number"))
+}
+
+/// Shows the introduced and the forgotten nodes, if there are any.
 pub(crate) fn show(cluster: &Connector) {
-    for ((node, version, address), knowing) in introductions(cluster) {
+    let (introductions, forgotten) = (introductions(cluster), forgotten(cluster));
+    forgotten.iter().for_each(|node| say(format_args!("node {node} is forgotten\n")));
+    for ((node, version, address), knowing) in
+        introductions.into_iter().filter(|((node, ..), _)| !forgotten.contains(node))
+    {
         let knowing: Vec<String> = knowing.iter().map(NodeId::to_string).collect();
         let knowing = knowing.join(", ");
         say(format_args!("node {node} was introduced at {address} (introduction {version}): known to {knowing}\n"));

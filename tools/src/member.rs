@@ -1,4 +1,6 @@
-//! `synod member`: who votes in a group, how many votes a decision takes, and changing both; and nodes that join.
+//! `synod member`: who votes in a group, how many votes a decision takes, and changing both; and nodes that join or leave.
+
+mod forget;
 
 use synod::{Membership, MembershipChange, NodeId};
 
@@ -26,6 +28,9 @@ To add a node to a running cluster:
     --address 127.0.0.1:7004
   synod member add --cluster demo/cluster.toml --group 1 --node 4
 
+To take a node out for good, once it has no vote and no replica left:
+  synod member forget --cluster demo/cluster.toml --node 4
+
 In a group that is placed on nodes (`synod help group`), `add` brings a replica to the node and `remove` deletes it; \
 `synod balance` then leaves that group alone.
 
@@ -39,14 +44,14 @@ instead, see `synod help init`.
 
 A directory is a list of the groups that were created or moved while the cluster runs. There are as many directories \
 as the cluster had shards at first, counted from 0, and each has voters of its own. To take a node out for good, \
-remove its vote from every group and every directory. If too few of a directory's voters are left, nobody can create, \
+remove its vote from every group and every directory, and `forget` it. If too few of a directory's voters are left, nobody can create, \
 drop or move its groups.
 
 `introduce` tells the nodes in the cluster file about a new node. It is enough to reach one of them: they tell each \
 other, and nodes that are down learn of it later. Clients find it by themselves, but \
 `synod status` shows it only if it is in the cluster file or has placed groups. You can introduce a node again at any time, and must do so if it has moved to another address. \
-What a node's own config says about another node overrides the introduction. At most 1024 nodes can be introduced, and \
-none is ever forgotten. `show` lists them.
+What a node's own config says about another node overrides the introduction. At most 1024 nodes can be introduced or \
+forgotten. `show` lists them.
 
 By default, a majority of the voters elects a leader (phase 1), and a majority chooses an entry (phase 2). With \
 `quorum --phase-2 N`, N voters choose, and it takes all voters but N - 1 to elect a leader. For example, with five \
@@ -58,7 +63,7 @@ A witness votes, but keeps no entries. Two full nodes and a witness survive the 
 only two copies of the data. The nodes' configs say which nodes are witnesses (`witnesses = [4]`, the same on all \
 nodes); `add` needs --witness for them. There must be fewer witnesses than voters that choose an entry.";
 
-/// Show or change who votes in a group, and introduce new nodes
+/// Show or change who votes in a group, and introduce or forget nodes
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -72,6 +77,8 @@ enum Action {
     Show(VotersOf),
     /// Tell the running nodes about one that joins, or that has moved
     Introduce(introduce::Args),
+    /// Take a node that has no votes and no replicas out of the cluster for good
+    Forget(forget::Args),
     /// Give a node a vote
     Add(Add),
     /// Take a node's vote away
@@ -139,6 +146,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             introduce::show(client.connector());
         }
         Action::Introduce(args) => introduce::run(args)?,
+        Action::Forget(args) => forget::run(args)?,
         Action::Add(Add { change, witness: false }) => change.carry_out(MembershipChange::Add(change.node))?,
         Action::Add(Add { change, witness: true }) => change.carry_out(MembershipChange::AddWitness(change.node))?,
         Action::Remove(change) => change.carry_out(MembershipChange::Remove(change.node))?,

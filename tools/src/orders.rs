@@ -7,8 +7,13 @@ use synod::client::ClientError;
 /// The pause before an order is given again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Gives an order, and repeats it for up to `limit` while its outcome is unknown. If it was carried out, the repetition may be
-/// refused: `is_done` knows such a refusal by its text, and the result is then `None`.
+/// Whether an order that has failed may have been carried out all the same.
+pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
+    error.is_outcome_unknown() || matches!(error, ClientError::Connection { .. })
+}
+
+/// Gives an order, and repeats it for up to `limit` while its outcome is unknown. The order's own effect may get the repetition
+/// refused: `is_done` knows such a refusal by its text, and the result is then `None`. That does not prove whose effect it is.
 pub(crate) fn insist<T>(
     limit: Duration,
     is_done: impl Fn(&str) -> bool,
@@ -18,7 +23,7 @@ pub(crate) fn insist<T>(
     let mut is_repeated = false;
     loop {
         match order() {
-            Err(error) if error.is_outcome_unknown() && start.elapsed() < limit => is_repeated = true,
+            Err(error) if may_have_taken_effect(&error) && start.elapsed() < limit => is_repeated = true,
             Err(ClientError::Failed(text)) if is_repeated && is_done(&text) => return Ok(None),
             outcome => return outcome.map(Some),
         }

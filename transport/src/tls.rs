@@ -11,7 +11,7 @@ mod dev;
 mod principal;
 mod session;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -67,6 +67,8 @@ struct State {
     contents: Contents,
     credentials: Arc<Credentials>,
     revoked: Vec<certificate::Revoked>,
+    /// Nodes whose certificates count as revoked, whatever the file says.
+    forgotten: BTreeSet<u64>,
     /// Why the files are not in use as they are now.
     errors: Vec<TlsError>,
 }
@@ -86,7 +88,10 @@ impl Tls {
         let contents = Contents::read(&settings)?;
         let credentials = Arc::new(Credentials::new(&settings, &contents)?);
         let revoked = credentials::read_revoked(&settings)?;
-        Ok(Self { settings, state: Mutex::new(State { contents, credentials, revoked, errors: Vec::new() }) })
+        Ok(Self {
+            settings,
+            state: Mutex::new(State { contents, credentials, revoked, forgotten: BTreeSet::new(), errors: Vec::new() }),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -161,6 +166,12 @@ impl Tls {
     pub fn prove(&self, session: &Session) -> Result<Proof, String> {
         let proof =
             Proof::of(session.certificates(), &self.settings).map_err(|why| format!("the certificate {why}"))?;
+        if self.is_forgotten(&proof) {
+            return Err(format!(
+                "the certificate of {} is revoked: the cluster has forgotten that node",
+                proof.principal
+            ));
+        }
         if self.is_revoked(&proof) {
             return Err(format!("the certificate of {} is revoked", proof.principal));
         }
@@ -169,7 +180,16 @@ impl Tls {
 
     /// Whether a certificate is revoked by now.
     pub fn is_revoked(&self, proof: &Proof) -> bool {
-        self.state().revoked.iter().any(|revoked| revoked.covers(proof))
+        self.is_forgotten(proof) || self.state().revoked.iter().any(|revoked| revoked.covers(proof))
+    }
+
+    /// Revokes all certificates of a node, for as long as this lives.
+    pub fn forget(&self, node: u64) {
+        self.state().forgotten.insert(node);
+    }
+
+    fn is_forgotten(&self, proof: &Proof) -> bool {
+        matches!(proof.principal, Principal::Node(node) if self.state().forgotten.contains(&node))
     }
 }
 

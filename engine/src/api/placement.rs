@@ -100,6 +100,16 @@ pub enum Order {
         /// False opens it again.
         drained: bool,
     },
+    /// Drains a node only if no node but these is drained. So of two concurrent drains, the second is refused until it has
+    /// been planned with the first. Give this to directory 0, and then [`Order::Drain`] to the others.
+    DrainBeside {
+        /// The directory.
+        directory: u64,
+        /// The node.
+        node: NodeId,
+        /// The nodes that the plan takes for drained.
+        drained: Vec<NodeId>,
+    },
 }
 
 impl Order {
@@ -107,7 +117,7 @@ impl Order {
     pub(crate) fn key(&self) -> GroupId {
         match self {
             Self::Create { group, .. } | Self::Place { group, .. } | Self::Move(Move { group, .. }) => *group,
-            Self::Drain { directory, .. } => *directory,
+            Self::Drain { directory, .. } | Self::DrainBeside { directory, .. } => *directory,
         }
     }
 }

@@ -3,9 +3,12 @@
 //! A leader may change at any time: a disk that stalls for half a second is enough. So an order that has certainly changed
 //! nothing goes to the next leader, and so does one that cannot take effect twice.
 
+mod create;
+mod forget;
+
 use std::time::{Duration, Instant};
 
-use super::log_requests::{LogReply, LogRequest};
+use super::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 use super::{ANSWER_TIME, Client, ClientError, membership, milliseconds};
 use crate::api::groups::GroupError;
@@ -87,14 +90,6 @@ impl Client {
         }
     }
 
-    /// Creates a group with a replica on every node, of which `phase_2` choose a value; 0 means a majority.
-    ///
-    /// # Errors
-    /// When no leader answers in time, or the group is not created: the text says why.
-    pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })
-    }
-
     /// Drops a group that was created at run time or placed, and everything in it. If the leader changes meanwhile, the next one
     /// is told. The order names the group's uid, so a later group with the same number is safe from it, unless the directory's
     /// leader runs an older release.
@@ -139,6 +134,22 @@ impl Client {
         let members = self.cluster.members.clone();
         let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
         counts.next().is_some_and(|first| counts.any(|count| count != first))
+    }
+
+    /// Sends a node one step of an admin command; `target` is a group, a directory or a shard.
+    fn admin(
+        &mut self,
+        node: NodeId,
+        target: GroupId,
+        request: AdminRequest,
+        timeout: Duration,
+    ) -> Result<AdminReply, ClientError> {
+        let request = LogRequest::Admin { group: target, request };
+        match self.over(node, target, timeout, |connection| connection.ask_of_log(&request, timeout))? {
+            Ok(LogReply::Admin(reply)) => Ok(reply),
+            Ok(LogReply::Failed { text }) | Err(ReplyV1::Failed { text }) => Err(ClientError::Failed(text)),
+            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+        }
     }
 
     /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
@@ -344,7 +355,8 @@ mod tests {
         let replies = vec![not_leader(), Some(ReplyV1::Done)];
         assert_eq!(with(replies, |client| client.transfer(1, 2, Duration::from_secs(60))), Ok(()));
         let made = MadeGroupV1 { group: 9, uid: 5, ending: false };
-        let replies = vec![failed(GroupError::Superseded), Some(ReplyV1::Groups { groups: vec![made] })];
+        let replies =
+            vec![failed(MALFORMED), failed(GroupError::Superseded), Some(ReplyV1::Groups { groups: vec![made] })];
         assert_eq!(with(replies, |client| client.create_group(9, 0)), Ok(made));
     }
 

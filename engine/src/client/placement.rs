@@ -5,9 +5,11 @@ use std::time::{Duration, Instant};
 use super::log_requests::{LogReply, LogRequest};
 use super::protocol::{ReplyV1, Request, rejected};
 use super::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, Search, milliseconds};
+use crate::api::groups::{directory_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
 use crate::api::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome};
+use crate::config::SHARDS_MAX;
 
 /// What a node answers to an order.
 pub(crate) fn reply(outcome: PlacementOutcome) -> ReplyV1 {
@@ -20,11 +22,15 @@ pub(crate) fn reply(outcome: PlacementOutcome) -> ReplyV1 {
 
 impl Client {
     /// Creates a group on some of the nodes, moves one, or drains a node: see [`placement`](crate::placement). Gives the
-    /// group's new version once the order is durable; the cluster then carries it out.
+    /// group's new version once the order is durable; the cluster then carries it out. A group is created exactly once, as
+    /// by [`Client::create_group`].
     ///
     /// # Errors
     /// When the directory has no leader that answers in time, or the order is refused: the text says why.
     pub fn place(&mut self, order: &Order) -> Result<u64, ClientError> {
+        if let Order::Create { group, replicas, phase_2 } = order {
+            return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
+        }
         let (start, key) = (Instant::now(), order.key());
         self.check_quorum(order).map_err(ClientError::Failed)?;
         let mut search = Search::new(self.informant);
@@ -61,7 +67,7 @@ impl Client {
         let (group, copies) = match order {
             Order::Place { group, replicas, .. } => (*group, replicas.copies()),
             Order::Move(step) => (step.group, step.nodes.len()),
-            Order::Create { .. } | Order::Drain { .. } => return Ok(()),
+            Order::Create { .. } | Order::Drain { .. } | Order::DrainBeside { .. } => return Ok(()),
         };
         let shrinks = self.locate(group).ok().flatten().filter(|now| copies < now.nodes.len());
         for node in shrinks.into_iter().flat_map(|now| now.nodes) {
@@ -82,6 +88,59 @@ impl Client {
         Layout::gather(|group, from| {
             self.ask_layout(node, &LogRequest::Layout { group, from, count: u32::MAX }, timeout)
         })
+    }
+
+    /// Where all groups are, as the leaders of their directories know it. Unlike one node's [layout](Client::layout), this
+    /// reflects every order that was accepted before the call.
+    ///
+    /// # Errors
+    /// When a directory has no leader that answers in time, or that leader runs an older release.
+    pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
+        let start = Instant::now();
+        Layout::gather(|group, from| {
+            loop {
+                let (leader, _) = self.leader(directory_group(group))?;
+                match self.ask_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, ANSWER_TIME) {
+                    Err(ClientError::Connection { .. }) if start.elapsed() < self.timeout => {}
+                    outcome => return outcome,
+                }
+            }
+        })
+    }
+
+    /// The nodes, without any group, as a node's replica of a directory knows them.
+    pub(super) fn nodes_known_to(&mut self, node: NodeId, directory: u64) -> Result<Layout, ClientError> {
+        self.ask_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIME)
+    }
+
+    /// How many directories there are, as the first node that can say so does.
+    pub(super) fn directory_count(&mut self) -> Result<u64, ClientError> {
+        let mut failure = ClientError::Unknown("node".into());
+        let members = self.cluster.members.iter().map(|member| member.node);
+        for node in self.informant.take().into_iter().chain(members).collect::<Vec<_>>() {
+            match self.nodes_known_to(node, 0) {
+                Ok(layout) => {
+                    self.informant = Some(node);
+                    return Ok(layout.directories.clamp(1, SHARDS_MAX as u64));
+                }
+                // What a node has said matters more than that another is down.
+                Err(ClientError::Connection { .. }) if matches!(failure, ClientError::Failed(_)) => {}
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// The name of a group's directory, and its leader.
+    pub(super) fn directory_leader(&mut self, group: GroupId) -> Result<(GroupId, NodeId), ClientError> {
+        let directory = directory_group(group % self.directory_count()?);
+        match self.leader(directory) {
+            Ok((leader, _)) => Ok((directory, leader)),
+            Err(ClientError::NoLeader { waited, last, .. }) => {
+                Err(ClientError::NoLeader { group, waited, last: format!("{} has none: {last}", name_of(directory)) })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Where one group is, as the first node that answers knows it; `None` if that knows no such group.

@@ -10,13 +10,20 @@
 //!   of introductions makes no difference, as long as the list has room for all of them.
 //! - What the config says of a node takes precedence over any introduction of it.
 //! - An introduction gives no vote: the groups' configurations say who votes.
+//! - A node is *forgotten* by a tombstone: an introduction with the highest version, which nothing replaces, and which takes
+//!   precedence even over the config. Older releases store it and pass it on like any other.
 
-use std::net::{SocketAddr, SocketAddrV6};
+use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::{NodeId, Rejection};
 use crate::config::hosts;
 use crate::config::{Config, Member};
+
+/// The version of a tombstone.
+const FORGOTTEN: u64 = u64::MAX;
+/// A tombstone's address if the node's is a name that was never looked up: no host is there (RFC 6666).
+const NOWHERE: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
 /// How a node was introduced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -90,6 +97,17 @@ pub enum IntroduceError {
 pub type IntroduceOutcome = Result<Introduction, IntroduceError>;
 
 impl Introduction {
+    /// Says that a node is forgotten. It keeps the node's address and kind, so nothing changes for an older release.
+    pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
+        let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
+        let address = hosts::known(address).filter(is_valid).map_or(NOWHERE, canonical);
+        Self { node, address, witness, version: FORGOTTEN }
+    }
+
+    pub(crate) fn is_tombstone(&self) -> bool {
+        self.version == FORGOTTEN
+    }
+
     /// Of two introductions of one node, the one with the greater rank wins.
     fn rank(&self) -> (u64, SocketAddr, bool) {
         (self.version, self.address, self.witness)
@@ -123,6 +141,11 @@ impl Introductions {
         if node == config.node {
             return Err(IntroduceError::Itself(node));
         }
+        if self.is_forgotten(node) {
+            return Err(IntroduceError::NotKept(format!(
+                "node {node} was forgotten, so a new node needs another number"
+            )));
+        }
         if address.port() == 0 || address.ip().is_unspecified() {
             return Err(IntroduceError::NoAddress(address));
         }
@@ -138,14 +161,14 @@ impl Introductions {
             return Err(IntroduceError::Plaintext(address));
         }
         let is_there = |of: &Member| of.node != node && canonical(of.address) == address;
-        let other = config.members.iter().copied().chain(self.members(config)).find(is_there);
+        let other = self.members(config).find(is_there);
         if let Some(other) = other {
             return Err(IntroduceError::AddressInUse { address, node: other.node });
         }
         let at = self.list.binary_search_by_key(&node, |of| of.node);
         let version = match at {
             Ok(at) if (self.list[at].address, self.list[at].witness) == (address, witness) => return Ok(self.list[at]),
-            Ok(at) => self.list[at].version.saturating_add(1),
+            Ok(at) => (self.list[at].version + 1).min(FORGOTTEN - 1),
             Err(_) if self.list.len() >= INTRODUCED_MAX => return Err(IntroduceError::TooMany),
             Err(_) => 1,
         };
@@ -174,17 +197,31 @@ impl Introductions {
         }
     }
 
-    /// The members that the node with this config has besides those that it names.
+    /// Whether a node is forgotten.
+    pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
+        self.list.binary_search_by_key(&node, |of| of.node).is_ok_and(|at| self.list[at].is_tombstone())
+    }
+
+    /// The members of the node with this config, including itself: those that the config names, then the introduced ones.
     pub(crate) fn members(&self, config: &Config) -> impl Iterator<Item = Member> {
         let counts = |of: &&Introduction| config.members.iter().all(|member| member.node != of.node);
         let usable = |of: &&Introduction| config.allows(of.address);
         let member = |of: &Introduction| Member { node: of.node, address: of.address };
-        self.list.iter().filter(counts).filter(usable).map(member)
+        let introduced = self.list.iter().filter(counts).filter(usable).map(member);
+        config
+            .members
+            .iter()
+            .copied()
+            .chain(introduced)
+            .filter(|of| of.node == config.node || !self.is_forgotten(of.node))
     }
 
     /// Logs the introductions that the node with this config ignores although others may act on them.
     pub(crate) fn warn_of_conflicts(&self, config: &Config) {
-        for introduction in &self.list {
+        if self.is_forgotten(config.node) {
+            tracing::warn!("the cluster has forgotten this node: stop it, and delete its directory");
+        }
+        for introduction in self.list.iter().filter(|of| !of.is_tombstone()) {
             let Introduction { node, address, witness, .. } = *introduction;
             let configured = config.members.iter().find(|member| member.node == node);
             match configured.map(|member| (canonical(member.address), config.is_witness(node))) {

@@ -18,7 +18,7 @@ pub(crate) enum News {
     Needed(usize, bool),
     /// The peer has dialled, and said at which address it can be dialled itself.
     Says(String),
-    /// The node is stopping.
+    /// The node is stopping, or the peer is forgotten.
     Stop,
 }
 

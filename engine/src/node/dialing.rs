@@ -84,7 +84,7 @@ impl Links {
 }
 
 impl Shared {
-    /// Keeps every shard connected to one peer, until the node stops.
+    /// Keeps every shard connected to one peer, until the node stops or the peer is forgotten.
     pub(super) fn keep_connected(&self, node: NodeId, news: &Receiver<News>, posts: &[Post]) {
         let mut watch = Watch::new(now_ns());
         let yields = self.config.node < node;
@@ -104,12 +104,14 @@ impl Shared {
                 Some(due_ns) => news.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
                 None => news.recv().map_err(RecvTimeoutError::from),
             };
+            // The peer may have moved.
+            let Some(address) = self.address_of(node) else { return };
             match heard {
                 Ok(News::Connected(pair)) => {
                     links.connected(pair, now_ns());
                     if self.config.udp_lane {
                         // Datagrams will need the address, and no shard may wait for a lookup.
-                        let _ = hosts::resolve(self.address_of(node), DIAL_TIMEOUT);
+                        let _ = hosts::resolve(address, DIAL_TIMEOUT);
                     }
                 }
                 Ok(News::Broken(pair, why)) => {
@@ -127,14 +129,14 @@ impl Shared {
                     }
                 }
                 Ok(News::Says(says)) if says != checked => {
-                    self.check_address(node, &says);
+                    self.check_address(node, address, &says);
                     checked = says;
                 }
                 Ok(News::Says(_)) => {}
                 Ok(News::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
                     if let Some(pair) = links.down().filter(|_| links.dial_ns <= now_ns()) {
-                        match self.connect(node, pair, posts) {
+                        match self.connect(node, address, pair, posts) {
                             Ok(()) => links.connected(pair, now_ns()),
                             Err(DialFailure::OtherShards(shards)) => {
                                 // One that names another number each time must not be dialled in a tight loop.
@@ -155,7 +157,7 @@ impl Shared {
             }
             self.note_away(node, &watch);
             if let Some(line) = watch.line(now_ns()) {
-                self.tell_of_peer(node, line);
+                self.tell_of_peer(node, address, line);
             }
         }
     }
@@ -195,9 +197,8 @@ impl Shared {
 
     /// Checks the address at which a peer says it can be dialled. If this node has another address for it, and cannot reach
     /// it there, its config is out of date: everything still works, but only while the peer is the one that dials.
-    fn check_address(&self, node: NodeId, says: &str) {
+    fn check_address(&self, node: NodeId, address: SocketAddr, says: &str) {
         let Ok(now) = hosts::parse(says) else { return };
-        let address = self.address_of(node);
         // An address that means "this machine" over there is useless from another machine.
         let is_elsewhere = hosts::is_loopback(now) && !hosts::is_loopback(address);
         if canonical(now) == canonical(address) || is_elsewhere {
@@ -235,8 +236,8 @@ impl Shared {
         if address.ip().is_unspecified() || address.port() == 0 { String::new() } else { hosts::show(address) }
     }
 
-    fn tell_of_peer(&self, node: NodeId, line: Line) {
-        let address = hosts::show(self.address_of(node));
+    fn tell_of_peer(&self, node: NodeId, address: SocketAddr, line: Line) {
+        let address = hosts::show(address);
         match line {
             Line::Away { met: true, reason, for_ns } => {
                 tracing::warn!(node, address, reason, since = ago(for_ns), "a peer is lost");
@@ -254,9 +255,8 @@ impl Shared {
     }
 
     /// Connects a shard to one of a peer's.
-    fn connect(&self, node: NodeId, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
-        // The peer may have moved.
-        let (peer, stream) = self.dial_shard(node, self.address_of(node), pair, posts)?;
+    fn connect(&self, node: NodeId, address: SocketAddr, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
+        let (peer, stream) = self.dial_shard(node, address, pair, posts)?;
         let full = |_| DialFailure::NotNow("this node has too much to do to take the connection".into());
         posts[pair.own].send(Mail::Peer { node, stream, peer }).map_err(full)
     }

@@ -11,7 +11,7 @@ use crate::api::outcome::{NodeId, Overload, Rejection};
 use crate::client::log_requests::LogReply;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction, Introductions};
 use crate::config::{Config, Member, hosts};
-use crate::node::dialers::Dialers;
+use crate::node::dialers::{Dialers, News};
 use crate::node::mailbox::{Mail, Post};
 
 /// Takes the answer for the caller that introduces a node.
@@ -79,6 +79,7 @@ impl Node {
     pub(super) fn start_introducer(&mut self, introducing: Receiver<Introducing>) {
         let (shared, posts) = (Arc::clone(&self.shared), self.posts.clone());
         let dialers = Arc::clone(&self.dialers);
+        shared.shut_out(&shared.introduced.now(), &dialers);
         self.threads.push(spawn("synod-introducer", move || {
             while let Ok(next) = introducing.recv() {
                 match next {
@@ -100,10 +101,20 @@ impl Node {
 }
 
 impl Shared {
-    /// Where a member currently listens.
-    pub(super) fn address_of(&self, node: NodeId) -> SocketAddr {
-        let member = self.members().into_iter().find(|member| member.node == node);
-        member.expect("nobody is forgotten").address
+    /// Where a member currently listens; `None` once it is forgotten.
+    pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.members().into_iter().find(|member| member.node == node).map(|member| member.address)
+    }
+
+    /// Stops dialing and accepting the forgotten nodes, and revokes their certificates. Returns those that were members.
+    fn shut_out(&self, known: &Introductions, dialers: &Dialers) -> Vec<NodeId> {
+        let is_gone = |node| node != self.config.node && known.is_forgotten(node);
+        for node in known.list().iter().map(|of| of.node).filter(|node| is_gone(*node)) {
+            self.tls.iter().for_each(|tls| tls.forget(node));
+            dialers.tell(node, News::Stop);
+        }
+        let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
+        members.extract_if(.., |member| is_gone(member.node)).map(|member| member.node).collect()
     }
 
     /// Starts a dialer for every member that has none.
@@ -147,11 +158,18 @@ impl Shared {
         }
     }
 
-    /// Makes all introduced nodes members.
+    /// Makes all introduced nodes members, and ends the membership of the forgotten ones.
     fn follow_introductions(self: &Arc<Self>, posts: &[Post], dialers: &Dialers) {
         let known = self.introduced.now();
         known.warn_of_conflicts(&self.config);
-        tracing::info!(introduced = ?known.list(), "nodes were introduced");
+        let forgotten = self.shut_out(&known, dialers);
+        if forgotten.is_empty() {
+            let introduced: Vec<_> = known.list().iter().filter(|of| !of.is_tombstone()).collect();
+            tracing::info!(?introduced, "nodes were introduced");
+        } else {
+            tracing::info!(nodes = ?forgotten, "nodes are forgotten");
+        }
+        posts.iter().for_each(|post| post.send_wait(Mail::Revoked));
         // A shard must know a peer before it gets a connection to it.
         posts.iter().for_each(|post| post.send_wait(Mail::Introduced(known.list().to_vec())));
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = members(&self.config, &known);
@@ -161,5 +179,5 @@ impl Shared {
 
 /// The members of a node with this config.
 pub(super) fn members(config: &Config, introduced: &Introductions) -> Vec<Member> {
-    config.members.iter().copied().chain(introduced.members(config)).collect()
+    introduced.members(config).collect()
 }

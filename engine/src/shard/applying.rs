@@ -61,6 +61,9 @@ impl Shard {
                 if !is_piece || group.apply.directory.len() < made {
                     self.made.note_applied(group.names.home);
                 }
+                if let (Some(created), Body::Batch(batch)) = (group.apply.directory.get(slot), &value.body) {
+                    self.made.receipts.record(created.id, slot, batch.header().crc);
+                }
                 self.note_placements(at, false);
             }
             Effect::Sessions => self.expiry.note(at, slot, now_ns),

@@ -108,6 +108,29 @@ impl Shard {
     /// A node has another number of shards than was thought. Whatever is known of it is of an earlier process.
     fn resize_node(&mut self, node: NodeId, place: usize, shards: usize) {
         let needed = self.peers_on(node).any(|peer| peer.needed);
+        self.retire_peers(place);
+        for shard in self.own_shard().counterparts(shards) {
+            let granted = Granted::starting_at(self.draw(0..u64::MAX));
+            let mut peer = Peer::new((node, place), shard, granted);
+            peer.needed = needed;
+            let at = self.nodes.spare[place].pop().unwrap_or(self.peers.len());
+            match self.peers.get_mut(at) {
+                Some(spare) => *spare = peer,
+                None => self.peers.push(peer),
+            }
+            self.nodes.peers[place].push(at);
+        }
+    }
+
+    /// A node is no member any more. Its index stays taken, without peers.
+    pub(super) fn remove_node(&mut self, node: NodeId) {
+        if let Some(place) = self.nodes.place(node) {
+            self.retire_peers(place);
+            self.nodes.places.remove(&node);
+        }
+    }
+
+    fn retire_peers(&mut self, place: usize) {
         for at in self.nodes.peers[place].clone() {
             if let Some(connection) = self.peers[at].connection {
                 self.disconnected(connection);
@@ -120,16 +143,5 @@ impl Shard {
             (self.peers[at].shard, self.peers[at].needed) = (None, false);
         }
         self.nodes.spare[place].append(&mut self.nodes.peers[place]);
-        for shard in self.own_shard().counterparts(shards) {
-            let granted = Granted::starting_at(self.draw(0..u64::MAX));
-            let mut peer = Peer::new((node, place), shard, granted);
-            peer.needed = needed;
-            let at = self.nodes.spare[place].pop().unwrap_or(self.peers.len());
-            match self.peers.get_mut(at) {
-                Some(spare) => *spare = peer,
-                None => self.peers.push(peer),
-            }
-            self.nodes.peers[place].push(at);
-        }
     }
 }

@@ -1,7 +1,11 @@
 //! Nodes that are introduced while the shard runs: each becomes one more peer, after those that are there already.
+//! Nodes that are forgotten lose their peers.
 //!
 //! Invariants: a peer keeps its place for as long as the process lives, so whatever refers to a peer by its place stays right;
 //! as with any peer, the groups' configurations say whether the replicas of a new one vote.
+
+mod fences;
+mod forgetting;
 
 use super::elections::early_tries;
 use super::support::Granted;
@@ -11,19 +15,21 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::introductions::{self, INTRODUCTIONS};
 use crate::config::Member;
 use crate::config::introductions::Introduction;
+use fences::Fences;
 
 /// The nodes that this shard knows besides the members of the config.
 #[derive(Debug)]
 pub(crate) struct Introduced {
     /// The nodes of the config, including this one: introductions do not change them.
     configured: Vec<NodeId>,
-    /// All introductions that the node has durably recorded.
+    /// All introductions and tombstones that the node has durably recorded.
     list: Vec<Introduction>,
+    fences: Fences,
 }
 
 impl Introduced {
     pub(super) fn nobody(node: NodeId, peers: &[NodeId]) -> Self {
-        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new() }
+        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), fences: Fences::default() }
     }
 }
 
@@ -31,20 +37,25 @@ impl Shard {
     /// The node has durably recorded these introductions: they are all that it knows.
     pub(crate) fn introduce(&mut self, list: Vec<Introduction>) {
         let configured = |of: &&Introduction| self.introduced.configured.contains(&of.node);
-        let others: Vec<Introduction> = list.iter().filter(|of| !configured(of)).copied().collect();
+        let others: Vec<Introduction> =
+            list.iter().filter(|of| !configured(of) && !of.is_tombstone()).copied().collect();
         self.introduced.list = list;
         let peers = self.peers.len();
         others.into_iter().for_each(|of| self.take_in(of));
-        if self.peers.len() > peers {
-            self.grow();
+        let mut has_changed = self.peers.len() > peers;
+        for node in self.forgotten().collect::<Vec<_>>() {
+            has_changed |= self.forget(node);
+        }
+        if has_changed {
+            self.regroup();
             self.look_at_placed();
         }
         (0..self.peers.len()).for_each(|peer| self.send_introductions(peer));
     }
 
-    /// All introductions that the node knows.
-    pub(crate) fn introductions(&self) -> &[Introduction] {
-        &self.introduced.list
+    /// All introductions that the node knows, except those of forgotten nodes.
+    pub(crate) fn introductions(&self) -> Vec<Introduction> {
+        self.introduced.list.iter().filter(|of| !of.is_tombstone()).copied().collect()
     }
 
     /// From now on the node is a member, in the role in which it was introduced.
@@ -65,8 +76,9 @@ impl Shard {
         self.add_node(node, granted);
     }
 
-    /// There are more peers than before: replicas without a vote may ask them, and some may be better leaders.
-    fn grow(&mut self) {
+    /// The members have changed: replicas without a vote may ask the new ones, and groups may prefer other leaders.
+    fn regroup(&mut self) {
+        self.made.maker.peers = self.nodes.len();
         for at in 0..self.groups.len() as u32 {
             if self.is_gone(at) {
                 continue;

@@ -15,6 +15,8 @@
 //! - The directory's log is never applied twice, so a group that was deleted here never comes back under its uid.
 //! - A place in the list of groups is not reused before the next start: whatever still refers to it finds nothing.
 
+mod receipts;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
@@ -27,7 +29,6 @@ use super::elections::early_tries;
 use super::events::Event;
 use super::group::{Group, GroupKind, GroupNames, Reply, Run, UnderWay};
 use super::moving::Fate;
-use crate::api::batch::Entries;
 use crate::api::groups::{DIRECTORY_NUMBERS, GroupChange, GroupError, GroupOutcome, MadeGroup};
 use crate::api::limits::{GROUP_ORDERS_MAX, GROUPS_DROPPED_MAX, WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::machine::{MachineFactory, StateMachine};
@@ -42,6 +43,7 @@ use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, Made, On, Order};
 use crate::state::payload::Payload;
 use crate::state::placements::{Assignment, Command, Stage, replica_in};
+use receipts::Receipts;
 
 /// How often a directory's leader repeats the order to forget a group.
 const FORGET_AGAIN_NS: u64 = 500_000_000;
@@ -52,6 +54,8 @@ pub(crate) struct Maker {
     /// Which replica this node is in each of the shard's groups.
     pub(crate) names: Names,
     pub(crate) machines: Option<MachineFactory>,
+    /// How many other nodes the shard has known since the start. Forgotten ones count: the core addresses learners by index.
+    pub(crate) peers: usize,
 }
 
 impl Maker {
@@ -70,7 +74,7 @@ impl Maker {
         let config = synod_core::Config {
             replica: name,
             genesis: genesis.unwrap_or_default(),
-            peers: self.config.members.len() - 1,
+            peers: self.peers,
             window_slots: WINDOW_SLOTS,
             window_bytes: WINDOW_BYTES,
         };
@@ -141,6 +145,7 @@ struct PendingOrder {
 /// The groups of a shard that were made at run time.
 pub(crate) struct MadeGroups {
     pub(crate) maker: Maker,
+    pub(super) receipts: Receipts,
     /// The places of the directories, by number.
     directories: BTreeMap<u64, u32>,
     by_id: HashMap<GroupId, u32>,
@@ -181,6 +186,7 @@ impl MadeGroups {
         let noted = moved.iter().filter(is_home).filter(|moved| moved.made.is_some());
         let mut made = Self {
             maker,
+            receipts: Receipts::default(),
             directories: BTreeMap::new(),
             by_id: HashMap::new(),
             by_slot: BTreeMap::new(),
@@ -301,6 +307,11 @@ impl MadeGroups {
     /// Whether groups are being made or dropped.
     pub(super) fn is_any_order(&self) -> bool {
         !self.orders.is_empty() || !self.ending.is_empty()
+    }
+
+    /// Whether an order for this group is in flight.
+    pub(super) fn has_order_for(&self, id: GroupId) -> bool {
+        self.orders.iter().any(|order| order.change.group() == id)
     }
 
     /// Whether the deletion of a group is not durable yet.
@@ -568,10 +579,20 @@ impl Shard {
         order: Order,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<(), Rejection> {
+        self.propose_order_with(directory, order, None, reply)
+    }
+
+    /// The same with the token of a client's request: see [`receipts`].
+    pub(super) fn propose_order_with(
+        &mut self,
+        directory: u32,
+        order: Order,
+        token: Option<u64>,
+        reply: impl FnOnce(Outcome) + Send + 'static,
+    ) -> Result<(), Rejection> {
         let run =
             Run { reply: Reply::Callback(Box::new(reply)), tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
-        let entries = Entries::one(b"").expect("nothing fits everywhere");
-        let proposed = self.propose(directory, &entries, Some(order.header()), run);
+        let proposed = self.propose(directory, &receipts::entries(token), Some(order.header()), run);
         proposed.map_err(|(_, rejection)| rejection)
     }
 
@@ -579,11 +600,22 @@ impl Shard {
 
     /// Makes, drops or places a group, if this node leads the directory that it belongs to.
     pub(crate) fn change_groups(&mut self, change: GroupChange, until_ns: u64, reply: ReplyTo<GroupOutcome>) {
+        self.change_groups_with(change, None, until_ns, reply);
+    }
+
+    /// The same with the token of a client's request.
+    pub(super) fn change_groups_with(
+        &mut self,
+        change: GroupChange,
+        token: Option<u64>,
+        until_ns: u64,
+        reply: ReplyTo<GroupOutcome>,
+    ) {
         if let Some(other) = self.other_than_meant(change) {
             return self.answer(reply, Ok(other));
         }
         let told = Arc::default();
-        match self.begin_order(change, &told) {
+        match self.begin_order(change, token, &told) {
             Ok((directory, made)) => {
                 self.made.orders.push(PendingOrder { change, directory, made, told, until_ns, reply });
             }
@@ -607,6 +639,7 @@ impl Shard {
     fn begin_order(
         &mut self,
         change: GroupChange,
+        token: Option<u64>,
         told: &Arc<Mutex<Option<Outcome>>>,
     ) -> Result<(u32, Option<Slot>), GroupError> {
         let id = change.group();
@@ -650,7 +683,7 @@ impl Shard {
         }
         let list = &self.groups[directory as usize].apply.directory;
         let found = list.find(id).map(|(slot, made)| (slot, made.ending));
-        let busy = self.made.orders.iter().any(|order| order.change.group() == id);
+        let busy = self.made.has_order_for(id);
         let configuration = self.groups[directory as usize].replica.configuration();
         let (voters, may_choose) = (configuration.voters.len(), |phase_2| configuration.resize(phase_2).is_some());
         let (order, made) = match (change, found) {
@@ -679,7 +712,7 @@ impl Shard {
             (GroupChange::Drop(..), Some((made, _))) => (Order::End { made }, Some(made)),
             (GroupChange::Drop(..), None) => unreachable!("it is busy or unknown"),
         };
-        self.propose_order(directory, order, tell)?;
+        self.propose_order_with(directory, order, token, tell)?;
         Ok((directory, made))
     }
 
@@ -709,10 +742,14 @@ impl Shard {
                 let refused = if made.is_some() { GroupError::UnknownGroup(id) } else { GroupError::TooManyPlaced };
                 Some(placed.then(|| named(made.unwrap_or(Slot::ZERO), false)).ok_or(refused))
             }
-            (Some(Ok(at)), None) if list.get(Slot(at.slot)).is_some() => Some(Ok(named(Slot(at.slot), false))),
+            (Some(Ok(at)), None)
+                if list.get(Slot(at.slot)).is_some() || self.made.receipts.covers(id, Slot(at.slot)) =>
+            {
+                Some(Ok(named(Slot(at.slot), false)))
+            }
             (Some(Ok(_)), None) if list.find(id).is_some() => Some(Err(GroupError::Exists(id))),
             (Some(Ok(_)), None) if list.is_full() => Some(Err(GroupError::TooMany)),
-            // It was made, but somebody has already dropped it.
+            // It may have been created, and dropped already.
             (Some(Ok(_)), None) => Some(Err(GroupError::Unknown)),
             (Some(Ok(_)), Some(Slot::ZERO)) if !list.is_ending(id) => Some(Err(GroupError::Busy)),
             (Some(Ok(_)), Some(Slot::ZERO)) if list.assignment(id).is_some_and(|of| of.stage != Stage::Settled) => {

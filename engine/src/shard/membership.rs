@@ -100,7 +100,9 @@ impl Shard {
         if group.change.is_some() {
             return Err(MembershipError::Busy);
         }
-        let unknown = |node: &u64| *node != self.node && self.nodes.place(*node).is_none();
+        let unknown = |node: &u64| {
+            *node != self.node && self.peers_on(*node).next().is_none() && configuration.voter_on(*node).is_none()
+        };
         if let Some(node) = change.node().filter(unknown) {
             return Err(MembershipError::UnknownNode(node));
         }
@@ -217,6 +219,12 @@ impl Shard {
         self.reachable(at, configuration) >= configuration.quorums().both()
     }
 
+    /// Whether a change that is proposed, and not known as chosen yet, concerns this node.
+    pub(super) fn has_proposed_vote_for(&self, node: u64) -> bool {
+        let mut changes = self.changing.iter().filter_map(|at| self.groups[*at as usize].change.as_ref());
+        changes.any(|pending| matches!(pending.stage, Stage::Proposed(..)) && pending.change.node() == Some(node))
+    }
+
     fn too_few(&self, at: u32, next: &Configuration) -> MembershipError {
         let (voters, needed) = (next.voters.len(), next.quorums().both());
         MembershipError::TooFew { voters, needed, reached: self.reachable(at, next) }
@@ -244,7 +252,8 @@ impl Shard {
             (MembershipChange::Quorum(phase_2), _) => configuration.resize(phase_2),
             _ => None,
         };
-        let Some(next) = next.filter(|next| self.works(at, next)) else { return };
+        let is_fenced = caught_up.is_some_and(|peer| self.is_fenced(self.peers[peer].node));
+        let Some(next) = next.filter(|next| self.works(at, next) && !is_fenced) else { return };
         let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
         self.act(at, &[], |r, out| proposed = r.reconfigure(next.clone(), out));

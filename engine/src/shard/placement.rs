@@ -75,6 +75,16 @@ impl Placing {
     pub(super) fn is_any(&self) -> bool {
         self.orders.is_any() || !self.later.is_empty() || !self.moving.is_empty()
     }
+
+    /// Whether a command for this group is in flight.
+    pub(super) fn has_order_for(&self, id: GroupId) -> bool {
+        self.orders.is_for(id)
+    }
+
+    /// Whether a command that gives this node a replica is in flight.
+    pub(super) fn has_order_naming(&self, node: NodeId) -> bool {
+        self.orders.names(node)
+    }
 }
 
 /// Every segment begins with a summary of each group. If those filled it, the log would write nothing else.

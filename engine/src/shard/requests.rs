@@ -1,11 +1,14 @@
 //! Answers what is asked of a shard: see [`ShardRequest`].
 
+pub(super) mod admin;
+
 use super::Shard;
 use super::group::{Reply, Run};
 use super::points::PointRead;
 use super::reads::ReadRequest;
 use crate::api::groups::told_at_once;
 use crate::api::outcome::{GroupId, Rejection};
+use crate::client::log_requests::LogRequest;
 use crate::client::protocol::ReplyV1;
 use crate::shard::request::{ReplyTo, ShardRequest};
 
@@ -67,7 +70,7 @@ impl Shard {
             }
             ShardRequest::Introduce { .. } => unreachable!("the driver takes it"),
             ShardRequest::Introductions { reply } => {
-                let list = self.introductions().to_vec();
+                let list = self.introductions();
                 self.answer(reply, list);
             }
             ShardRequest::ChangeGroups { change, wait_ns, reply } => self.change_groups(change, until(wait_ns), reply),
@@ -81,6 +84,9 @@ impl Shard {
             ShardRequest::Checkpoint { reply } => self.request_checkpoint(group, reply),
             ShardRequest::Pin { name, index, reply } => reply(self.pin(group, name, index)),
             ShardRequest::PlaceReader { name, step, reply } => reply(self.place_reader(group, name, step)),
+            ShardRequest::Log { asked: LogRequest::Admin { request, .. }, reply } => {
+                self.on_admin(group, request, Box::new(|response| reply(Ok(response))));
+            }
             ShardRequest::Log { asked, reply } => reply(self.tell_of_logs(&asked)),
             ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, until(wait_ns), reply),
             ShardRequest::PauseTrimming { paused, reply } => reply(self.pause_trimming(group, paused)),

@@ -148,8 +148,9 @@ pub(crate) fn assemble(
         )));
     }
 
-    let maker = Maker { config: config.clone(), names: place.names.clone(), machines: machines.cloned() };
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
+    let maker =
+        Maker { config: config.clone(), names: place.names.clone(), machines: machines.cloned(), peers: peers.len() };
     let mut groups = Vec::new();
     let absent = recoverer.absent(config);
     let mut add = |recoverer: &mut Recoverer, names: GroupNames, kind: GroupKind, genesis: Option<Configuration>| {

@@ -77,6 +77,37 @@ fn each_role_may_do_its_part_and_no_more() {
 }
 
 #[test]
+fn the_certificate_of_a_forgotten_node_opens_nothing() {
+    let mut cluster = start(3);
+    let mut admin = connector(&cluster, Access::Admin).client();
+    for group in [1, synod::directory_group(0)] {
+        let version = admin.membership(group).unwrap().version;
+        admin.change_membership(group, version, MembershipChange::Remove(3)).unwrap();
+    }
+    says(connector(&cluster, Access::Write).client().forget(3), "`admin`");
+    assert!(admin.forget(3).unwrap().is_empty(), "all nodes have confirmed it");
+    let config = cluster.configs[0].clone();
+    let (id, address) = (config.cluster().id().unwrap(), config.members[0].address);
+    let TlsConfig { certificate, key, ca, revoked, accept_plaintext, .. } = certify(&config, Principal::Node(3));
+    let settings =
+        Settings { cluster: id, node: Some(3), certificate, key, ca, revoked, names: [].into(), accept_plaintext };
+    let three = Tls::load(settings).unwrap();
+    wait_until("node 3 is told why it is refused", || {
+        let peers = admin.peers(3, PATIENCE).unwrap();
+        peers.iter().all(|peer| peer.away.as_ref().is_some_and(|(_, why)| why.contains("forgotten")))
+    });
+    for _ in 0..2 {
+        for (role, node) in [(Role::Peer, 3), (Role::Client, 0)] {
+            let dialled = dial_tls(&three, address, &hello(role, id, node), Extension::default(), PATIENCE);
+            says(dialled, "the certificate of node/3 is revoked");
+        }
+        cluster.stop_node(1);
+        cluster.start_node(1);
+    }
+    commit(&cluster, 2);
+}
+
+#[test]
 fn nobody_passes_for_another() {
     let cluster = start(3);
     let config = &cluster.configs[0];

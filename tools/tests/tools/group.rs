@@ -1,5 +1,8 @@
 //! Groups are created, used, listed and dropped by command.
 
+pub(crate) mod interceptor;
+mod races;
+
 use synod::client::Client;
 use synod::{Cluster, GroupId};
 

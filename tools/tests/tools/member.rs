@@ -1,5 +1,7 @@
 //! Votes are taken away and given back, in a cluster that is under load.
 
+mod forget;
+
 use synod::{Cluster, Config, Member};
 use synod_sim::free_addresses;
 

@@ -50,6 +50,32 @@ fn what_cannot_be_introduced_is_refused_by_name() {
 }
 
 #[test]
+fn a_tombstone_outranks_introductions_and_the_config() {
+    let mut known = Introductions::default();
+    known.merge(&[of(4, 7004, 9), of(5, 7005, 1)]);
+    known.merge(&[1, 3, 4].map(|node| Introduction::tombstone(member(node, 7000 + node as u16), false)));
+    known.merge(&[of(4, 7009, 10)]);
+    let config = config();
+    assert_eq!(known.members(&config).map(|of| of.node).collect::<Vec<_>>(), [1, 2, 5], "it stays its own member");
+    for node in [3, 4] {
+        let error = known.introduce(&config, member(node, 7000 + node as u16), false).unwrap_err();
+        assert!(error.to_string().contains("was forgotten"), "{error}");
+        known.introduce(&config, member(10 + node, 7000 + node as u16), false).expect("its address is free");
+    }
+}
+
+#[test]
+fn a_tombstone_has_an_address_that_every_release_reads() {
+    let named = Member { node: 4, address: hosts::parse("never-looked-up.invalid:7000").unwrap() };
+    for member in [member(4, 7004), member(4, 0), named] {
+        let list = [Introduction::tombstone(member, true)];
+        let bytes = crate::codec::wire::introductions::encode(&list);
+        assert_eq!(crate::codec::wire::introductions::decode(&bytes).unwrap(), list);
+        assert!(!hosts::is_name(list[0].address));
+    }
+}
+
+#[test]
 fn a_list_has_its_bound() {
     let mut known = Introductions::default();
     for node in 4..4 + INTRODUCED_MAX as u64 {

@@ -29,9 +29,10 @@ impl Shard {
         let nodes = peers.chain([own]).map(|(node, profile, up, full)| {
             let known = directory.placements().and_then(|all| all.nodes.get(&node));
             let drained = known.is_some_and(|known| known.drained);
+            let is_reached = up && profile.is_some() || !up && !drained && !decides && self.is_up(node);
             NodeLayout {
                 node,
-                up: up && profile.is_some() || !up && !drained && !decides && self.is_up(node),
+                up: is_reached && !self.is_fenced(node),
                 capacity: profile.as_ref().map_or(0, |profile| profile.capacity),
                 zone: profile.map_or_else(|| known?.zone.clone(), |profile| profile.zone),
                 witness: self.made.maker.config.is_witness(node),

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use synod_core::Slot;
+
 use crate::api::groups::{DIRECTORY_NUMBERS, GroupError};
 use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
 use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Rejection};
@@ -59,8 +61,22 @@ impl Orders {
         !self.pending.is_empty()
     }
 
-    fn is_for(&self, id: GroupId) -> bool {
+    pub(super) fn is_for(&self, id: GroupId) -> bool {
         self.pending.iter().any(|of| of.group() == Some(id))
+    }
+
+    pub(super) fn names(&self, node: NodeId) -> bool {
+        self.pending.iter().any(
+            |of| matches!(&of.command, Command::Make { nodes, .. } | Command::Set { nodes, .. } if nodes.contains(&node)),
+        )
+    }
+
+    /// The nodes that commands in flight drain in a directory.
+    fn draining(&self, directory: u32) -> impl Iterator<Item = NodeId> {
+        self.pending.iter().filter_map(move |of| match of.command {
+            Command::Drain { node, drained: true } if of.directory == directory => Some(node),
+            _ => None,
+        })
     }
 }
 
@@ -72,16 +88,37 @@ impl Shard {
         command: &Command,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<(), Rejection> {
+        self.propose_command_with(at, command, None, reply)
+    }
+
+    fn propose_command_with(
+        &mut self,
+        at: u32,
+        command: &Command,
+        token: Option<u64>,
+        reply: impl FnOnce(Outcome) + Send + 'static,
+    ) -> Result<(), Rejection> {
         let pieces = command.pieces();
         let (last, others) = pieces.split_last().expect("a command has bytes");
         others.iter().try_for_each(|piece| self.propose_order(at, directory::Order::Piece(*piece), drop))?;
-        self.propose_order(at, directory::Order::Piece(*last), reply)
+        self.propose_order_with(at, directory::Order::Piece(*last), token, reply)
     }
 
     /// Carries out an order, if this node leads the directory that decides.
     pub(crate) fn place(&mut self, order: &Order, until_ns: u64, reply: Callback<PlacementOutcome>) {
+        self.place_with(order, None, until_ns, reply);
+    }
+
+    /// The same with the token of a client's request.
+    pub(in crate::shard) fn place_with(
+        &mut self,
+        order: &Order,
+        token: Option<u64>,
+        until_ns: u64,
+        reply: Callback<PlacementOutcome>,
+    ) {
         match self.command_for(order, None) {
-            Ok((directory, command)) => self.submit(directory, command, until_ns, reply),
+            Ok((directory, command)) => self.submit(directory, command, token, until_ns, reply),
             Err(error) => reply(Err(error)),
         }
     }
@@ -98,14 +135,23 @@ impl Shard {
             _ => None,
         };
         if let Some((directory, command)) = heard {
-            self.submit(directory, command, self.now_ns + HEARD_NS, Box::new(drop));
+            self.submit(directory, command, None, self.now_ns + HEARD_NS, Box::new(drop));
         }
     }
 
-    fn submit(&mut self, directory: u32, command: Command, until_ns: u64, reply: Callback<PlacementOutcome>) {
+    fn submit(
+        &mut self,
+        directory: u32,
+        command: Command,
+        token: Option<u64>,
+        until_ns: u64,
+        reply: Callback<PlacementOutcome>,
+    ) {
         let told = Arc::new(OnceLock::new());
         let tell = Arc::clone(&told);
-        match self.propose_command(directory, &command, move |outcome| tell.set(outcome).expect("it is told once")) {
+        match self.propose_command_with(directory, &command, token, move |outcome| {
+            tell.set(outcome).expect("it is told once")
+        }) {
             Ok(()) => self.placing.orders.pending.push(Pending { directory, command, told, until_ns, reply }),
             Err(rejection) => reply(Err(rejection.into())),
         }
@@ -157,7 +203,7 @@ impl Shard {
         let command = Command::Node { node, replica, zone };
         let pending = &self.placing.orders.pending;
         if !is_known && !pending.iter().any(|of| (of.directory, &of.command) == (place, &command)) {
-            self.submit(place, command, self.now_ns + HEARD_NS, Box::new(drop));
+            self.submit(place, command, None, self.now_ns + HEARD_NS, Box::new(drop));
         }
     }
 
@@ -191,12 +237,11 @@ impl Shard {
         let (id, directory) = (order.key(), &self.groups[place as usize].apply.directory);
         self.check_releases(place, directory, order)?;
         let replicas = match order {
-            &Order::Drain { node, drained, .. } if nodes.iter().any(|of| of.node == node) => {
-                return Ok(Command::Drain { node, drained });
-            }
-            Order::Drain { node, .. } => {
+            Order::Drain { node, .. } | Order::DrainBeside { node, .. } if nodes.iter().all(|of| of.node != *node) => {
                 return Err(format!("there is no node {node}: see `synod status --placement`"));
             }
+            &Order::Drain { node, drained, .. } => return Ok(Command::Drain { node, drained }),
+            Order::DrainBeside { node, drained, .. } => return self.check_drain(place, nodes, *node, drained),
             Order::Create { replicas, .. } | Order::Place { replicas, .. } => replicas,
             Order::Move(Move { nodes, .. }) => &Replicas::Nodes(nodes.clone()),
         };
@@ -228,6 +273,25 @@ impl Shard {
             directory.assignment(id).map_or(now.nodes, |of| of.holders().map(|of| of.node).collect());
         let nodes = choose(&nodes, &census.counts, (&holders, phase_2), replicas)?;
         Ok(Command::Set { id, version: now.version, policy, nodes })
+    }
+
+    /// A drain was planned for the `expected` drained nodes. Beside any other, its groups may have nowhere to go.
+    fn check_drain(
+        &self,
+        place: u32,
+        nodes: &[NodeLayout],
+        node: NodeId,
+        expected: &[NodeId],
+    ) -> Result<Command, String> {
+        let applied = nodes.iter().filter(|of| of.drained).map(|of| of.node);
+        let drained: Vec<NodeId> = applied.chain(self.placing.orders.draining(place)).collect();
+        match drained.iter().find(|other| !expected.contains(other)) {
+            // A retry finds its own mark, which was checked when it was set.
+            Some(other) if !drained.contains(&node) => {
+                Err(format!("node {other} was drained in the meantime: plan again"))
+            }
+            _ => Ok(Command::Drain { node, drained: true }),
+        }
     }
 
     fn check_group(
@@ -270,7 +334,7 @@ impl Shard {
         if self.profile().groups_everywhere {
             return Err(needs_all(self.node));
         }
-        let gives_up = matches!(order, Order::Drain { node, drained: true, .. } if !self.is_up(*node));
+        let gives_up = matches!(order, Order::Drain { node, drained: true, .. } | Order::DrainBeside { node, .. } if !self.is_up(*node));
         for peer in self.counterparts(place) {
             let node = peer.node;
             match &peer.profile {
@@ -299,6 +363,8 @@ impl Shard {
         for of in self.placing.orders.pending.extract_if(.., is_over) {
             let directory = &self.groups[of.directory as usize].apply.directory;
             let outcome = match (of.told.get(), of.group()) {
+                // The group may have been moved or dropped since.
+                (Some(Ok(at)), Some(id)) if self.made.receipts.covers(id, Slot(at.slot)) => Ok(at.slot),
                 (Some(Ok(at)), Some(id)) if directory.version_of(id) != at.slot => {
                     Err(PlacementError::Refused(overtaken(id)))
                 }

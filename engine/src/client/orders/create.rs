@@ -1,0 +1,178 @@
+//! Creates a group exactly once. All attempts carry one token, by which the directory's leader tells the caller's own group
+//! from one that somebody else has created meanwhile.
+
+use std::time::{Duration, Instant};
+
+use super::{PAUSE, after_lost_answer};
+use crate::api::groups::GroupError;
+use crate::api::keep::Keep;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::{Order, Replicas};
+use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
+use crate::client::{ANSWER_TIME, Client, ClientError, milliseconds};
+use crate::random::random_u128;
+
+/// A group that a call has created.
+pub(in crate::client) struct Created {
+    /// `None` if the directory's leader runs an older release, and placed the group.
+    uid: Option<u128>,
+    pub(in crate::client) version: u64,
+}
+
+impl Client {
+    /// Creates a group with a replica on every node, of which `phase_2` choose a value; 0 means a majority.
+    ///
+    /// If the leader changes meanwhile, the next one is told. Of several calls for one number, at most one succeeds.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or the group is not created: the text says why.
+    pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
+        let created = self.create(group, phase_2, None)?;
+        self.describe(group, &created)
+    }
+
+    /// Like [`Client::create_group`], on some of the nodes.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn create_group_on(
+        &mut self,
+        group: GroupId,
+        phase_2: u16,
+        replicas: &Replicas,
+    ) -> Result<MadeGroupV1, ClientError> {
+        let created = self.create(group, phase_2, Some(replicas))?;
+        self.describe(group, &created)
+    }
+
+    /// Like [`Client::keep_log`], but spares a later group with the same number, unless the leader runs an older release.
+    ///
+    /// # Errors
+    /// When no leader answers in time, or the group was dropped.
+    pub fn keep_log_of(&mut self, made: MadeGroupV1, keep: Keep) -> Result<(), ClientError> {
+        let (MadeGroupV1 { group, uid, .. }, start) = (made, Instant::now());
+        loop {
+            let request = AdminRequest::Keep { uid, keep };
+            let last = match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, ANSWER_TIME))
+            {
+                Ok(AdminReply::Done) => return Ok(()),
+                Ok(AdminReply::Retry { reason }) => reason,
+                Ok(_) => GroupError::Unknown.to_string(),
+                Err(error) if error.is_older_release() => return self.keep_log(group, keep),
+                Err(error @ ClientError::Connection { .. }) => error.to_string(),
+                // The group's nodes may not have heard of it yet.
+                Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
+                Err(error) => return Err(error),
+            };
+            if start.elapsed() >= self.timeout {
+                return Err(ClientError::NoLeader { group, waited: start.elapsed(), last });
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    pub(in crate::client) fn create(
+        &mut self,
+        group: GroupId,
+        phase_2: u16,
+        replicas: Option<&Replicas>,
+    ) -> Result<Created, ClientError> {
+        let (start, token) = (Instant::now(), random_u128() as u64);
+        // An attempt may have taken effect; and one of those had no token.
+        let (mut lost, mut lost_without_token) = (false, false);
+        let mut last = String::from("no node was asked");
+        while let Some(left) = self.timeout.checked_sub(start.elapsed()) {
+            let (directory, leader) = match self.directory_leader(group) {
+                Ok(found) => found,
+                // No node of the first release says how many directories there are.
+                Err(error) if error.is_older_release() && !lost && replicas.is_none() => {
+                    let made = self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })?;
+                    return Ok(Created { uid: Some(made.uid), version: 0 });
+                }
+                Err(error @ ClientError::Connection { .. }) => {
+                    last = error.to_string();
+                    std::thread::sleep(PAUSE);
+                    continue;
+                }
+                Err(_) if lost => break,
+                Err(error) => return Err(error),
+            };
+            let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
+            let request = AdminRequest::Create { group, phase_2, replicas: replicas.cloned(), token, wait_ms };
+            let mut response = self.admin(leader, directory, request, limit);
+            let has_token = !response.as_ref().is_err_and(ClientError::is_older_release);
+            if !has_token {
+                response = self.create_without_token(leader, (group, phase_2, replicas), left);
+            }
+            match response {
+                Ok(AdminReply::Created { uid, version }) => {
+                    return Ok(Created { uid: (uid != 0).then_some(uid), version });
+                }
+                Ok(AdminReply::Exists { is_foreign }) => {
+                    let text = GroupError::Exists(group).to_string();
+                    let is_certain = !lost || is_foreign && !lost_without_token;
+                    return Err(if is_certain { ClientError::Failed(text) } else { after_lost_answer(text) });
+                }
+                Ok(AdminReply::Retry { reason }) => last = format!("node {leader}: {reason}"),
+                Err(error @ ClientError::Failed(_)) if !error.is_outcome_unknown() => {
+                    return Err(if lost && !has_token { after_lost_answer(error.to_string()) } else { error });
+                }
+                Ok(_) | Err(_) => (lost, lost_without_token) = (true, lost_without_token || !has_token),
+            }
+            std::thread::sleep(PAUSE);
+        }
+        Err(match lost {
+            true => ClientError::Failed(GroupError::Unknown.to_string()),
+            false => ClientError::NoLeader { group, waited: start.elapsed(), last },
+        })
+    }
+
+    /// One attempt at a leader of an older release. The uid is 0 if the leader does not name it.
+    fn create_without_token(
+        &mut self,
+        leader: NodeId,
+        (group, phase_2, replicas): (GroupId, u16, Option<&Replicas>),
+        left: Duration,
+    ) -> Result<AdminReply, ClientError> {
+        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
+        let reply = match replicas.cloned() {
+            None => self.call(leader, &Request::CreateGroup { group, phase_2, wait_ms }, limit)?,
+            Some(replicas) => {
+                let request = LogRequest::Place { order: Order::Create { group, replicas, phase_2 }, wait_ms };
+                match self.over(leader, group, limit, |connection| connection.ask_of_log(&request, limit))? {
+                    Err(reply) => reply,
+                    Ok(LogReply::Failed { text }) => ReplyV1::Failed { text },
+                    Ok(reply) => return Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+                }
+            }
+        };
+        let is_transient =
+            |text: &str| [GroupError::Superseded, GroupError::Busy].iter().any(|of| of.to_string() == text);
+        match reply {
+            ReplyV1::Groups { groups } if groups.len() == 1 => {
+                Ok(AdminReply::Created { uid: groups[0].uid, version: 0 })
+            }
+            ReplyV1::Committed { slot, .. } => Ok(AdminReply::Created { uid: 0, version: slot }),
+            ReplyV1::Rejected { rejection, .. } => Ok(AdminReply::Retry { reason: format!("{rejection:?}") }),
+            ReplyV1::Failed { text } if is_transient(&text) => Ok(AdminReply::Retry { reason: text }),
+            ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
+            reply => Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+        }
+    }
+
+    fn describe(&mut self, group: GroupId, created: &Created) -> Result<MadeGroupV1, ClientError> {
+        if let Some(uid) = created.uid {
+            return Ok(MadeGroupV1 { group, uid, ending: false });
+        }
+        let (_, leader) = self.directory_leader(group)?;
+        let made = self.made_groups(leader, ANSWER_TIME)?.into_iter().find(|made| made.group == group);
+        made.ok_or_else(|| ClientError::Failed(format!("group {group} was created, and has been dropped since")))
+    }
+
+    /// Whether the leader of a group's directory lists it.
+    fn exists(&mut self, group: GroupId) -> bool {
+        self.informant = self.directory_leader(group).ok().map(|(_, leader)| leader);
+        matches!(self.locate(group), Ok(Some(_)))
+    }
+}

@@ -1,0 +1,235 @@
+//! Forgets a node: checks that nothing depends on it, fences it, checks again, and has a tombstone stored.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::PAUSE;
+use crate::api::groups::directory_group;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::api::placement::{Layout, NodeLayout};
+use crate::client::log_requests::{AdminReply, AdminRequest};
+use crate::client::protocol::{Request, SHARDS};
+use crate::client::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, membership, milliseconds};
+use crate::random::random_u128;
+
+/// How many groups a refusal names.
+const NAMED_MAX: usize = 8;
+
+/// One attempt to forget a node.
+struct Forgetting {
+    node: NodeId,
+    token: u64,
+    start: Instant,
+    /// The nodes that were asked for a fence, with their numbers of shards.
+    fenced: BTreeMap<NodeId, u64>,
+}
+
+impl Client {
+    /// Takes a node out of the cluster permanently. No node dials it, accepts it or its certificate, or reports it as missing
+    /// any more, and its number cannot be used again. It may be running or not. Repeating the call does no harm.
+    ///
+    /// The node must have no vote in any group or directory, and no replica of a placed group. Returns the nodes that are
+    /// down, or have not stored the change yet: they learn of it from the others.
+    ///
+    /// # Errors
+    /// When the node still has a vote or a replica, a group has no leader that could say so, or a node runs an older release.
+    /// Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
+    pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
+        let start = Instant::now();
+        let layout = self.current_layout()?;
+        let others: Vec<NodeId> = layout.nodes.iter().map(|of| of.node).filter(|other| *other != node).collect();
+        let unaware = self.unaware_of(node, &others);
+        if unaware.len() < others.len() {
+            return Ok(unaware);
+        }
+        if layout.node(node).is_none() {
+            return Err(ClientError::Unknown(format!("node {node}")));
+        }
+        // The usual refusal needs no fence.
+        self.check_unused(node, start)?;
+        let mut forgetting = Forgetting { node, token: random_u128() as u64, start, fenced: BTreeMap::new() };
+        let outcome = self.fence_and_forget(&mut forgetting, &layout);
+        if outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
+            self.lift_fences(&forgetting);
+        }
+        let stored = outcome?;
+        Ok(others.into_iter().filter(|other| !stored.contains(other)).collect())
+    }
+
+    /// The nodes that were [forgotten](Client::forget), by number, as `node` knows it.
+    ///
+    /// # Errors
+    /// When the node does not answer, or runs an older release.
+    pub fn forgotten(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeId>, ClientError> {
+        match self.admin(node, SHARDS, AdminRequest::Forgotten, timeout)? {
+            AdminReply::Nodes(nodes) => Ok(nodes),
+            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+        }
+    }
+
+    /// Those of `others` that do not say that they have forgotten a node.
+    fn unaware_of(&mut self, node: NodeId, others: &[NodeId]) -> Vec<NodeId> {
+        let is_unaware =
+            |other: &NodeId| !self.forgotten(*other, CONNECT_TIME).is_ok_and(|nodes| nodes.contains(&node));
+        others.iter().copied().filter(is_unaware).collect()
+    }
+
+    /// Returns the nodes that have stored the tombstone.
+    fn fence_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
+        let Forgetting { node, token, start, .. } = *forgetting;
+        for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|of| of.node != node) {
+            self.fence_at(*other, forgetting)?;
+        }
+        self.check_unused(node, start)?;
+        let (mut stored, mut is_sent, mut refusal) = (Vec::new(), false, None);
+        for other in forgetting.fenced.keys().copied() {
+            let begin = Instant::now();
+            loop {
+                match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, ANSWER_TIME) {
+                    Ok(AdminReply::Done) => stored.push(other),
+                    Ok(_) if begin.elapsed() < ANSWER_TIME => {
+                        is_sent = true;
+                        std::thread::sleep(PAUSE / 10);
+                        continue;
+                    }
+                    // The first fence is the first to expire, so the others prove nothing after that.
+                    Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
+                    Ok(_) | Err(_) => (is_sent, refusal) = (true, Some(other)),
+                }
+                break;
+            }
+        }
+        match refusal {
+            _ if !stored.is_empty() => Ok(stored),
+            Some(other) => Err(ClientError::Failed(format!(
+                "to forget node {node} was proposed, but its outcome is unknown: see the log of node {other}, and try again"
+            ))),
+            None => Err(ClientError::Failed(format!("no node but node {node} answers"))),
+        }
+    }
+
+    /// Fences the node on all shards of another one, unless that is down.
+    fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
+        let Forgetting { node, token, start, .. } = *forgetting;
+        let hold_ms = milliseconds(self.timeout.saturating_add(ANSWER_TIME));
+        loop {
+            let obstacle = self.shards(other, CONNECT_TIME).and_then(|shards| {
+                forgetting.fenced.insert(other, shards);
+                for shard in 0..shards {
+                    let request = AdminRequest::Fence { node, token, hold_ms };
+                    if let AdminReply::Retry { reason } = self.admin(other, SHARDS + shard, request, ANSWER_TIME)? {
+                        return Ok(Some(reason));
+                    }
+                }
+                Ok(None)
+            });
+            let obstacle = match obstacle {
+                Ok(None) => return Ok(()),
+                Ok(Some(reason)) => reason,
+                // A node that only this client cannot reach could still lead.
+                Err(error @ ClientError::Connection { .. }) if self.is_connected(other)? => error.to_string(),
+                Err(ClientError::Connection { .. }) => return Ok(()),
+                Err(error) => return Err(error),
+            };
+            if start.elapsed() >= self.timeout {
+                return Err(ClientError::Failed(format!("node {node} is not forgotten: {obstacle}")));
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// Whether the leader of the first directory can reach a node.
+    fn is_connected(&mut self, node: NodeId) -> Result<bool, ClientError> {
+        let (leader, _) = self.leader(directory_group(0))?;
+        Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|of| of.up))
+    }
+
+    /// A fence that is not lifted expires.
+    fn lift_fences(&mut self, Forgetting { node, token, fenced, .. }: &Forgetting) {
+        for (other, shards) in fenced {
+            let lift = || AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
+            let _ =
+                (0..*shards).try_for_each(|shard| self.admin(*other, SHARDS + shard, lift(), CONNECT_TIME).map(drop));
+        }
+    }
+
+    /// Fails if a node has a vote, or a replica of a placed group.
+    fn check_unused(&mut self, node: NodeId, start: Instant) -> Result<(), ClientError> {
+        loop {
+            match self.uses_of(node) {
+                Ok(uses) if uses.is_empty() => return Ok(()),
+                Ok(uses) => {
+                    return Err(ClientError::Failed(format!("node {node} cannot be forgotten: {}", uses.join("; "))));
+                }
+                // A leader has changed, or a group is just being created or dropped.
+                Err(ClientError::Connection { .. } | ClientError::Unknown(_)) if start.elapsed() < self.timeout => {}
+                Err(error) => {
+                    return Err(ClientError::Failed(format!(
+                        "node {node} is not forgotten, since it may still vote: {error}"
+                    )));
+                }
+            }
+            std::thread::sleep(PAUSE);
+        }
+    }
+
+    /// What depends on a node, each with the cure.
+    fn uses_of(&mut self, node: NodeId) -> Result<Vec<String>, ClientError> {
+        let mut directories = Vec::new();
+        // Before the groups are listed: a new group begins with the voters of its directory.
+        for number in 0..self.directory_count()? {
+            if self.membership(directory_group(number))?.voters.contains(&node) {
+                directories.push(number);
+            }
+        }
+        let layout = self.current_layout()?;
+        let leaders = self.leaders_among(&layout);
+        let (mut votes, mut replicas) = (Vec::new(), Vec::new());
+        for of in &layout.groups {
+            if of.policy.is_some() {
+                replicas.extend(of.is_on(node).then_some(of.group));
+                continue;
+            }
+            let voters = match leaders.get(&of.group) {
+                Some(&(_, leader)) => {
+                    let reply = self.call(leader, &Request::Membership { group: of.group }, ANSWER_TIME)?;
+                    membership(leader, reply).or_else(|_| self.membership(of.group))?.voters
+                }
+                None => self.membership(of.group)?.voters,
+            };
+            votes.extend(voters.contains(&node).then_some(of.group));
+        }
+        let uses = [
+            ("votes in", ["group", "groups"], votes, format!("synod member remove --group G --node {node}")),
+            (
+                "votes in",
+                ["directory", "directories"],
+                directories,
+                format!("synod member remove --directory D --node {node}"),
+            ),
+            ("has a replica of", ["group", "groups"], replicas, format!("synod balance --drain {node}")),
+        ];
+        let uses = uses.into_iter().filter(|(_, _, numbers, _)| !numbers.is_empty());
+        Ok(uses.map(|(verb, noun, numbers, cure)| format!("it {verb} {} (`{cure}`)", named(noun, &numbers))).collect())
+    }
+
+    /// The newest epoch of each group that a node leads, and that node. One search per group would take too long.
+    fn leaders_among(&mut self, layout: &Layout) -> BTreeMap<GroupId, (u64, NodeId)> {
+        let mut leaders = BTreeMap::new();
+        for node in layout.nodes.iter().filter(|of| of.up).map(|of| of.node) {
+            let groups = self.info(node, CONNECT_TIME).map(|info| info.groups).unwrap_or_default();
+            for info in groups.into_iter().filter(|info| info.leader == node && info.epoch > 0) {
+                let newest = leaders.entry(info.group).or_default();
+                *newest = (info.epoch, node).max(*newest);
+            }
+        }
+        leaders
+    }
+}
+
+fn named([one, many]: [&str; 2], numbers: &[u64]) -> String {
+    let (first, more) = numbers.split_at(numbers.len().min(NAMED_MAX));
+    let first: Vec<String> = first.iter().map(u64::to_string).collect();
+    let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
+    format!("{} {}{more}", if numbers.len() == 1 { one } else { many }, first.join(", "))
+}

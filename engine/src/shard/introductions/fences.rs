@@ -1,0 +1,33 @@
+//! Nodes that are about to be forgotten. While a command checks that such a node has no vote and no replica, it gets none.
+
+use crate::api::outcome::NodeId;
+
+/// Each running command holds one; beyond this, the oldest is lifted.
+const FENCES_MAX: usize = 1024;
+
+#[derive(Debug)]
+struct Fence {
+    node: NodeId,
+    token: u64,
+    until_ns: u64,
+}
+
+/// A shard's fences. They expire, so a command that is killed leaves none behind.
+#[derive(Debug, Default)]
+pub(super) struct Fences(Vec<Fence>);
+
+impl Fences {
+    /// Sets a fence, extends it, or lifts it if `until_ns` is not in the future.
+    pub(super) fn set(&mut self, node: NodeId, token: u64, until_ns: u64, now_ns: u64) {
+        self.0.retain(|fence| (fence.node, fence.token) != (node, token) && now_ns < fence.until_ns);
+        if self.0.len() == FENCES_MAX {
+            self.0.remove(0);
+        }
+        self.0.push(Fence { node, token, until_ns });
+    }
+
+    /// The tokens of the fences around a node.
+    pub(super) fn tokens(&self, node: NodeId, now_ns: u64) -> impl Iterator<Item = u64> {
+        self.0.iter().filter(move |fence| fence.node == node && now_ns < fence.until_ns).map(|fence| fence.token)
+    }
+}

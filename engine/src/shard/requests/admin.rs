@@ -1,0 +1,119 @@
+//! Answers the steps of admin commands: see [`AdminRequest`].
+
+use synod_core::Slot;
+
+use crate::api::groups::{GroupChange, GroupError, GroupOutcome, directory_number};
+use crate::api::keep::Keep;
+use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
+use crate::api::placement::{Order, PlacementError, Replicas};
+use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
+use crate::shard::Shard;
+use crate::shard::group::{Reply, Run};
+use crate::shard::request::{Callback, ReplyTo};
+use crate::shard::sessions::Ask;
+
+/// A response, or the text of a refusal.
+pub(in crate::shard) type Response = Result<AdminReply, String>;
+
+pub(in crate::shard) fn retry(reason: impl ToString) -> AdminReply {
+    AdminReply::Retry { reason: reason.to_string() }
+}
+
+impl Shard {
+    /// `target` is the group, directory or shard that the request was sent to.
+    pub(super) fn on_admin(&mut self, target: GroupId, request: AdminRequest, reply: Callback<LogReply>) {
+        let respond: Callback<Response> =
+            Box::new(|response| reply(response.map_or_else(|text| LogReply::Failed { text }, LogReply::Admin)));
+        let now_ns = self.now_ns;
+        let after = |ms: u32| now_ns.saturating_add(u64::from(ms) * 1_000_000);
+        match request {
+            AdminRequest::Create { group, .. } if directory_number(target) != Some(self.shard_map.directory(group)) => {
+                respond(Err(format!("group {group} belongs to directory {}", self.shard_map.directory(group))));
+            }
+            AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
+                match self.earlier_creation(group, token) {
+                    Some(earlier) => respond(Ok(earlier)),
+                    None => self.create((group, phase_2, replicas), token, after(wait_ms), respond),
+                }
+            }
+            AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
+            AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, after(hold_ms)))),
+            AdminRequest::Forget { node, token } => respond(self.request_forgetting(node, token)),
+            AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.forgotten().collect()))),
+        }
+    }
+
+    /// The response to a creation that must not be proposed: an earlier one has taken effect, or still may.
+    fn earlier_creation(&self, group: GroupId, token: u64) -> Option<AdminReply> {
+        let receipts = &self.made.receipts;
+        if let Some(slot) = receipts.find(group, token) {
+            return Some(AdminReply::Created {
+                uid: self.made.maker.config.uid_of_group(group, slot),
+                version: slot.0,
+            });
+        }
+        let Some((at, directory)) = self.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
+        let replica = &self.groups[at as usize];
+        // A leader has applied all that earlier leaders' proposals can ever do, and its own are pending or applied.
+        if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
+            return Some(retry(Rejection::NotLeader { leader: self.leader_of(at) }));
+        }
+        match directory.find(group) {
+            Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
+            None => {
+                (self.made.has_order_for(group) || self.placing.has_order_for(group)).then(|| retry(GroupError::Busy))
+            }
+        }
+    }
+
+    fn create(
+        &mut self,
+        (group, phase_2, replicas): (GroupId, u16, Option<Replicas>),
+        token: u64,
+        until_ns: u64,
+        respond: Callback<Response>,
+    ) {
+        if let Some(replicas) = replicas {
+            let config = self.made.maker.config.clone();
+            let reply = Box::new(move |outcome| {
+                respond(match outcome {
+                    Ok(version) => Ok(AdminReply::Created { uid: config.uid_of_group(group, Slot(version)), version }),
+                    Err(PlacementError::Rejected(rejection)) => Ok(retry(rejection)),
+                    Err(PlacementError::Unknown) => Ok(AdminReply::Unknown),
+                    Err(PlacementError::Refused(text)) => Err(text),
+                });
+            });
+            return self.place_with(&Order::Create { group, replicas, phase_2 }, Some(token), until_ns, reply);
+        }
+        let reply = Box::new(move |outcome: GroupOutcome| {
+            respond(match outcome {
+                Ok(made) => Ok(AdminReply::Created { uid: made.uid, version: 0 }),
+                Err(GroupError::Unknown) => Ok(AdminReply::Unknown),
+                // If it exists, the retry learns whose it is.
+                Err(error @ (GroupError::Rejected(_) | GroupError::Superseded | GroupError::Exists(_))) => {
+                    Ok(retry(error))
+                }
+                Err(error) => Err(error.to_string()),
+            });
+        });
+        self.change_groups_with(GroupChange::Create(group, phase_2), Some(token), until_ns, ReplyTo::Callback(reply));
+    }
+
+    fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<Response>) {
+        let Some(at) = self.group_at(id) else { return respond(Ok(retry(self.not_here(id)))) };
+        if self.groups[at as usize].names.uid != uid {
+            return respond(Err(format!("group {id} was dropped, and another group has its number now")));
+        }
+        let reply = Reply::Callback(Box::new(move |outcome: Outcome| {
+            respond(match outcome {
+                Ok(_) => Ok(AdminReply::Done),
+                Err(ProposeError::Rejected(Rejection::GroupDropped)) => Err(Rejection::GroupDropped.to_string()),
+                Err(ProposeError::Unknown) => Ok(AdminReply::Unknown),
+                Err(error) => Ok(retry(error)),
+            });
+        }));
+        let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
+        let proposed = self.ask(at, Ask::Keep(keep), run);
+        self.refuse(proposed);
+    }
+}

@@ -1,0 +1,53 @@
+//! `synod member forget`: takes a node out of the cluster permanently.
+
+use std::time::Duration;
+
+use synod::NodeId;
+
+use crate::error::ToolError;
+use crate::target::ClusterFile;
+use crate::terminal::say;
+use crate::waiting::{Waiting, Whom};
+
+const EXAMPLES: &str = "\
+Examples:
+  synod balance       --cluster demo/cluster.toml --drain 4
+  synod member forget --cluster demo/cluster.toml --node 4
+
+First take the node's votes and replicas away: with `synod member remove` for each group and directory, or with \
+`synod balance --drain`. Until then the command is refused, and names what is left. Every group needs a leader, and \
+the nodes that are up need this release.
+
+Afterwards no node dials the node, accepts it or its certificate, or reports it as missing, even if a config still \
+names it. Nodes that are down learn of it from the others. The node itself may be running or not.
+
+This cannot be undone: if the machine comes back, it joins with a new number and an empty directory.";
+
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Args {
+    #[command(flatten)]
+    cluster: ClusterFile,
+    /// The node
+    #[arg(long)]
+    node: NodeId,
+    /// Give up after so many seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    timeout: u32,
+}
+
+pub(super) fn run(&Args { ref cluster, node, timeout }: &Args) -> Result<(), ToolError> {
+    let cluster = cluster.read()?;
+    let mut client = cluster.client();
+    client.set_timeout(Duration::from_secs(timeout.into()));
+    let waiting = Waiting::new(&cluster, Whom::All, format!("to say whether node {node} is still needed"));
+    let unaware = client.forget(node)?;
+    drop(waiting);
+    for other in unaware {
+        say(format_args!("node {other} has not confirmed it: it is told by the others when it is back\n"));
+    }
+    let in_file = cluster.members.iter().any(|member| member.node == node);
+    let hint = if in_file { ", and take it out of the cluster file" } else { "" };
+    say(format_args!("node {node} is forgotten: you can delete its directory{hint}\n"));
+    Ok(())
+}
