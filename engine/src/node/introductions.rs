@@ -78,7 +78,7 @@ impl Node {
     /// Starts the thread that handles introductions.
     pub(super) fn start_introducer(&mut self, introducing: Receiver<Introducing>) {
         let (shared, posts) = (Arc::clone(&self.shared), self.posts.clone());
-        let dialers = Arc::clone(&self.dialers);
+        let (dialers, reports) = (Arc::clone(&self.dialers), Arc::clone(&self.handle.reports));
         shared.shut_out(&shared.introduced.now(), &dialers);
         self.threads.push(spawn("synod-introducer", move || {
             while let Ok(next) = introducing.recv() {
@@ -90,7 +90,9 @@ impl Node {
                     Introducing::Question(question, reply) => reply(match question {
                         Question::Peers => LogReply::Peers { peers: shared.peer_infos() },
                         Question::Health { lone_write } => {
-                            LogReply::Health { health: shared.health(&posts, lone_write) }
+                            let mut health = shared.health(&posts, lone_write);
+                            health.problems.extend(reports.merged().problems);
+                            LogReply::Health { health }
                         }
                     }),
                     Introducing::Stop => return,
