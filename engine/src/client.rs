@@ -52,7 +52,7 @@ pub enum ClientError {
         reason: String,
     },
     /// No leader answered in time.
-    #[error("group {group} has no leader that answers after {}: {last}", time_text(*waited))]
+    #[error("{} has no leader that answers after {}: {last}", name_of(*group), time_text(*waited))]
     NoLeader {
         /// The group.
         group: GroupId,
