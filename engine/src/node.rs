@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, mpsc};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use synod_transport::hello::{Extension, Hello, HelloReply, HelloStatus, Identity, Refusal, ReplicaRule, Role, judge};
 use synod_transport::net::listen::{HandshakeLimits, Listener, ServingListener, reply};
@@ -37,6 +37,7 @@ use crate::node::runtime::{Built, Setup};
 use crate::random::random_u128;
 use crate::shard::events::OnEvent;
 use crate::shard::links::PeerHello;
+use crate::shard::transfer::LEAVE_TIME_MAX;
 use crate::start::open_log::Opening;
 use crate::start::repair;
 use crate::start::reshard::{self, RehomeError};
@@ -72,6 +73,9 @@ use telling::{Refusals, Teller};
 
 /// How often the node looks after its shards' threads and the machine's clock.
 const WATCH: Duration = Duration::from_millis(100);
+/// How long a node that has handed its groups over still redirects clients: a request that meets a closing connection has
+/// an unknown outcome.
+const REDIRECT_TIME: Duration = Duration::from_millis(50);
 /// How long the lookup of this node's own address, or of an introduced node's, may take.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -166,6 +170,8 @@ struct Shared {
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
     started: AtomicBool,
+    /// The groups are being handed over, or have been; the node still serves.
+    leaving: AtomicBool,
     stopping: AtomicBool,
     ended: AtomicBool,
     /// Where the groups are.
@@ -330,6 +336,7 @@ impl Node {
             transport: options.transport.clone(),
             tls,
             started: AtomicBool::new(false),
+            leaving: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             placement: Arc::new(placement),
@@ -503,13 +510,39 @@ impl Node {
         self.handle.clone()
     }
 
-    /// Stops the node: refuses proposals, waits at most a second for those in flight and for the log to be written, gives up
-    /// leadership, and closes everything.
+    /// The first step of [`Node::shutdown`]: transfers the groups that this node leads to other nodes, and waits until no
+    /// proposal in flight needs this node's vote. Call it before you close a server of your own, so that the server can still
+    /// redirect its clients. The node goes on serving, but never campaigns again: shut it down next.
+    ///
+    /// A group without a possible successor stays. The call gives up after 2.5 s without progress, and after 10 s in any
+    /// case. It waits for the shards: never call it on one of them.
+    pub fn prepare_shutdown(&self) {
+        if self.shared.leaving.swap(true, Ordering::Relaxed) || !self.shared.started.load(Ordering::Relaxed) {
+            return;
+        }
+        let (sender, results) = mpsc::channel();
+        for post in &self.posts {
+            let sender = sender.clone();
+            let on_left = Box::new(move |groups| sender.send(groups).unwrap_or_default());
+            post.send_wait(Mail::Run(Box::new(move |local| local.shard.begin_leaving(on_left))));
+        }
+        drop(sender);
+        // A shard whose thread is stuck does not notice its own timeout.
+        let deadline = Instant::now() + LEAVE_TIME_MAX;
+        let next = || results.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
+        if std::iter::from_fn(next).take(self.posts.len()).sum::<usize>() > 0 {
+            std::thread::sleep(REDIRECT_TIME);
+        }
+    }
+
+    /// Stops the node. First it [hands its groups over](Node::prepare_shutdown). Then it refuses proposals, waits at most a
+    /// second for those in flight and for the log to be written, gives up any remaining leadership, and closes everything.
     pub fn shutdown(mut self) {
         self.stop();
     }
 
     fn stop(&mut self) {
+        self.prepare_shutdown();
         self.shared.stopping.store(true, Ordering::Relaxed);
         self.watch = None;
         if let Some(mut listener) = self.listener.take() {

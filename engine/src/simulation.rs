@@ -530,6 +530,21 @@ impl SimShard {
         self.shard.resign(group)
     }
 
+    /// The node is about to stop: the shard hands its groups over, and calls `on_left` with their number.
+    pub fn leave(&mut self, on_left: impl FnOnce(usize) + Send + 'static) {
+        self.shard.begin_leaving(Box::new(on_left));
+    }
+
+    /// The last step of a stop: gives up all leadership. One more turn delivers the responses.
+    pub fn resign_all(&mut self) {
+        self.shard.resign_all();
+    }
+
+    /// Whether the shard finds its disk much slower than those of its peers.
+    pub fn has_slow_disk(&self) -> bool {
+        self.shard.slow_disk().is_some()
+    }
+
     /// The node is stopping.
     pub fn stop(&mut self) {
         self.shard.stop();

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::disk::{CrashChoice, Dice, SimDisk};
+use crate::disk::{CrashChoice, Dice, OpId, SimDisk};
 use crate::sim::files::SimFiles;
 use crate::sim::machine::{Held, Kind, Machine};
 use synod::client::protocol::GroupInfoV1;
@@ -80,6 +80,10 @@ pub struct Node {
     pub disk: SimDisk,
     /// The disk takes operations, but finishes none.
     pub stalled: bool,
+    /// How long each operation of the disk takes, in milliseconds.
+    pub sync_ms: u64,
+    /// When the operations in progress end.
+    disk_due_ns: BTreeMap<OpId, u64>,
     files: SimFiles,
     /// What it starts with.
     pub config: Config,
@@ -122,6 +126,8 @@ impl Node {
             store: None,
             disk: SimDisk::new(setup.segment_bytes),
             stalled: false,
+            sync_ms: 0,
+            disk_due_ns: BTreeMap::new(),
             files: SimFiles::default(),
             config,
             known: Introductions::default(),
@@ -429,6 +435,7 @@ impl Shards {
     fn ended(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         (node.shard, node.store, node.stalled, node.paused) = (None, None, false, false);
+        node.disk_due_ns.clear();
         for other in (0..self.nodes.len()).filter(|other| *other != at) {
             self.wires.remove(&(at, other));
             self.wires.remove(&(other, at));
@@ -479,11 +486,19 @@ impl Shards {
             }
             node.disk.start(op);
         }
+        let mut dones = Vec::new();
         if !node.stalled {
-            for done in node.disk.finish_all() {
-                shard.on_disk(done).unwrap();
+            loop {
+                let ready = node.disk.pending().into_iter().filter(|op| op.ready);
+                let due = |op: &OpId| *node.disk_due_ns.entry(*op).or_insert(now_ns + node.sync_ms * MS) <= now_ns;
+                let Some(&op) = ready.map(|op| op.id).filter(due).collect::<Vec<_>>().first() else { break };
+                node.disk_due_ns.remove(&op);
+                dones.extend(node.disk.finish(op, crate::disk::Outcome::Done));
             }
         }
+        // A write that ends later than it began gets a turn of its own.
+        let asked = asked || node.sync_ms > 0 && !dones.is_empty();
+        dones.into_iter().for_each(|done| shard.on_disk(done).unwrap());
         for done in store.carry_out(store_ops) {
             shard.on_store(done);
         }

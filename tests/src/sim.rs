@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 mod agenda;
 mod clock;
 mod datagrams;
+mod drills;
 mod faults;
 pub(crate) mod files;
 mod groups;
@@ -25,6 +26,7 @@ pub mod observe;
 pub mod plan;
 mod process;
 pub mod reads;
+mod stops;
 pub mod world;
 
 use plan::{FAULTS, Plan, S};

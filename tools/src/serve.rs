@@ -26,7 +26,8 @@ A line on stdout says when the node is ready. Its log goes to stderr. Its status
 /readyz are at http://127.0.0.1:9417/, or at `listen` of a [metrics] table. Changed certificates are in use within a \
 second.
 
-SIGINT and SIGTERM stop the node cleanly. SIGKILL or a power cut loses nothing that was acknowledged. In either case, \
+SIGINT and SIGTERM stop the node cleanly: it first hands the groups that it leads over to other nodes. \
+SIGKILL or a power cut loses nothing that was acknowledged. In either case, \
 start the node again with the same command.
 
 Have the node restarted after a failure: if it finds while running that its log is damaged, it stops, and repairs the \
@@ -83,6 +84,8 @@ pub(crate) fn run_with<T>(
     say(format_args!("node {number} is ready: it listens on {}, its log is in {}\n", show(address), dir.display()));
     signals.forever().next();
     say(format_args!("node {number} stops\n"));
+    // The store still serves meanwhile, and sends its clients to the new leaders.
+    node.prepare_shutdown();
     drop(beside);
     node.shutdown();
     Ok(())

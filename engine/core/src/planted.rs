@@ -212,6 +212,20 @@ bugs! {
     StopsWriteNothing,
     /// A damaged checkpoint counts as the newest until its group has more entries.
     DamagedCheckpointsStay,
+    /// A leader whose disk is much slower than those of its followers keeps its groups.
+    SlowDisksKeepTheLead,
+    /// A disk counts as slow although the other disks are no faster.
+    DisksAreJudgedAlone,
+    /// Groups go back to their preferred node while its disk is slow.
+    GroupsReturnToSlowDisks,
+    /// A node stops without handing its groups over.
+    StopsKeepTheLead,
+    /// A voter stops while proposals in flight need its vote.
+    VotersLeaveUnasked,
+    /// A node that stops waits for a successor without a limit.
+    StopsWaitForEver,
+    /// Elections time out before slow disks have made the promises durable.
+    ElectionsOutrunDisks,
 }
 
 #[cfg(feature = "planted")]

@@ -17,9 +17,12 @@ use crate::state::payload::{
     BATCH, BATCH_STUB, BatchHeader, CONFIGURATION, EPOCH_START, NOOP, PART, PART_STUB, Payload, Place,
 };
 
+pub(crate) mod condition;
 pub(crate) mod introductions;
 pub(crate) mod placement;
 pub(crate) mod points;
+
+use condition::Condition;
 
 /// Wire frame kind: a run of records with their own checksums.
 pub(crate) const RECORDS: u8 = 3;
@@ -463,13 +466,13 @@ impl Ack {
     }
 }
 
-/// A heartbeat or its answer: the sender's clock, echoed, and how far its log is durable.
+/// A heartbeat or its answer: the sender's clock, echoed, and its condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Heartbeat {
     /// The asker's clock in nanoseconds; the answer returns it.
     pub(crate) sent_ns: u64,
-    /// The sender's log is durable through this sequence.
-    pub(crate) wal_sequence: u64,
+    /// `None` from earlier releases.
+    pub(crate) condition: Option<Condition>,
     /// The sender's disk has no room for more log: it takes no proposals.
     pub(crate) full: bool,
     /// In an answer: the epoch of the support that it grants. In a heartbeat: [`TAKES_DATAGRAMS`], or 0.
@@ -480,7 +483,7 @@ impl Heartbeat {
     pub(crate) fn encode(&self) -> [u8; 32] {
         let mut out = [0; 32];
         out[..8].copy_from_slice(&self.sent_ns.to_le_bytes());
-        out[8..16].copy_from_slice(&self.wal_sequence.to_le_bytes());
+        out[8..16].copy_from_slice(&self.condition.map_or(0, Condition::pack).to_le_bytes());
         out[16] = u8::from(self.full);
         out[24..].copy_from_slice(&self.support.to_le_bytes());
         out
@@ -492,7 +495,8 @@ impl Heartbeat {
         if number(16) > 1 {
             return Err(Malformed("the flags of a heartbeat"));
         }
-        Ok(Self { sent_ns: number(0), wal_sequence: number(8), full: number(16) == 1, support: number(24) })
+        let condition = Condition::unpack(number(8));
+        Ok(Self { sent_ns: number(0), condition, full: number(16) == 1, support: number(24) })
     }
 }
 
@@ -672,7 +676,7 @@ mod tests {
         let (log_end, acks) = Ack::decode_all(&bytes).unwrap();
         assert_eq!((log_end, acks.collect::<Vec<_>>()), (12, vec![ack, ack]));
         assert!(Ack::decode_all(&bytes[1..]).is_err());
-        let heartbeat = Heartbeat { sent_ns: 5, wal_sequence: 6, full: true, support: 7 };
+        let heartbeat = Heartbeat { sent_ns: 5, condition: Some(Condition::default()), full: true, support: 7 };
         assert_eq!(Heartbeat::decode(&heartbeat.encode()), Ok(heartbeat));
     }
 

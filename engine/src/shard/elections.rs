@@ -26,10 +26,10 @@ const ELECTIONS_MAX: usize = 1024;
 const CROWD: usize = 64;
 const GRACE_NS_MAX: u64 = 2_000_000_000;
 /// How long one try to be elected lasts, and how long to wait for a new leader after the last one was lost.
-const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
-/// The first wait in a new group, for a node that does not prefer to lead it.
+pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
+/// The wait of a node that lets others go first, as in a new group that it does not prefer to lead.
 const ELECTION_FIRST_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
-/// The wait of a node that does.
+/// The wait of a node that prefers to lead the group.
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
 /// How many times a preferred leader tries early: a node that cannot win must not do so for ever.
 const PREFERRED_TRIES: u32 = 40;
@@ -123,15 +123,20 @@ impl Shard {
             Timer::Off => None,
             Timer::Election => {
                 let new = self.groups[at as usize].replica.promised() == Ballot::ZERO;
+                // A node that should not lead, or has just ordered another to, campaigns only if nobody else wins.
+                let defers = self.shuns_leadership() || self.groups[at as usize].transfer.is_some();
                 let range = match election {
                     Election::Running => ELECTION_NS,
+                    Election::None | Election::Due if defers => ELECTION_FIRST_NS,
                     Election::None | Election::Due if self.groups[at as usize].early_tries > 0 => ELECTION_PREFERRED_NS,
                     Election::None | Election::Due if new => ELECTION_FIRST_NS,
                     Election::None | Election::Due => ELECTION_NS,
                 };
                 // No replica campaigns before it may promise.
                 let from = self.now_ns.max(self.promises_from(at));
-                Some(from + self.draw(range))
+                // A try that starts over before the disks have answered would never end.
+                let sync_ns = if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(at) };
+                Some(from + self.draw(range.start + sync_ns..range.end + 2 * sync_ns))
             }
             Timer::Progress => Some(self.now_ns + PROGRESS_NS),
             Timer::Learn if !self.learn_waits(at) && self.asks_in_vain(at) => Some(self.now_ns + LEARN_ELSEWHERE_NS),
@@ -238,7 +243,7 @@ impl Shard {
             }
             self.elections.due.pop_front();
             group.election = Election::None;
-            if self.must_not_campaign(at) || self.yields(at) {
+            if self.must_not_campaign(at) || self.yields(at) || self.is_leaving() {
                 mark(Mark::ElectionPutOff);
                 self.arm_timer(at, true);
                 continue;

@@ -128,6 +128,17 @@ pub enum Event {
         /// The shard.
         shard: usize,
     },
+    /// A shard's log has been syncing much more slowly than the logs of other nodes for seconds. The shard hands the groups
+    /// that it leads over to them.
+    DiskSlow {
+        /// The shard.
+        shard: usize,
+    },
+    /// The disk keeps up again after [`DiskSlow`](Event::DiskSlow).
+    DiskRecovered {
+        /// The shard.
+        shard: usize,
+    },
 }
 
 /// Is called with events, on the threads of the shards, in the order in which they happen to each group and shard. It must not

@@ -9,6 +9,7 @@ use synod_wal::frame::SharedFrame;
 
 use super::lane::PeerLane;
 use super::support::{Granted, Support};
+use super::transfer::Fitness;
 use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
 use crate::api::shard_map::{Names, ShardOf};
 use crate::codec::wire::placement::Profile;
@@ -105,6 +106,7 @@ pub(crate) struct Peer {
     pub(crate) support: Support,
     /// Since when it has been well, as far as this node can tell; it may lie in the future.
     pub(crate) well_ns: u64,
+    pub(crate) fitness: Fitness,
     control: Vec<u8>,
     acks: Vec<u8>,
     bulk: Vec<Part>,
@@ -161,6 +163,7 @@ impl Peer {
             granted,
             support: Support::default(),
             well_ns: 0,
+            fitness: Fitness::default(),
             control: Vec::new(),
             acks: Vec::new(),
             bulk: Vec::new(),

@@ -45,6 +45,7 @@ impl Shard {
         peer.beat_ns = self.now_ns;
         peer.answered_ns = self.now_ns;
         peer.well_ns = self.now_ns;
+        peer.fitness.update(None, self.now_ns);
         // Leaders here are waiting for its support.
         peer.heartbeat_due_ns = self.now_ns;
         self.greet(at);

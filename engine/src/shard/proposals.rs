@@ -253,13 +253,14 @@ impl Shard {
             }
             self.prefetch(Work::Close, step, |step| dirty.get(step).copied());
             let part_waits = parts >= PARTS_PER_FRAME_MAX || self.part_waits(*at);
+            let quorum_is_leaving = self.quorum_is_leaving(*at);
             let group = &mut self.groups[*at as usize];
             let Some(batch) = group.open.front() else {
                 group.dirty = false;
                 return false;
             };
             let (bytes, is_large) = (batch.next_bytes(), batch.large.is_some());
-            if group.transfer.as_ref().is_some_and(Transfer::holds) && !batch.has_begun() {
+            if group.transfer.as_ref().is_some_and(Transfer::holds) && !batch.has_begun() || quorum_is_leaving {
                 return true;
             }
             if !group.replica.can_propose() || !self.frames.fits(bytes) {

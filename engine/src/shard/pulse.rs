@@ -34,13 +34,13 @@ impl Shard {
         }
     }
 
-    fn send_heartbeat(&mut self, peer: usize) {
+    pub(super) fn send_heartbeat(&mut self, peer: usize) {
         self.peers[peer].heartbeat_due_ns = self.now_ns + HEARTBEAT_NS;
         if self.wal_stuck() {
             mark(Mark::LogStuck);
             return;
         }
-        let mut heartbeat = self.heartbeat_of(self.now_ns);
+        let mut heartbeat = self.heartbeat_of(peer, self.now_ns);
         heartbeat.support = self.lanes.announcement();
         self.push_question(peer, &heartbeat.encode());
     }
@@ -49,12 +49,12 @@ impl Shard {
         let heartbeat = Heartbeat::decode(body)?;
         self.peers[peer].beat_ns = self.now_ns;
         self.peer_lives(peer);
-        self.note_disk(peer, &heartbeat);
+        self.note_health(peer, &heartbeat);
         if way == Way::Connection && heartbeat.support == TAKES_DATAGRAMS {
             self.offer_lane(peer);
         }
         if !self.wal_stuck() {
-            let mut answer = self.heartbeat_of(heartbeat.sent_ns);
+            let mut answer = self.heartbeat_of(peer, heartbeat.sent_ns);
             answer.support = self.grant_support(peer);
             self.push_answer(peer, &answer.encode(), way);
         }
@@ -65,9 +65,9 @@ impl Shard {
         Ok(())
     }
 
-    /// If one heartbeat overtakes another on a different route, the one that was sent later says how the disk is.
-    fn note_disk(&mut self, peer: usize, heartbeat: &Heartbeat) {
-        let peer = &mut self.peers[peer];
+    /// If one heartbeat overtakes another on a different route, the one that was sent later says how the peer is.
+    fn note_health(&mut self, index: usize, heartbeat: &Heartbeat) {
+        let peer = &mut self.peers[index];
         if heartbeat.sent_ns < peer.beat_sent_ns {
             return;
         }
@@ -76,11 +76,12 @@ impl Shard {
         if heartbeat.full {
             peer.well_ns = peer.well_ns.max(self.now_ns);
         }
+        self.on_condition(index, heartbeat.condition);
     }
 
-    fn heartbeat_of(&self, sent_ns: u64) -> Heartbeat {
+    fn heartbeat_of(&self, peer: usize, sent_ns: u64) -> Heartbeat {
         let full = self.writer.starved().is_some();
-        Heartbeat { sent_ns, wal_sequence: self.writer.durable_through(), full, support: 0 }
+        Heartbeat { sent_ns, condition: Some(self.condition_for(peer)), full, support: 0 }
     }
 
     /// When this shard next needs its clock; 0 while anything is under way, as it then looks at every tick. Anything that is
@@ -111,6 +112,7 @@ impl Shard {
         let orders = self.transfers.is_any() || !self.trim_orders.is_empty() || self.made.is_any_order();
         let votes = self.own_log.votes_from_ns.is_some();
         self.stopping
+            || self.is_leaving()
             || groups
             || waits
             || log

@@ -166,7 +166,7 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
     meet(&mut shard, 2, 0);
     shard.now_ns += PEER_LOST_NS + 1;
     shard.tick();
-    let heartbeat = Heartbeat { sent_ns: 1, wal_sequence: 0, full: false, support: 0 };
+    let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
     for _ in 0..2 {
         shard.on_heartbeat(0, &heartbeat.encode(), Way::Connection).unwrap();
     }
@@ -230,7 +230,7 @@ fn a_peer_that_comes_again_is_compared_with_the_log_as_it_is() {
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
-    Heartbeat { sent_ns, wal_sequence: 0, full, support: wire::TAKES_DATAGRAMS }.encode()
+    Heartbeat { sent_ns, condition: None, full, support: wire::TAKES_DATAGRAMS }.encode()
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Handing leadership over, because someone asks for it or because a preferred node is well again.
+//! Handing leadership over, because someone asks for it, because a preferred node is well again, or because this shard
+//! [should not lead](evacuation).
 //!
 //! Once the other node keeps up, the leader stops proposing; what arrives from then on waits in the group's open batches. When
 //! the other has acknowledged everything and everything is chosen, the leader gives up its lease for the rest of its ballot and
@@ -8,15 +9,28 @@
 //! So a node can be emptied before it is stopped, and has its groups again after that.
 
 use crate::api::outcome::TransferError;
+use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Ballot, Message, Slot};
 
 use super::Shard;
 use super::group::OpenBatch;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::client::protocol::{RejectionV1, ReplyV1};
+use crate::codec::wire::condition::{Condition, DiskSpeed};
 use crate::marks::{Mark, mark};
 use crate::shard::request::ReplyTo;
 use crate::state::payload::Payload;
+
+mod evacuation;
+mod fitness;
+mod leaving;
+mod slow_disk;
+
+use evacuation::Evacuation;
+pub(crate) use fitness::Fitness;
+pub(crate) use leaving::LEAVE_TIME_MAX;
+use leaving::Leaving;
+use slow_disk::DiskWatch;
 
 /// A node keeps up if it acknowledges within this time everything that was proposed when the time began. Proposals will wait
 /// for about as long.
@@ -60,8 +74,7 @@ impl Transfer {
     }
 }
 
-/// The groups of a shard that are being handed over.
-#[derive(Debug)]
+/// The groups of a shard that are being handed over, and the reasons to hand them over.
 pub(crate) struct Transfers {
     groups: Vec<u32>,
     home_due_ns: u64,
@@ -71,11 +84,26 @@ pub(crate) struct Transfers {
     home_groups: usize,
     /// Whether there were that many the last time.
     home_full: bool,
+    disk: DiskWatch,
+    evacuation: Evacuation,
+    leaving: Option<Leaving>,
+    /// Until then a peer's announcement of its stop counts.
+    peers_leave_until_ns: u64,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self { groups: Vec::new(), home_due_ns: 0, strays: Vec::new(), home_groups: HOME_GROUPS_MIN, home_full: false }
+        Self {
+            groups: Vec::new(),
+            home_due_ns: 0,
+            strays: Vec::new(),
+            home_groups: HOME_GROUPS_MIN,
+            home_full: false,
+            disk: DiskWatch::default(),
+            evacuation: Evacuation::default(),
+            leaving: None,
+            peers_leave_until_ns: 0,
+        }
     }
 }
 
@@ -127,8 +155,10 @@ impl Shard {
         if self.made.maker.config.is_witness(to) {
             return Err(TransferError::Witness(to));
         }
-        let ready =
-            |peer: &usize| self.peers[*peer].connection.is_some() && self.address(at, *peer).learner_peer().is_none();
+        let ready = |index: &usize| {
+            let peer = &self.peers[*index];
+            peer.connection.is_some() && !peer.fitness.is_leaving() && self.address(at, *index).learner_peer().is_none()
+        };
         let peer = self.peer_on(at, to).filter(ready);
         let peer = peer.ok_or(TransferError::NotReady(to))?;
         let transfer = Transfer {
@@ -160,12 +190,22 @@ impl Shard {
 
     /// Takes the next step with groups that are being handed over. Called once a turn.
     pub(super) fn step_transfers(&mut self) {
+        self.watch_disk();
+        let is_evacuated = self.evacuate();
         for at in std::mem::take(&mut self.transfers.groups) {
             match self.step_transfer(at) {
                 None => self.transfers.groups.push(at),
                 Some(end) => self.end_transfer(at, end),
             }
         }
+        self.release_peers();
+        self.step_leaving(is_evacuated);
+    }
+
+    /// This shard's report in a heartbeat to a peer.
+    pub(super) fn condition_for(&self, peer: usize) -> Condition {
+        let (disk, releases) = (&self.transfers.disk, self.peers[peer].fitness.is_released());
+        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving: self.is_leaving(), releases, refusals: 0 }
     }
 
     fn step_transfer(&mut self, at: u32) -> Option<Result<(), TransferError>> {
@@ -186,17 +226,30 @@ impl Shard {
             mark(Mark::TransferFailed);
             return Some(Err(TransferError::TimedOut));
         }
+        if ordered_ns.is_none() && self.peers[peer].fitness.is_leaving() {
+            return Some(Err(TransferError::NotReady(self.peers[peer].node)));
+        }
         let member = self.address(at, peer);
         let due = ordered_ns.is_none_or(|since| since + ORDER_AGAIN_NS <= now_ns);
         // An entry with parts already proposed is finished first.
         let cuts = group.open.front().is_some_and(OpenBatch::has_begun);
         let lag = group.replica.lags(member);
-        if self.holds_proposals(at, lag) && due && !cuts && lag == Some(0) {
+        let holds = self.holds_proposals(at, lag);
+        if holds && cuts && self.shuns_leadership() {
+            // On a slow disk the parts take long, and the proposals behind them would wait in any case.
+            let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
+            if transfer.reply.is_none() {
+                transfer.until_ns = transfer.until_ns.max(now_ns + evacuation::TRY_NS);
+            }
+        }
+        if holds && due && !cuts && lag == Some(0) {
             // From here on another may lead at any time.
             self.give_up_lease(at);
+            // Earlier releases do not know that a node is leaving, and would give the group straight back.
+            let awaits_restart = self.is_leaving() && self.groups[at as usize].preferred == self.node;
             let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
             transfer.ordered_ns = Some(now_ns);
-            let stays = transfer.reply.is_some();
+            let stays = transfer.reply.is_some() || awaits_restart;
             self.act(at, &[], |r, out| r.order(member, stays, out));
         }
         None
@@ -224,7 +277,11 @@ impl Shard {
         let Some(Transfer { peer, reply, .. }) = self.groups[at as usize].transfer.take() else { return };
         if end.is_ok() {
             mark(Mark::Transferred);
+            self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(self.now_ns));
         } else {
+            if reply.is_none() && !self.is_leaving() {
+                self.transfers.evacuation.back_off(self.now_ns);
+            }
             (self.transfers.home_groups, self.transfers.home_full) = (HOME_GROUPS_MIN, false);
             self.peers[peer].well_ns = self.now_ns + UNWELL_NS - WELL_NS;
         }
@@ -270,7 +327,11 @@ impl Shard {
 
     /// Gives groups back to the nodes that prefer them: a few at a time, more if that goes well.
     pub(super) fn give_groups_home(&mut self) {
-        if self.now_ns < self.transfers.home_due_ns || self.stopping || self.transfers.strays.is_empty() {
+        if self.now_ns < self.transfers.home_due_ns
+            || self.stopping
+            || self.is_leaving()
+            || self.transfers.strays.is_empty()
+        {
             return;
         }
         self.transfers.home_due_ns = self.now_ns + HOME_NS;
@@ -315,8 +376,12 @@ impl Shard {
 
     fn is_peer_well(&self, peer: usize) -> bool {
         let peer = &self.peers[peer];
+        let has_good_disk = peer.fitness.disk() == DiskSpeed::Normal
+            && self.now_ns > peer.fitness.distrusted_until_ns().saturating_add(WELL_NS);
         peer.connection.is_some()
             && !peer.lost
+            && !peer.fitness.is_leaving()
+            && (has_good_disk || is_any(AnyBug::GroupsReturnToSlowDisks))
             && !peer.disk_full
             && self.now_ns > peer.well_ns.saturating_add(WELL_NS)
             && self.now_ns < peer.answered_ns + super::peers::PEER_LOST_NS

@@ -1,6 +1,6 @@
 //! What goes wrong, and when, and how it is repaired.
 
-use synod::simulation::HeldVotes;
+use synod::simulation::{HeldVotes, SimShard};
 
 use super::clock::JUMP_NS;
 use super::machine::Kind;
@@ -40,6 +40,19 @@ impl World {
                 if self.dice.below(6) == 0 {
                     // It comes up and crashes, again and again.
                     self.nodes[node].crash_again = 1 + self.dice.below(4);
+                }
+            }
+            "stop" => {
+                let all = self.dice.below(6) == 0;
+                for node in if all { 0..self.plan.nodes } else { node..node + 1 } {
+                    self.begin_stop(node);
+                }
+            }
+            // The engine reads the time of day for one decision: a step ahead may mean that the machine stood still.
+            "time-of-day" if !self.nodes[node].paused => {
+                self.mark("time of day set ahead");
+                for shard in 0..self.plan.shards_of(node) {
+                    self.with_shard(node, shard, SimShard::doubt_leases);
                 }
             }
             "partition" => self.partition(),

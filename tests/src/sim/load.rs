@@ -94,6 +94,7 @@ pub struct Load {
     next_ticket: u64,
     next_payload: u64,
     next_handle: u64,
+    unknown: u64,
     /// Reads of a known age.
     pub reads: Reads,
     /// Outcomes by name.
@@ -133,6 +134,7 @@ impl Load {
             next_ticket: 1,
             next_payload: 1,
             next_handle: 1,
+            unknown: 0,
             reads: Reads::new(plan.groups),
             outcomes: Default::default(),
         }
@@ -258,6 +260,11 @@ impl Load {
         ["committed", "duplicate"].iter().filter_map(|name| self.outcomes.get(name)).sum()
     }
 
+    /// Proposals whose outcome a node has reported as unknown, or that were unanswered when their node ended.
+    pub fn unknown(&self) -> u64 {
+        self.unknown
+    }
+
     /// Takes in what shards have reported since the last call. `applied` returns the last index of a group that the
     /// reporting node has applied.
     pub fn take_outcomes(
@@ -270,6 +277,7 @@ impl Load {
     ) {
         let told = std::mem::take(&mut *self.told.lock().expect("no holder panics"));
         for (ticket, outcome) in told {
+            self.unknown += u64::from(outcome == Err(ProposeError::Unknown));
             if outcome == Err(ProposeError::SessionExpired)
                 && let Some(flying) = self.flying(ticket)
             {
@@ -299,6 +307,7 @@ impl Load {
             client.flying.iter().filter(|flying| flying.node == node).map(|flying| flying.ticket).collect()
         };
         let tickets: Vec<u64> = self.clients.iter().flat_map(of_node).collect();
+        self.unknown += tickets.len() as u64;
         for ticket in tickets {
             self.resolve(ticket, Err(ProposeError::Unknown), None, now_ns, plan, dice, observer);
         }

@@ -182,10 +182,16 @@ plan! {
     introduce_ns: u64,
     /// What the groups promise to keep: 1 all entries until they are trimmed, 2 those of a window; 0: nothing.
     keep: u64,
+    /// Mean time between clean stops of some node, or of all.
+    stop_ns: u64,
+    /// Mean time between steps of some node's time of day.
+    time_of_day_ns: u64,
+    /// The drill at the end: 1 a leader's disk turns slow, 2 a leader stops, 3 all nodes stop; 0: none.
+    drill: u64,
 }
 
 /// Kinds of faults, by the names used to switch them off.
-pub const FAULTS: [&str; 19] = [
+pub const FAULTS: [&str; 21] = [
     "crash",
     "partition",
     "swizzle",
@@ -205,6 +211,8 @@ pub const FAULTS: [&str; 19] = [
     "groups",
     "moves",
     "drown",
+    "stop",
+    "time-of-day",
 ];
 
 /// This many MiB of log, kept although nobody needs it, hold everything that a run writes.
@@ -314,6 +322,29 @@ impl Plan {
         .with_introduction()
         .with_pace()
         .with_promises(6)
+        .with_stops()
+        .with_drill()
+    }
+
+    /// In one of three plans nodes stop cleanly, and in one of eight the time of day steps. It has its own dice.
+    fn with_stops(mut self) -> Self {
+        let mut dice = Dice::new(self.seed ^ 0x0570_95ed);
+        let mut mean = |of| if dice.below(of) > 0 { 0 } else { self.safety_ns / pick(&mut dice, &[2, 4, 10, 25]) };
+        [self.stop_ns, self.time_of_day_ns] = [mean(3), mean(8)];
+        self
+    }
+
+    /// One of three plans ends with a drill, if its ticks are short enough to judge timing, and its load and logs leave room
+    /// for it. It has its own dice.
+    fn with_drill(mut self) -> Self {
+        let mut dice = Dice::new(self.seed ^ 0x0d21_1150);
+        let is_light = self.entry_bytes_max <= 1000 && self.nodes * self.shards <= 7;
+        // Heartbeats that are often lost or late cause elections.
+        let is_steady = self.datagram_loss_percent <= 10 && self.datagram_delay_ns <= 10 * MS;
+        if self.tick_ns <= 20 * MS && is_steady && is_light && self.wal_mib_max + self.keep == 0 && dice.below(3) == 0 {
+            self.drill = 1 + dice.below(3) as u64;
+        }
+        self
     }
 
     /// In one of four plans heartbeats go as datagrams, between all nodes or all but one. Some networks lose few of them,
@@ -627,6 +658,8 @@ impl Plan {
             "groups" => &mut self.groups_ns,
             "moves" => &mut self.moves_ns,
             "drown" => &mut self.drown_ns,
+            "stop" => &mut self.stop_ns,
+            "time-of-day" => &mut self.time_of_day_ns,
             _ => return None,
         })
     }

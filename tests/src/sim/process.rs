@@ -86,7 +86,8 @@ impl World {
         self.send_passes(node, shard);
         self.send_all(node, shard);
         self.count(node, shard)?;
-        self.after_turn(node)
+        self.after_turn(node)?;
+        self.step_stop(node)
     }
 
     /// After a tick's turn, checks that no queue exceeds its limit.
@@ -210,6 +211,7 @@ impl World {
             count_due: vec![false; self.plan.shards_of(node)],
             passes: VecDeque::new(),
             ports: vec![0; self.plan.shards_of(node)],
+            stop: None,
         });
         self.open_lanes(node);
         for group in 1..=self.plan.groups {
@@ -354,7 +356,7 @@ impl World {
                     OpKind::Write { .. } | OpKind::Read { .. } => self.plan.disk_ns,
                     OpKind::Prepare { .. } | OpKind::Discard { .. } => 10 * self.plan.disk_ns,
                 };
-                let after = around(&mut self.dice, mean + slow_ns);
+                let after = around(&mut self.dice, mean + slow_ns) + self.drills.write_delay_ns(node);
                 self.after(after, Event::Disk { node, shard, life, op: pending.id });
             }
         }

@@ -12,6 +12,7 @@ use synod_core::ReplicaId;
 use super::agenda::Agenda;
 use super::clock::Clock;
 use super::datagrams::Datagram;
+use super::drills::Drills;
 use super::files::SimFiles;
 use super::groups::Groups;
 use super::growth::{STRANGER, member};
@@ -22,6 +23,7 @@ use super::members::Members;
 use super::network::{ConnId, Network};
 use super::observe::Observer;
 use super::plan::{MS, Plan, S, around, pick};
+use super::stops::Stop;
 use crate::disk::{Dice, OpId, SimDisk};
 
 /// Appends that the clients plan to make once a quorum is healthy, besides two for each group.
@@ -86,6 +88,8 @@ pub(super) struct Process {
     pub(super) passes: VecDeque<(usize, SimPass)>,
     /// Per shard the port at which it takes datagrams; 0: it takes none.
     pub(super) ports: Vec<u16>,
+    /// Set once it was told to stop.
+    pub(super) stop: Option<Stop>,
 }
 
 pub(super) struct Node {
@@ -156,6 +160,7 @@ pub struct World {
     pub(super) members: Members,
     pub(super) groups: Groups,
     pub(super) lost: Lost,
+    pub(super) drills: Drills,
     pub(super) report: Report,
     pub(super) print: bool,
     pub(super) faults_on: bool,
@@ -237,6 +242,7 @@ impl World {
             members: Members::default(),
             groups: Groups::default(),
             lost: Lost::default(),
+            drills: Drills::default(),
             plan,
             dice,
             now_ns: 1,
@@ -332,6 +338,17 @@ impl World {
         // Everything is healed: all replicas must agree on everything.
         self.load_on = false;
         self.heal_all();
+        self.converge()?;
+        if self.plan.drill > 0 {
+            self.drill()?;
+            self.converge()?;
+        }
+        self.report.committed = self.observer.judge()?;
+        Ok(())
+    }
+
+    /// Runs until all replicas agree on everything.
+    fn converge(&mut self) -> Result<(), String> {
         let end = self.now_ns + LIVENESS_NS;
         loop {
             self.run_for(200 * MS)?;
@@ -349,7 +366,6 @@ impl World {
             }
             self.run_for(200 * MS)?;
         }
-        self.report.committed = self.observer.judge()?;
         Ok(())
     }
 
@@ -705,7 +721,7 @@ impl World {
         });
     }
 
-    fn leads(&self, node: usize, group: GroupId) -> bool {
+    pub(super) fn leads(&self, node: usize, group: GroupId) -> bool {
         self.shard(node, group).and_then(|shard| shard.epoch(group)).is_some()
     }
 

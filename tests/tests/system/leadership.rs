@@ -1,11 +1,14 @@
 //! Real nodes: reads of every consistency, transfers of leadership, resignations and returns, and what listeners hear.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use synod::log_store::DiskOp;
+use synod::simulation::FailingStore;
 use synod::{
-    CommittedBatch, Consistency, Entries, Event, MachineFactory, Node, NodeId, Options, ReadError, StateMachine,
-    TransferError,
+    CommittedBatch, Consistency, DiskBackend, Entries, Event, Handle, MachineFactory, Node, NodeId, Options,
+    ProposeError, ReadError, StateMachine, TransferError,
 };
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
@@ -117,4 +120,86 @@ fn a_group_goes_back_to_the_node_that_prefers_it() {
         assert!(Instant::now() < end, "node 2 never leads again");
         std::thread::sleep(Duration::from_millis(500));
     }
+}
+
+/// Proposes at whichever node leads until `done` is set. Returns the outcomes that were neither a commit nor a refusal.
+fn propose_until(done: &AtomicBool, nodes: &[Handle], group: u64) -> Vec<ProposeError> {
+    let (mut unknown, mut node) = (Vec::new(), 0);
+    while !done.load(Ordering::Relaxed) {
+        match nodes[node].propose(group, b"entry").wait() {
+            Ok(_) => {}
+            Err(ProposeError::Rejected(_)) => {
+                node = (node + 1) % nodes.len();
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            Err(error) => unknown.push(error),
+        }
+    }
+    unknown
+}
+
+/// Runs `stop` under load on the groups 1 and 2, and checks that no outcome is unknown.
+fn stop_under_load(cluster: &mut Cluster, stop: impl FnOnce(&mut Cluster)) {
+    let (done, nodes) = (AtomicBool::new(false), cluster.handles());
+    std::thread::scope(|scope| {
+        let (done, nodes) = (&done, &nodes);
+        let loads = [1, 2].map(|group| scope.spawn(move || propose_until(done, nodes, group)));
+        for group in [1, 2] {
+            wait_until("all nodes have entries", || nodes.iter().all(|of| of.info(group).unwrap().next_index > 20));
+        }
+        stop(cluster);
+        done.store(true, Ordering::Relaxed);
+        assert_eq!(loads.map(|load| load.join().unwrap()), [[], []]);
+    });
+}
+
+#[test]
+fn a_node_that_shuts_down_hands_all_its_groups_over_first() {
+    const GROUPS: u64 = 300;
+    let mut cluster = Cluster::start(3, |c| (c.groups, c.shards, c.preferred_leader) = (GROUPS, 2, Some(1)));
+    (1..=GROUPS).for_each(|group| drop(cluster.leader(group)));
+    let (old, mut still_led) = (cluster.leader(1), 0);
+    stop_under_load(&mut cluster, |cluster| {
+        cluster.nodes[old.node() as usize - 1].as_ref().unwrap().prepare_shutdown();
+        still_led = (1..=GROUPS).filter(|group| old.info(*group).unwrap().epoch > 0).count();
+        cluster.stop_node(old.node());
+    });
+    assert_eq!(still_led, 0);
+    cluster.commit(1, 1, 1, &Entries::one(b"after").unwrap());
+}
+
+#[test]
+fn nodes_that_shut_down_together_leave_no_outcome_unknown() {
+    let mut cluster = Cluster::start(3, |c| c.groups = 2);
+    stop_under_load(&mut cluster, |cluster| {
+        std::thread::scope(|scope| {
+            cluster.nodes.iter_mut().filter_map(Option::take).for_each(|node| drop(scope.spawn(|| node.shutdown())));
+        });
+    });
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_says_so_and_hands_over() {
+    let mut cluster = Cluster::prepare(3, |c| c.preferred_leader = Some(1));
+    let (is_slow, (report, events)) = (Arc::new(AtomicBool::new(false)), std::sync::mpsc::channel());
+    let delays = Arc::clone(&is_slow);
+    let store = FailingStore::new(Arc::new(DiskBackend::Uring), move |op| {
+        if matches!(op, DiskOp::Write { .. }) && delays.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        None
+    });
+    let listener = Arc::new(move |event: &Event| drop(report.send(event.clone())));
+    let options = Options { log_store: Some(Arc::new(store)), events: Some(listener), ..Options::default() };
+    cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone(), options).unwrap());
+    (2..=3).for_each(|node| cluster.start_node(node));
+    hand_over(&cluster, 1, 1);
+    is_slow.store(true, Ordering::Relaxed);
+    wait_until("the disk is found to be slow", || {
+        let _ = cluster.leader(1).propose(1, b"entry").wait();
+        events.try_iter().any(|event| event == Event::DiskSlow { shard: 0 })
+    });
+    wait_until("another node leads", || cluster.leader(1).node() != 1);
+    is_slow.store(false, Ordering::Relaxed);
+    wait_until("the disk has recovered", || events.try_iter().any(|event| event == Event::DiskRecovered { shard: 0 }));
 }

@@ -1,10 +1,18 @@
-//! Nodes die by SIGKILL while lines are appended, and come back: nothing is lost, duplicated or out of order.
+//! Nodes die by SIGKILL while lines are appended, and come back: nothing is lost, duplicated or out of order. By SIGTERM,
+//! a leader hands over first.
 
 use std::io::Write;
+use std::path::Path;
 use std::sync::mpsc;
 
+use rustix::process::{Pid, Signal, kill_process};
+use synod::Entries;
+use synod::client::Client;
+use synod::client::protocol::{ReplyV1, Request};
+use synod_sim::PATIENCE;
+
 use crate::cluster::{TestCluster, input};
-use crate::process::wait_for;
+use crate::process::{SYNOD, arg, run_as, wait_for};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Role {
@@ -79,4 +87,56 @@ fn the_leader_is_killed_midway() {
 #[test]
 fn a_node_of_each_role_is_killed_midway() {
     check_kills(&[Role::Follower, Role::Leader, Role::Follower, Role::Leader]);
+}
+
+/// Appends without a session until node 1 has sent this client on, and an append has succeeded there. Returns the number of
+/// commits; every other response must be a refusal.
+fn append_across_handover(mut client: Client) -> u64 {
+    let request = Request::Append { group: 1, session: None, entries: Entries::one(b"entry").unwrap() };
+    let (mut node, mut commits) = (1, 0);
+    loop {
+        match client.call(node, &request, PATIENCE) {
+            Ok(ReplyV1::Committed { .. }) if node == 1 => commits += 1,
+            Ok(ReplyV1::Committed { .. }) => return commits + 1,
+            // A client that was not scheduled for long finds node 1 gone. The caller checks that this has appended nothing.
+            Ok(ReplyV1::Rejected { .. }) | Err(_) => node = if node == 2 { 3 } else { 2 },
+            Ok(other) => panic!("node {node} responds {other:?}"),
+        }
+    }
+}
+
+/// The other two nodes run `others`.
+fn check_clean_stop(others: &Path) {
+    let mut cluster = TestCluster::prepare(3, 8, 2, |config| config.preferred_leader = Some(1));
+    cluster.serve(1);
+    for node in [2, 3] {
+        if others != Path::new(SYNOD) {
+            // Each release makes its own directory.
+            std::fs::remove_dir_all(cluster.node_dir(node)).unwrap();
+            run_as(others, &["init", "--config", arg(&cluster.config_file(node))], b"").success();
+        }
+        cluster.serve_as(others, node);
+    }
+    cluster.wait_leaders();
+    wait_for("node 1 leads", || cluster.run("transfer --group 1 --to 1").status.success().then_some(()));
+    let client = cluster.client();
+    let load = std::thread::spawn(move || append_across_handover(client));
+    wait_for("entries", || (cluster.leader(1).1 > 20).then_some(()));
+    kill_process(Pid::from_raw(cluster.pid(1) as i32).unwrap(), Signal::TERM).unwrap();
+    let ended = cluster.wait_end(1);
+    assert!(ended.status.success() && ended.stderr.contains("groups were handed over"), "{}", ended.stderr);
+    assert_eq!(load.join().unwrap() + 1, cluster.leader(1).1, "an append has taken effect without a response");
+}
+
+#[test]
+fn a_leader_that_gets_sigterm_hands_over_and_answers_every_append() {
+    check_clean_stop(Path::new(SYNOD));
+}
+
+#[test]
+fn a_leader_that_gets_sigterm_hands_over_to_an_earlier_release() {
+    match std::env::var_os("SYNOD_RELEASED") {
+        Some(released) => check_clean_stop(Path::new(&released)),
+        None => eprintln!("skipped: SYNOD_RELEASED names no `synod` of an earlier release; `.ci/released` makes one"),
+    }
 }

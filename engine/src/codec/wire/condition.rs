@@ -1,0 +1,101 @@
+//! A shard's report on its fitness to lead, which every heartbeat carries.
+//!
+//! It takes the place of a log sequence that earlier releases send and never read. No sequence has the top bit set.
+
+const PRESENT: u64 = 1 << 63;
+const SUSPECT: u64 = 1 << 32;
+const SLOW: u64 = 1 << 33;
+const LEAVING: u64 = 1 << 34;
+const RELEASES: u64 = 1 << 35;
+const REFUSALS_SHIFT: u32 = 40;
+
+/// Flags of [`Condition::refusals`]: groups that keep their entries until they are trimmed, and all other groups.
+pub(crate) const REFUSES_UNTIL_TRIMMED: u8 = 1;
+pub(crate) const REFUSES_OTHERS: u8 = 2;
+
+/// How a shard's disk compares with the disks of its peers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum DiskSpeed {
+    #[default]
+    Normal,
+    /// Much slower, but not for long yet. Idle peers write probes, so that the comparison uses fresh measurements.
+    Suspect,
+    /// Much slower: the shard should not lead.
+    Slow,
+}
+
+/// The report.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Condition {
+    /// The typical duration of a durable write to the sender's log, in microseconds; 0 before the first write.
+    pub(crate) sync_us: u32,
+    pub(crate) disk: DiskSpeed,
+    /// The sender is about to stop.
+    pub(crate) leaving: bool,
+    /// The sender knows that the receiver is about to stop, and has nothing in flight that needs the receiver.
+    pub(crate) releases: bool,
+    /// The kinds of groups that the sender leads and has no room for.
+    pub(crate) refusals: u8,
+}
+
+impl Condition {
+    pub(super) fn pack(self) -> u64 {
+        let disk = match self.disk {
+            DiskSpeed::Normal => 0,
+            DiskSpeed::Suspect => SUSPECT,
+            DiskSpeed::Slow => SLOW,
+        };
+        let flag = |is_set: bool, bit: u64| if is_set { bit } else { 0 };
+        let refusals = u64::from(self.refusals) << REFUSALS_SHIFT;
+        PRESENT
+            | u64::from(self.sync_us)
+            | refusals
+            | disk
+            | flag(self.leaving, LEAVING)
+            | flag(self.releases, RELEASES)
+    }
+
+    /// `None` for the number that an earlier release sends. Unknown bits are left to later releases.
+    pub(super) fn unpack(number: u64) -> Option<Self> {
+        let has = |bit: u64| number & bit != 0;
+        let disk = match (has(SLOW), has(SUSPECT)) {
+            (true, _) => DiskSpeed::Slow,
+            (false, true) => DiskSpeed::Suspect,
+            (false, false) => DiskSpeed::Normal,
+        };
+        let refusals = (number >> REFUSALS_SHIFT) as u8 & (REFUSES_UNTIL_TRIMMED | REFUSES_OTHERS);
+        has(PRESENT).then_some(Self {
+            sync_us: number as u32,
+            disk,
+            leaving: has(LEAVING),
+            releases: has(RELEASES),
+            refusals,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_keeps_its_bits_and_a_log_sequence_is_none() {
+        let golden = [
+            (Condition::default(), 0x8000_0000_0000_0000),
+            (
+                Condition { sync_us: 7, disk: DiskSpeed::Suspect, leaving: true, releases: false, refusals: 1 },
+                0x8000_0105_0000_0007,
+            ),
+            (
+                Condition { sync_us: u32::MAX, disk: DiskSpeed::Slow, leaving: false, releases: true, refusals: 2 },
+                0x8000_020a_ffff_ffff,
+            ),
+        ];
+        for (condition, number) in golden {
+            assert_eq!(condition.pack(), number);
+            assert_eq!(Condition::unpack(number), Some(condition));
+            assert_eq!(Condition::unpack(number | 1 << 50), Some(condition));
+        }
+        assert_eq!(Condition::unpack(0x000f_0000_1234), None);
+    }
+}

@@ -1,0 +1,112 @@
+//! Transfers all groups that a shard leads, because its node is about to stop or its disk is slow.
+//!
+//! A sweep queues the groups that have a successor, and a bounded number of them is transferred at a time. A group whose
+//! transfer fails is found by the next sweep, and the peer that failed then ranks last.
+
+use synod_core::planted::{AnyBug, is_any};
+
+use super::HOME_LAG_MAX;
+use crate::codec::wire::condition::DiskSpeed;
+use crate::shard::Shard;
+use crate::shard::pulse::HEARTBEAT_NS;
+use crate::shard::support::SUPPORT_NS;
+
+/// Transfers in progress at a time: enough to share syncs, and few enough to end before other voters time out.
+const TRANSFERS_MAX: usize = 256;
+/// The timeout of one transfer.
+pub(super) const TRY_NS: u64 = 1_000_000_000;
+/// The pause between sweeps of a shard that is leaving, and of one with a slow disk.
+const SWEEP_LEAVING_NS: u64 = 2_000_000;
+const SWEEP_SLOW_NS: u64 = 500_000_000;
+/// A failed transfer has held proposals up, so a shard with a slow disk waits this long before it tries again.
+const RETRY_SLOW_NS: u64 = 5_000_000_000;
+
+/// The groups that wait for their transfer.
+#[derive(Debug, Default)]
+pub(super) struct Evacuation {
+    queue: Vec<u32>,
+    sweep_ns: u64,
+}
+
+impl Evacuation {
+    /// The next turn sweeps.
+    pub(super) fn restart(&mut self) {
+        *self = Self::default();
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    pub(super) fn back_off(&mut self, now_ns: u64) {
+        self.queue.clear();
+        self.sweep_ns = now_ns + RETRY_SLOW_NS;
+    }
+}
+
+impl Shard {
+    /// Whether this shard wants other nodes to lead its groups.
+    pub(in crate::shard) fn shuns_leadership(&self) -> bool {
+        self.is_leaving() && !is_any(AnyBug::StopsKeepTheLead)
+            || self.transfers.disk.speed() == DiskSpeed::Slow && !is_any(AnyBug::SlowDisksKeepTheLead)
+    }
+
+    /// Called once a turn. Returns true if a sweep has just found nothing to transfer, now or soon.
+    pub(super) fn evacuate(&mut self) -> bool {
+        if !self.shuns_leadership() || self.stopping {
+            return true;
+        }
+        let mut is_done = false;
+        if self.transfers.evacuation.queue.is_empty() && self.now_ns >= self.transfers.evacuation.sweep_ns {
+            let leads = |at: &u32| self.groups[*at as usize].replica.leads() && !self.is_gone(*at);
+            let queue: Vec<u32> =
+                (0..self.groups.len() as u32).filter(leads).filter(|at| self.successor(*at).is_some()).collect();
+            is_done = queue.is_empty() && !self.transfers.is_any();
+            let sweep_ns =
+                if self.is_leaving() { self.now_ns + SWEEP_LEAVING_NS } else { self.next_sweep_ns(SWEEP_SLOW_NS) };
+            self.transfers.evacuation = Evacuation { queue, sweep_ns };
+        }
+        while self.transfers.groups.len() < TRANSFERS_MAX
+            && let Some(at) = self.transfers.evacuation.queue.pop()
+        {
+            if !self.is_gone(at)
+                && !self.groups[at as usize].still
+                && let Some(peer) = self.successor(at)
+            {
+                // A group that is busy with another transfer, or takes no proposals yet, is found by the next sweep.
+                let _ = self.begin_transfer(at, self.peers[peer].node, TRY_NS + self.election_sync_ns(at));
+            }
+        }
+        is_done
+    }
+
+    /// The best peer to take a group over, if any is better than this shard.
+    fn successor(&self, at: u32) -> Option<usize> {
+        let (group, now_ns) = (&self.groups[at as usize], self.now_ns);
+        let configuration = group.replica.configuration();
+        // Without a quorum after this node's stop, the successor's proposals would only get unknown outcomes.
+        let needed = group.replica.quorums().phase_2;
+        if !self.works(at, configuration) || self.is_leaving() && self.staying_voters(at).count() < needed {
+            return None;
+        }
+        let lags = |peer: usize| group.replica.lags(self.address(at, peer)).is_some_and(|lag| lag > HOME_LAG_MAX);
+        let is_able = |index: &usize| {
+            let peer = &self.peers[*index];
+            let is_faster = self.transfers.disk.is_outpaced_by(peer.fitness.sync_us())
+                && (peer.fitness.disk() == DiskSpeed::Normal || is_any(AnyBug::DisksAreJudgedAlone));
+            !self.replica_of(at, *index).is_witness() && (self.is_leaving() || is_faster && !peer.disk_full)
+        };
+        let rank = |index: &usize| {
+            let peer = &self.peers[*index];
+            // A node that has just started takes no order yet; after a failed transfer `well_ns` is in the future.
+            let doubt_ns = if now_ns < peer.well_ns + 2 * SUPPORT_NS { peer.well_ns } else { 0 };
+            let is_quiet = now_ns > peer.answered_ns + 3 * HEARTBEAT_NS;
+            let is_slow = peer.fitness.disk() == DiskSpeed::Slow;
+            // Spreads the groups over peers that are equally good.
+            let lot = (group.names.id ^ peer.node.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            let lot = (lot ^ lot >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            (peer.disk_full, is_quiet, doubt_ns, lags(*index), is_slow, peer.node != group.preferred, lot)
+        };
+        self.staying_voters(at).filter(is_able).min_by_key(rank)
+    }
+}
