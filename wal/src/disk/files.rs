@@ -160,7 +160,8 @@ impl SegmentFiles {
         file.read_exact_at(&mut page, 0)?;
         let header = SegmentHeader::decode(&page).map_err(io::Error::other)?;
         let (full, wanted) = (header.segment_bytes, bytes.max(SEGMENT_BYTES_MIN));
-        if held_bytes(full, bytes) == full || full <= wanted || file.metadata()?.len() < bytes {
+        let (size, has_rest) = (file.metadata()?.len(), held_bytes(full, bytes) < full && wanted < full);
+        if size < bytes || (size >= full && !has_rest) {
             return Ok(());
         }
         let unfinished = self.unfinished_path(generation);

@@ -197,6 +197,21 @@ fn a_truncated_segment_gets_the_size_of_its_header_even_if_it_cannot_be_copied()
 }
 
 #[test]
+fn a_segment_without_frames_keeps_the_smallest_size_however_often_it_is_truncated() {
+    with_each_disk(|open, directory| {
+        for _ in 0..2 {
+            RealLog::open(open, directory, SyncMode::Durable).wait_until(|writer| writer.may_start_frame(0));
+        }
+        for _ in 0..2 {
+            fs::File::options().write(true).open(directory.join(segment_name(1))).unwrap().set_len(4096).unwrap();
+            drop(open(disk_config(directory, SyncMode::Durable)).expect("the disk starts"));
+            let size = fs::metadata(directory.join(segment_name(1))).unwrap().len();
+            assert_eq!([size, recovered(directory).0.segments[0].segment_bytes], [3 * 4096; 2]);
+        }
+    });
+}
+
+#[test]
 fn the_empty_end_of_the_newest_segment_is_room_for_the_next_one() {
     with_each_disk(|open, directory| {
         let mut log = RealLog::open(open, directory, SyncMode::Durable);
