@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use synod::repair::{GroupFinding, Repair, RepairError, RepairNote, RepairOptions};
+use synod::repair::{GroupFinding, Repair, RepairError, RepairNote, RepairOptions, SetAsideFinding, SetAsideLogs};
 use synod::{Config, GroupId, NodeId, new_cluster_id};
 
 use crate::error::ToolError;
@@ -46,7 +46,14 @@ The new cluster keeps everything that the node knows as chosen, and after that e
 whether it was acknowledged or not. If a leader's disk was lost, a state machine with data of its own may be ahead of \
 the log: check that it has nothing after the index that step 1 shows, or restore it.
 
-DIR/repairs.jsonl records the repair, and the repaired node logs a warning at every start.";
+DIR/repairs.jsonl records the repair, and the repaired node logs a warning at every start.
+
+LOGS SET ASIDE BY A ROLLBACK
+Release bb8ef8d takes the logs of release 3b0b169 for damaged (\"the file was cut short\"), renames them to \
+shard-N.damaged-ID, and starts empty. Nothing is lost yet, and no new cluster is needed. Stop the nodes, and on each:
+     synod repair --config node-2.toml                 # says which logs can come back
+     synod repair --config node-2.toml --bring-back
+Then start them with this release. Do not bring back a log for which the node gave any other reason.";
 
 /// Make a new cluster from what is left when a quorum is lost for good
 #[derive(clap::Args)]
@@ -76,11 +83,36 @@ pub(crate) struct Args {
     /// Also repair groups in which this node has no vote
     #[arg(long)]
     without_vote_too: bool,
+    /// Put back intact logs that an older release has set aside as "cut short"; makes no new cluster
+    #[arg(long, conflicts_with_all = ["with", "group", "into", "damaged_too", "without_vote_too"])]
+    bring_back: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let config = read(&args.config)?;
+    if args.bring_back {
+        return bring_back(&config);
+    }
     let into = args.into.as_deref().map(read).transpose()?;
+    // A new cluster made from the empty replacements would lose everything that the logs hold.
+    let set_aside = match SetAsideLogs::examine(&config) {
+        // An unreadable log that was set aside must not prevent a repair.
+        Err(RepairError::Io { .. }) => Vec::new(),
+        examined => examined?.findings().to_vec(),
+    };
+    if set_aside.iter().any(|finding| finding.entries.is_ok()) {
+        set_aside.iter().for_each(|finding| say(describe_set_aside(finding, "can be brought back")));
+        let advice = format!(
+            "If the node set them aside because \"the file was cut short\", run `synod repair --config {} --bring-back`. \
+             If it gave another reason, move the shard-N.damaged-ID directories elsewhere, and run this command again",
+            args.config.display()
+        );
+        if into.is_some() {
+            return Err(ToolError::Failed(format!("nothing was changed: intact logs are set aside. {advice}")));
+        }
+        say(format_args!("Nothing was changed. {advice}.\n"));
+        return Ok(());
+    }
     let options = RepairOptions {
         with: args.with.clone(),
         damaged_too: args.damaged_too,
@@ -133,6 +165,27 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
     }
     Ok(())
+}
+
+fn bring_back(config: &Config) -> Result<(), ToolError> {
+    let logs = SetAsideLogs::examine(config)?;
+    let findings = logs.findings().to_vec();
+    if findings.iter().all(|finding| finding.entries.is_err()) {
+        findings.iter().for_each(|finding| say(describe_set_aside(finding, "")));
+        let dir = config.dir.display();
+        return Err(ToolError::Failed(format!("{dir} has no log that can be brought back: nothing was changed")));
+    }
+    logs.bring_back()?;
+    findings.iter().for_each(|finding| say(describe_set_aside(finding, "is back")));
+    say("Do the same on the other nodes, and start them all with this release.\n");
+    Ok(())
+}
+
+fn describe_set_aside(SetAsideFinding { shard, entries, .. }: &SetAsideFinding, verdict: &str) -> String {
+    match entries {
+        Ok(entries) => format!("shard {shard}: the log that was set aside, with {entries} entries, {verdict}\n"),
+        Err(reason) => format!("shard {shard}: the log that was set aside stays there: {reason}\n"),
+    }
 }
 
 fn read(path: &Path) -> Result<Config, ToolError> {

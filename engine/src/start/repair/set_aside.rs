@@ -64,12 +64,6 @@ struct LogFiles {
     has_truncated_segment: bool,
 }
 
-type Step = fn(&SetAsideLogs, &Returning) -> Result<(), RepairError>;
-
-/// Each step is durable before the next begins. In between, a start finds the log lost or foreign, and changes nothing; after
-/// a crash the steps are repeated. Writing `meta` comes last.
-const STEPS: [Step; 2] = [SetAsideLogs::move_replacement_away, SetAsideLogs::move_into_place];
-
 impl SetAsideLogs {
     /// Examines the directory of a stopped node. Nothing is changed.
     ///
@@ -110,28 +104,25 @@ impl SetAsideLogs {
     /// # Errors
     /// When the file system refuses.
     pub fn bring_back(self) -> Result<(), RepairError> {
-        self.move_logs(STEPS.len())?;
+        // Each step is durable before the next. Until `meta` is written, a start finds the log lost or foreign, and stops.
+        for log in &self.returning {
+            let place = meta::log_dir(&self.logs(), log.shard);
+            if log.path != place && place.try_exists().map_err(at(&place))? {
+                let mut aside = meta::aside_dir(&self.dir, log.shard, log.replacement);
+                // A start after an interruption has made an empty directory in the place of the one that was moved.
+                while aside.exists() {
+                    aside.as_mut_os_string().push("-again");
+                }
+                self.rename(&place, &aside)?;
+            }
+            meta::note_opened(&self.logs(), log.shard).map_err(at(&self.dir))?;
+            self.rename(&log.path, &place)?;
+        }
         Ok(meta::write_meta(&self.dir, &self.meta)?)
-    }
-
-    fn move_logs(&self, steps: usize) -> Result<(), RepairError> {
-        self.returning.iter().try_for_each(|log| STEPS[..steps].iter().try_for_each(|step| step(self, log)))
     }
 
     fn logs(&self) -> PathBuf {
         meta::era_dir(&self.dir, self.meta.era)
-    }
-
-    fn move_replacement_away(&self, log: &Returning) -> Result<(), RepairError> {
-        let place = meta::log_dir(&self.logs(), log.shard);
-        if log.path != place && place.try_exists().map_err(at(&place))? {
-            self.rename(&place, &meta::aside_dir(&self.dir, log.shard, log.replacement))?;
-        }
-        meta::note_opened(&self.logs(), log.shard).map_err(at(&self.dir))
-    }
-
-    fn move_into_place(&self, log: &Returning) -> Result<(), RepairError> {
-        self.rename(&log.path, &meta::log_dir(&self.logs(), log.shard))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), RepairError> {
@@ -221,7 +212,11 @@ fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &
         before.undo_renewal(shard, log, *renewed);
         at_home.iter().all(|(group, replica)| before.replica_at(config.shard_map().home(group.id)) == *replica)
     };
-    let renewed = [None, Some(at_home.first()?.1)].into_iter().find(fits)?;
+    let renewed = match at_home.first() {
+        Some((_, replica)) => [None, Some(*replica)].into_iter().find(fits)?,
+        // Only groups that were moved here have voted. Others remain the new replica, which has no votes to forget.
+        None => Some(meta.logs[shard].log),
+    };
     Some((renewed, moved.into_iter().map(|(group, replica)| (group.uid, replica)).collect()))
 }
 
