@@ -64,6 +64,14 @@ impl TestCluster {
 
     /// Like [`TestCluster::unpack`], with the `synod` of some release.
     pub(crate) fn unpack_as(program: &Path, archive: &str) -> Self {
+        let mut started = Self::unpack_stopped(archive);
+        started.nodes().into_iter().for_each(|node| started.serve_as(program, node));
+        started.wait_leaders();
+        started
+    }
+
+    /// Like [`TestCluster::unpack`], but the nodes do not run yet.
+    pub(crate) fn unpack_stopped(archive: &str) -> Self {
         let dir = temporary();
         let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
         let unpacked =
@@ -82,10 +90,7 @@ impl TestCluster {
             }
         }
         let cluster = Cluster::read(&dir.path().join("cluster.toml")).unwrap();
-        let mut started = Self { dir, cluster, nodes: BTreeMap::new() };
-        started.nodes().into_iter().for_each(|node| started.serve_as(program, node));
-        started.wait_leaders();
-        started
+        Self { dir, cluster, nodes: BTreeMap::new() }
     }
 
     pub(crate) fn cluster_file(&self) -> PathBuf {
@@ -136,7 +141,12 @@ impl TestCluster {
 
     /// Like [`Self::serve`], with the `synod` of some release.
     pub(crate) fn serve_as(&mut self, program: &Path, node: NodeId) {
-        let mut running = Running::start_as(program, &["serve", "--config", arg(&self.config_file(node))]);
+        self.serve_with(program, &["serve"], node);
+    }
+
+    /// Like [`Self::serve_as`], with another command that runs a node.
+    pub(crate) fn serve_with(&mut self, program: &Path, command: &[&str], node: NodeId) {
+        let mut running = Running::start_as(program, &[command, &["--config", arg(&self.config_file(node))]].concat());
         running.wait_stdout("is ready");
         assert!(self.nodes.insert(node, running).is_none(), "node {node} runs already");
     }

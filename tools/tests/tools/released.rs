@@ -1,14 +1,45 @@
 //! Directories written by earlier releases open completely, and nodes of an earlier release work with ours.
 //!
-//! `tests/released` has the directories, each named by the commit of its release: `tar cJ` of three nodes' files and
-//! directories. `.ci/released` builds the `synod` of an earlier release.
+//! `tests/released` has the directories, each named by the commit of its release: `tar cJ` of the nodes' files and
+//! directories. Tests that run an earlier release need `SYNOD_RELEASED`, the directory that `.ci/released` prints.
+
+mod placed;
+mod store;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::TestCluster;
-use crate::process::SYNOD;
+use crate::process::{SYNOD, is_installed};
 use crate::shards::set_shards;
+
+/// The `synod` of each earlier release.
+struct Releases {
+    bb8ef8d: PathBuf,
+    /// 3b0b169.
+    previous: PathBuf,
+}
+
+fn releases() -> Option<Releases> {
+    let Some(dir) = std::env::var_os("SYNOD_RELEASED").map(PathBuf::from) else {
+        eprintln!("skipped: SYNOD_RELEASED is not set; `.ci/released` builds the earlier releases");
+        return None;
+    };
+    Some(Releases { bb8ef8d: dir.join("synod-bb8ef8d"), previous: dir.join("synod-3b0b169") })
+}
+
+fn this_release() -> &'static Path {
+    Path::new(SYNOD)
+}
+
+fn serve_all(cluster: &mut TestCluster, program: &Path) {
+    cluster.nodes().into_iter().for_each(|node| cluster.serve_as(program, node));
+    cluster.wait_whole();
+}
+
+fn stop_all(cluster: &mut TestCluster) {
+    cluster.nodes().into_iter().for_each(|node| cluster.stop(node));
+}
 
 /// The output of `synod tail` for each group when the release itself wrote the directories: the beginning of its SHA-256.
 const BB8EF8D: [(u64, &str); 5] = [
@@ -20,6 +51,12 @@ const BB8EF8D: [(u64, &str); 5] = [
     (9, "e198818c87e533b7ab0c72b1ccf0888c"),
 ];
 
+#[test]
+fn the_first_releases_name_of_an_error_still_makes_it() {
+    let error = synod::StartError::Rehome(synod::RehomeError { from: 1, to: 2, reason: String::new() });
+    assert!(matches!(error, synod::StartError::Reshard(synod::RehomeError { to: 2, .. })));
+}
+
 fn sha256(dir: &Path, bytes: &[u8]) -> String {
     let file = dir.join("tail");
     std::fs::write(&file, bytes).unwrap();
@@ -29,8 +66,7 @@ fn sha256(dir: &Path, bytes: &[u8]) -> String {
 
 #[test]
 fn what_a_release_has_written_is_all_there() {
-    if Command::new("xz").arg("--version").output().is_err() {
-        eprintln!("skipped: there is no xz here");
+    if !is_installed("xz") {
         return;
     }
     let mut cluster = TestCluster::unpack("log-bb8ef8d.tar.xz");
@@ -63,10 +99,7 @@ fn what_a_release_has_written_is_all_there() {
 
 #[test]
 fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
-    let Some(released) = std::env::var_os("SYNOD_RELEASED").map(PathBuf::from) else {
-        eprintln!("skipped: SYNOD_RELEASED names no `synod` of an earlier release; `.ci/released` makes one");
-        return;
-    };
+    let Some(Releases { bb8ef8d: released, .. }) = releases() else { return };
     let mut cluster = TestCluster::unpack_as(&released, "log-bb8ef8d.tar.xz");
     cluster.wait_whole();
     let mut expected = cluster.tail(1, 4, &[]);
@@ -75,7 +108,7 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
         cluster.stop(node);
         let others: Vec<_> = cluster.nodes().into_iter().filter(|other| *other != node).collect();
         // Each release's tool works with nodes of both.
-        for program in [&released, Path::new(SYNOD)] {
+        for program in [&released, this_release()] {
             let entry = format!("node {node} is away\n");
             cluster.append_as(program, 4, entry.as_bytes()).success();
             expected.extend(entry.into_bytes());

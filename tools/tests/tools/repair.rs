@@ -10,7 +10,7 @@ use crate::cluster::TestCluster;
 use crate::process::{Running, arg, check, run, run_with_input};
 
 /// All files below a directory.
-fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn bytes(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {

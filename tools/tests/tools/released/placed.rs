@@ -1,0 +1,78 @@
+//! Four killed nodes of release 3b0b169, with TLS and groups placed on three nodes each.
+//!
+//! Group 2 is trimmed, the logs are compacted, group 3 has a large entry, group 9 has moved and has a named reader, group 10
+//! is empty, and group 11 was dropped.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+use super::{releases, serve_all, this_release};
+use crate::cluster::TestCluster;
+use crate::process::{arg, is_installed};
+
+fn lines(numbers: RangeInclusive<u32>, width: usize) -> Vec<u8> {
+    numbers.flat_map(|number| format!("{number:0width$}\n").into_bytes()).collect()
+}
+
+fn start(program: &Path) -> TestCluster {
+    let mut cluster = TestCluster::unpack_stopped("placed-3b0b169.tar.xz");
+    cluster.run(&format!("certs dev --dir {}", arg(&cluster.cluster_file().with_file_name("certs")))).success();
+    serve_all(&mut cluster, program);
+    cluster
+}
+
+fn check_logs(cluster: &TestCluster) {
+    let large = [vec![b'x'; 3_000_000], vec![b'\n'], (0..=255).collect(), vec![b'\n']].concat();
+    for (group, nodes, from, expected) in [
+        (1, [1, 2, 3], "1", lines(1..=10, 0)),
+        (2, [1, 2, 4], "39001", lines(39_001..=40_000, 999)),
+        (3, [1, 3, 4], "1", large),
+        (9, [2, 3, 4], "1", lines(1..=1000, 0)),
+    ] {
+        for node in nodes {
+            assert!(cluster.tail(node, group, &["--from", from]) == expected, "group {group} on node {node}");
+        }
+    }
+}
+
+#[test]
+fn logs_readers_and_exports_are_all_there() {
+    if !is_installed("xz") {
+        return;
+    }
+    let cluster = start(this_release());
+    check_logs(&cluster);
+    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+    let export = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/group-9-3b0b169.export");
+    cluster.run("group create --group 11 --copies 3 --keep until_trimmed").success();
+    cluster.run(&format!("import --group 11 {}", arg(&export))).success();
+    assert_eq!(cluster.run("tail --group 11 --until-end").success(), lines(1..=1000, 0));
+}
+
+#[test]
+fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
+    let Some(releases) = releases() else { return };
+    let mut cluster = start(&releases.previous);
+    let mut expected = Vec::new();
+    for (program, group) in [(this_release(), 20), (&releases.previous, 21)] {
+        for node in cluster.nodes() {
+            cluster.stop(node);
+            cluster.serve_as(program, node);
+            cluster.wait_whole();
+            // Each release's tool works with nodes of both.
+            for tool in [&releases.previous, this_release()] {
+                let entry = format!("entry {}\n", expected.len());
+                cluster.append_as(tool, 10, entry.as_bytes()).success();
+                expected.extend(entry.into_bytes());
+            }
+        }
+        check_logs(&cluster);
+        assert_eq!(cluster.run("tail --group 10 --until-end").success(), expected);
+        // Everyday administration stores nothing new.
+        cluster.run(&format!("group create --group {group} --nodes 1,2,3 --keep window")).success();
+        cluster.append_all(group, b"new\n").success();
+        cluster.run(&format!("group place --group {group} --nodes 2,3,4")).success();
+    }
+    cluster.check_tails_at(&[2, 3, 4], 20, b"new\n");
+    assert_eq!(cluster.run("tail --group 9 --reader billing --until-end").success(), lines(501..=1000, 0));
+}

@@ -1,0 +1,194 @@
+//! Three killed nodes of `synod kv` of release 3b0b169: checkpoints, and then a log with every type of value, scripts,
+//! transactions across groups and a lock.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use redis::{Connection, FromRedisValue, RedisResult, Value};
+use synod::NodeId;
+use synod::client::protocol::GroupInfoV1;
+use synod_sim::free_addresses;
+
+use super::{releases, sha256, stop_all, this_release};
+use crate::cluster::TestCluster;
+use crate::process::{PATIENCE, is_installed, wait_for};
+
+/// The keys that the release stored: their number, and the beginning of the SHA-256 of [`Store::dump`].
+const STORED: (usize, &str) = (384, "c77b312983ea49fdfbb8e80fc98342f8");
+/// The token of the lock `nightly`, which `first` holds.
+const TOKEN: u64 = 419;
+
+struct Store {
+    cluster: TestCluster,
+    addresses: Vec<SocketAddr>,
+}
+
+fn call<T: FromRedisValue>(connection: &mut Connection, words: &[&str]) -> RedisResult<T> {
+    redis::cmd(words[0]).arg(&words[1..]).query(connection)
+}
+
+impl Store {
+    fn start(program: &Path) -> Self {
+        let cluster = TestCluster::unpack_stopped("store-3b0b169.tar.xz");
+        // Often enough that each release writes checkpoints for the other to restore.
+        for file in [1, 2, 3].map(|node| cluster.config_file(node)) {
+            let text = std::fs::read_to_string(&file).unwrap();
+            std::fs::write(file, text.replace("checkpoint_entries = 400", "checkpoint_entries = 20")).unwrap();
+        }
+        let mut store = Self { cluster, addresses: free_addresses(3) };
+        store.serve_all(program);
+        store
+    }
+
+    fn serve(&mut self, program: &Path, node: NodeId) {
+        let clients = self.addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));
+        let clients: Vec<String> = clients.collect();
+        let command = ["kv", "serve", "--forward"].into_iter().chain(clients.iter().map(String::as_str));
+        self.cluster.serve_with(program, &command.collect::<Vec<_>>(), node);
+    }
+
+    fn serve_all(&mut self, program: &Path) {
+        (1..=3).for_each(|node| self.serve(program, node));
+        self.cluster.wait_whole();
+    }
+
+    fn connect(&self, node: NodeId) -> Connection {
+        let client = redis::Client::open(format!("redis://{}", self.addresses[node as usize - 1])).unwrap();
+        wait_for("the store", || {
+            let mut connection = client.get_connection().ok()?;
+            connection.set_read_timeout(Some(PATIENCE)).unwrap();
+            call::<u64>(&mut connection, &["dbsize"]).ok().map(|_| connection)
+        })
+    }
+
+    /// A line for each key that the release stored (or for each that was added), with its value and deadline, as a node's own
+    /// replicas have them.
+    fn dump(&self, node: NodeId, added: bool) -> RedisResult<Vec<String>> {
+        let connection = &mut self.connect(node);
+        let mut keys: Vec<String> = call(connection, &["keys", "*"])?;
+        keys.retain(|key| key.starts_with("new") == added);
+        keys.sort();
+        call::<()>(connection, &["readonly"])?;
+        let line = |key: &String| {
+            let kind: String = call(connection, &["type", key])?;
+            let mut value: Vec<Vec<u8>> = match kind.as_str() {
+                "list" => call(connection, &["lrange", key, "0", "-1"])?,
+                "zset" => call(connection, &["zrange", key, "0", "-1", "withscores"])?,
+                "set" => call(connection, &["smembers", key])?,
+                "hash" => {
+                    let words: Vec<Vec<u8>> = call(connection, &["hgetall", key])?;
+                    words.chunks(2).map(|pair| pair.join(&b'=')).collect()
+                }
+                _ => vec![call(connection, &["get", key])?],
+            };
+            if kind == "set" || kind == "hash" {
+                value.sort();
+            }
+            let deadline: i64 = call(connection, &["pexpiretime", key])?;
+            Ok(format!("{key} {kind} {deadline} {}\n", value.join(&b' ').escape_ascii()))
+        };
+        keys.iter().map(line).collect()
+    }
+
+    fn check_stored(&self) {
+        for node in 1..=3 {
+            // A replica may still be applying its log.
+            let mut last = None;
+            let dir = self.cluster.node_dir(node).with_file_name("");
+            wait_for("the keys that the release stored", || {
+                let lines = self.dump(node, false).ok()?;
+                let sum = sha256(&dir, lines.concat().as_bytes());
+                if last.replace(sum.clone()).as_ref() != Some(&sum) {
+                    eprintln!("node {node} has {} keys with the digest {sum}", lines.len());
+                }
+                (lines.len() == STORED.0 && sum.starts_with(STORED.1)).then_some(())
+            });
+        }
+    }
+
+    /// Uses each feature of the previous release once, through a node.
+    fn write(&self, node: NodeId, round: u64) {
+        let (connection, number) = (&mut self.connect(node), &round.to_string());
+        let script = "redis.call('rpush', KEYS[1], ARGV[1]) return redis.call('llen', KEYS[1])";
+        assert_eq!(call(connection, &["eval", script, "1", "new-list", number]), Ok(round));
+        let counted = redis::pipe().atomic().incr("new-a", 1).incr("new-b", 1).incr("new-c", 1).query(connection);
+        assert_eq!(counted, Ok([round; 3]));
+        for command in [
+            &["mset", "new-x", number, "new-y", number, "new-z", number][..],
+            &["hset", "new-hash", number, number],
+            &["zadd", "new-zset", number, number],
+            &["sadd", "new-set", number, "other"],
+            &["spop", "new-set"],
+            &["set", &format!("new-lasting-{round}"), number, "ex", "100000"],
+            &["set", "new-expiring", number, "px", "1"],
+            &["lock.take", "hourly", number, "60000"],
+            &["lock.leave", "hourly", number],
+        ] {
+            call::<Value>(connection, command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
+        }
+    }
+
+    /// Waits until all replicas have the same added keys, and returns them.
+    fn added(&self) -> Vec<String> {
+        wait_for("equal replicas", || {
+            let all: Vec<_> = (1..=3).map(|node| self.dump(node, true).ok()).collect::<Option<_>>()?;
+            let has_expired = all[0].iter().all(|line| !line.starts_with("new-expiring"));
+            (has_expired && all[0] == all[1] && all[0] == all[2]).then(|| all[0].clone())
+        })
+    }
+}
+
+#[test]
+fn keys_and_locks_are_all_there() {
+    if !is_installed("xz") {
+        return;
+    }
+    let store = Store::start(this_release());
+    store.check_stored();
+    let connection = &mut store.connect(1);
+    call::<Value>(connection, &["lock.leave", "nightly", "first"]).unwrap();
+    let (token, _): (u64, i64) = call(connection, &["lock.take", "nightly", "second", "5000"]).unwrap();
+    assert!(token > TOKEN, "{token}");
+}
+
+#[test]
+fn nodes_are_upgraded_one_by_one_and_rolled_back_again() {
+    let Some(releases) = releases() else { return };
+    let mut store = Store::start(&releases.previous);
+    let mut round = 0;
+    for program in [this_release(), &releases.previous] {
+        for node in 1..=3 {
+            store.cluster.stop(node);
+            store.serve(program, node);
+            store.cluster.wait_whole();
+            for through in 1..=3 {
+                round += 1;
+                store.write(through, round);
+            }
+        }
+        store.added();
+        store.check_stored();
+    }
+}
+
+#[test]
+fn the_previous_release_restores_the_checkpoints_of_this_one() {
+    let Some(releases) = releases() else { return };
+    let mut store = Store::start(this_release());
+    (1..=3).for_each(|node| store.write(node, node));
+    let (connection, mut client) = (&mut store.connect(1), store.cluster.client());
+    let written = [1, 2, 3].map(|group| store.cluster.leader(group).1);
+    wait_for("a new checkpoint of each replica", || {
+        for key in ["new-{a}", "new-{b}", "new-{c}"].repeat(5) {
+            call::<()>(connection, &["incr", key]).unwrap();
+        }
+        let is_new = |of: &GroupInfoV1| of.checkpoint_index >= written[of.group as usize - 1];
+        (1..=3).all(|node| client.info(node, PATIENCE).unwrap().groups.iter().all(is_new)).then_some(())
+    });
+    let added = store.added();
+    stop_all(&mut store.cluster);
+    store.serve_all(&releases.previous);
+    assert_eq!(store.added(), added);
+    store.check_stored();
+    store.write(1, 4);
+}
