@@ -95,6 +95,8 @@ pub struct ShardMetrics {
     pub log_bytes_max: u64,
     /// Its disk does not finish a write.
     pub log_stuck: bool,
+    /// While its disk is far slower than those of its peers, which then lead its groups: its typical sync time, and theirs.
+    pub slow_disk: Option<(Duration, Duration)>,
     /// What has no room for proposals.
     pub lacks_room: Option<Overload>,
     /// How many of its groups take no proposals, because this node or their leader has no room.
@@ -177,7 +179,7 @@ pub struct ReplicaHealth {
     pub stopping: bool,
     /// How many voters the group has.
     pub voters: usize,
-    /// How many of them answer this node's heartbeats and have room on their disks, this replica included.
+    /// How many of them answer this node's heartbeats, have room on their disks and are not stopping, this replica included.
     pub voters_available: usize,
 }
 
@@ -272,9 +274,21 @@ impl Metrics {
         self.unhealthy().into_iter().chain(logs).collect()
     }
 
+    /// A slow disk is a problem, but the node still serves and votes.
+    pub(crate) fn slow_disks(&self) -> Vec<String> {
+        let of_shard = |shard: &ShardMetrics| {
+            let (own, peers) = shard.slow_disk?;
+            Some(format!(
+                "the disk of shard {} is slow: a sync takes {own:.1?}, and {peers:.1?} on other nodes",
+                shard.shard
+            ))
+        };
+        self.shards.iter().filter_map(of_shard).collect()
+    }
+
     /// Everything that a person should look at.
     pub fn problems(&self) -> Vec<String> {
-        let mut all = [self.read_obstacles(), self.write_obstacles()].concat();
+        let mut all = [self.read_obstacles(), self.write_obstacles(), self.slow_disks()].concat();
         all.extend(
             self.shards
                 .iter()

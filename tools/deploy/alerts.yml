@@ -49,6 +49,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} needs over 100 ms for some syncs. Look at its disk."
+      - alert: SynodDiskSlow
+        expr: synod_disk_slow == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has a far slower disk than its peers, which lead its groups now. Look at its disk."
+      - alert: SynodKvClock
+        expr: synod_kv_clock_ok == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} finds a clock of the key-value store wrong. `synod status` says which."
       - alert: SynodSlowPeer
         expr: avg_over_time(synod_peer_round_trip_seconds[5m]) > 0.15
         for: 5m

@@ -16,6 +16,10 @@ tests:
       - { series: 'synod_ready{instance="ill"}', values: 0x20 }
       - { series: 'synod_witness{instance="witness"}', values: 1x20 }
       - { series: 'synod_witness{instance="ill"}', values: 0x20 }
+      - { series: 'synod_disk_slow{instance="well"}', values: 0x20 }
+      - { series: 'synod_disk_slow{instance="ill"}', values: 1x20 }
+      - { series: 'synod_kv_clock_ok{instance="well"}', values: 1x20 }
+      - { series: 'synod_kv_clock_ok{instance="ill"}', values: 0x20 }
       - { series: 'synod_shard_stuck{instance="well"}', values: 0x20 }
       - { series: 'synod_shard_stuck{instance="ill"}', values: 1x20 }
       - { series: 'synod_groups{instance="well",state="leader"}', values: 100x20 }
@@ -48,4 +52,4 @@ tests:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
-          - { labels: '{instance="ill"}', value: 14 }
+          - { labels: '{instance="ill"}', value: 16 }

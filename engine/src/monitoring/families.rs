@@ -211,7 +211,7 @@ impl Metrics {
     }
 
     /// By shard, so that no counter falls while one shard does not answer.
-    fn shard_families(&self) -> [Family; 9] {
+    fn shard_families(&self) -> [Family; 10] {
         let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
             let samples = self.shards.iter().flat_map(|of| {
                 samples(of)
@@ -238,6 +238,9 @@ impl Metrics {
             }),
             one("synod_proposals_total", "Proposed entries that have their outcome.", |of| counter(of.proposals)),
             one("synod_leader_changes_total", "How often a group got a leader.", |of| counter(of.leader_changes)),
+            one("synod_disk_slow", "Whether the disk is far slower than those of the peers.", |of| {
+                gauge(of.slow_disk.is_some())
+            }),
             one("synod_log_bytes", "The size of the log.", |of| gauge(of.log_bytes)),
             one("synod_log_limit_bytes", "The size at which proposals are refused.", |of| gauge(of.log_bytes_max)),
             one("synod_checkpoint_age_seconds", "The age of the oldest outdated checkpoint.", |of| {

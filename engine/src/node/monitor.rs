@@ -44,9 +44,9 @@ impl Node {
 
 impl Shared {
     fn stage(&self) -> Stage {
-        match [&self.stopping, &self.started].map(|flag| flag.load(Ordering::Relaxed)) {
-            [true, _] => Stage::Stopping,
-            [_, true] => Stage::Running,
+        match [&self.leaving, &self.stopping, &self.started].map(|flag| flag.load(Ordering::Relaxed)) {
+            [true, ..] | [_, true, _] => Stage::Stopping,
+            [.., true] => Stage::Running,
             _ => Stage::Starting,
         }
     }
@@ -131,6 +131,7 @@ impl Shared {
             problems: metrics
                 .stuck()
                 .into_iter()
+                .chain(metrics.slow_disks())
                 .chain(metrics.certificate.into_iter().flat_map(|of| of.problems))
                 .collect(),
         }

@@ -1,6 +1,7 @@
 //! What a shard counts, and what it shows to [`monitoring`](crate::monitoring).
 
 mod health;
+mod refusals;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use super::links::Peer;
 use crate::api::outcome::{ProposeError, Rejection};
 use crate::metrics::histogram;
 use crate::monitoring::{GroupMetrics, GroupState, ShardMetrics};
+use refusals::Refusals;
 
 /// How many groups in trouble a shard names.
 const TROUBLED_MAX: usize = 20;
@@ -24,6 +26,7 @@ pub(super) struct Measures {
     pub(super) started_ns: u64,
     pub(super) log_sync: Histogram<u64>,
     pub(super) leader_changes: u64,
+    refusals: Refusals,
     proposals: u64,
     failed: BTreeMap<&'static str, u64>,
 }
@@ -31,7 +34,14 @@ pub(super) struct Measures {
 impl Default for Measures {
     fn default() -> Self {
         let failed = REASONS.map(|reason| (reason, 0)).into();
-        Self { started_ns: 0, log_sync: histogram(), leader_changes: 0, proposals: 0, failed }
+        Self {
+            started_ns: 0,
+            log_sync: histogram(),
+            leader_changes: 0,
+            refusals: Refusals::default(),
+            proposals: 0,
+            failed,
+        }
     }
 }
 
@@ -69,6 +79,7 @@ impl Shard {
             log_bytes: self.writer.bytes_live(),
             log_bytes_max: self.writer.bytes_max(),
             log_stuck: self.wal_stuck(),
+            slow_disk: self.slow_disk(),
             lacks_room: None,
             groups_refusing_writes: 0,
             groups_at_risk: 0,
@@ -102,7 +113,7 @@ impl Shard {
             }
             let lacks_room = self.lack_of_room(at);
             metrics.lacks_room = metrics.lacks_room.or(lacks_room);
-            metrics.groups_refusing_writes += u64::from(lacks_room.is_some());
+            metrics.groups_refusing_writes += u64::from(lacks_room.is_some() || self.leader_refuses(at));
             if let Some(since_ns) = checkpoints.outdated_since_ns() {
                 let age_ns = self.now_ns.saturating_sub(since_ns.max(self.measures.started_ns));
                 metrics.checkpoint_age = metrics.checkpoint_age.max(Duration::from_nanos(age_ns));

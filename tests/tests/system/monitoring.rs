@@ -2,9 +2,13 @@
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
 
+use synod::client::Client;
+use synod::log_store::DiskOp;
 use synod::monitoring::Report;
-use synod::{Entries, MetricsConfig, Node, Options};
+use synod::simulation::FailingStore;
+use synod::{DiskBackend, Entries, MetricsConfig, Node, Options};
 use synod_sim::{Cluster, free_addresses, http_get, wait_until};
 
 /// A cluster that does not run yet, and where its first node serves.
@@ -93,6 +97,30 @@ fn a_program_reports_beside_the_node_and_does_not_make_it_unready() {
     wait_page(address, "/readyz", 200, "ok");
     cluster.node(1).report("cache", Report::default());
     wait_page(address, "/", 200, "All is well");
+}
+
+#[test]
+fn a_slow_disk_needs_attention_and_leaves_the_node_ready() {
+    let (mut cluster, address) = prepare(3, 2);
+    let store = FailingStore::new(Arc::new(DiskBackend::Uring), |op| {
+        if matches!(op, DiskOp::Write { .. }) {
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        None
+    });
+    let options = Options { log_store: Some(Arc::new(store)), ..Options::default() };
+    cluster.nodes[0] = Some(Node::start(cluster.configs[0].clone(), options).unwrap());
+    (2..=3).for_each(|node| cluster.start_node(node));
+    let mut client = Client::new(cluster.configs[0].cluster());
+    wait_until("a slow disk in the status, the metrics and the page", || {
+        let _ = cluster.leader(1).propose(1, b"entry").wait();
+        let problems = client.health(1, Duration::from_secs(5)).map(|health| health.problems).unwrap_or_default();
+        let says = |path, words| http_get(address, path, "*/*").is_some_and(|(_, text)| text.contains(words));
+        problems.iter().any(|problem| problem.contains("the disk of shard 1 is slow"))
+            && says("/metrics", "synod_disk_slow{shard=\"1\"} 1")
+            && says("/", "the disk of shard 1 is slow")
+            && says("/readyz", "200 OK")
+    });
 }
 
 #[test]

@@ -63,6 +63,15 @@ fn the_certificates_of_the_page_work_and_weak_or_revoked_ones_do_not() {
         &[&["trim", "--node", "1", "--group", "1", "--before", "1"], &flags[..]].concat(),
         &["needs the role `admin`"],
     );
+    // A reader may export. An import that cannot make its group keep everything does not begin.
+    let (plain, export) = (TestCluster::start(1, 1, 1), file.with_file_name("export"));
+    output(&[&["export", "--group", "1", "--out", arg(&export)], &flags[..]].concat());
+    plain.append_all(1, b"one\n").success();
+    plain.run(&format!("export --group 1 --out {}", arg(&export))).success();
+    check(
+        &[&["import", "--group", "1", arg(&export)], &flags[..]].concat(),
+        &["role `admin`", "nothing was appended", "--window"],
+    );
     assert!(cluster.status().stderr.contains("takes only TLS"));
     cluster.wait_log(1, "takes only TLS");
     shell("openssl x509 -in me.pem -noout -serial >> revoked");

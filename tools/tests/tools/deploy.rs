@@ -49,7 +49,8 @@ fn prometheus_scrapes_a_cluster_with_tls_and_has_data_for_every_panel_and_alert(
     let panels =
         dashboard["panels"].as_array().unwrap().iter().map(|panel| panel["targets"][0]["expr"].as_str().unwrap());
     let names = include_str!("../../deploy/alerts.yml").split(|c: char| !c.is_alphanumeric() && c != '_');
-    for query in panels.chain(names.filter(|name| name.starts_with("synod_"))) {
+    // These nodes run no key-value store.
+    for query in panels.chain(names.filter(|name| name.starts_with("synod_") && !name.starts_with("synod_kv_"))) {
         let query = query.replace("$instance", ".*").replace("$__rate_interval", "1m");
         let path =
             format!("/api/v1/query?query={}", query.bytes().map(|byte| format!("%{byte:02x}")).collect::<String>());

@@ -35,13 +35,14 @@ impl Shard {
             }
             // A peer whose log is stuck answers no heartbeats.
             let answers = |peer: &Peer| peer.is_up() && self.now_ns < peer.answered_ns + QUORUM_LOST_NS;
+            let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
             self.peers_on(voter.node)
-                .any(|peer| answers(peer) && !peer.disk_full && self.replica_on(at, peer) == voter.replica)
+                .any(|peer| answers(peer) && is_fit(peer) && self.replica_on(at, peer) == voter.replica)
         };
         let voters = &self.groups[at as usize].replica.configuration().voters;
         ReplicaHealth {
             catching_up: self.is_catching_up(at),
-            stopping: self.stopping,
+            stopping: self.stopping || self.is_leaving(),
             voters: voters.len(),
             voters_available: voters.iter().filter(is_available).count(),
         }

@@ -1,0 +1,46 @@
+//! Which leaders refuse proposals for lack of room. Only a leader knows that of its own log, so it says so in its heartbeats:
+//! otherwise its followers would report readiness for writes that all fail.
+
+use std::cell::Cell;
+
+use crate::api::keep::Keep;
+use crate::codec::wire::condition::{REFUSES_OTHERS, REFUSES_UNTIL_TRIMMED};
+use crate::shard::Shard;
+use crate::shard::pulse::HEARTBEAT_NS;
+
+/// The last flags, and until when they are used: it takes a pass over all groups to find them.
+#[derive(Default)]
+pub(super) struct Refusals(Cell<(u8, u64)>);
+
+impl Shard {
+    /// For a heartbeat: the kinds of groups that this shard leads and has no room for.
+    #[allow(dead_code)]
+    pub(in crate::shard) fn refusal_flags(&self) -> u8 {
+        if self.full_for_ns() == 0 {
+            return 0;
+        }
+        let Refusals(cached) = &self.measures.refusals;
+        if self.now_ns >= cached.get().1 {
+            let is_refused = |at: &u32| {
+                let group = &self.groups[*at as usize];
+                group.kind.is_visible() && group.replica.leads() && self.lack_of_room(*at).is_some()
+            };
+            let refused = (0..self.groups.len() as u32).filter(is_refused);
+            cached.set((refused.fold(0, |flags, at| flags | self.refusal_flag(at)), self.next_sweep_ns(HEARTBEAT_NS)));
+        }
+        cached.get().0
+    }
+
+    /// Whether another node leads a group, and has no room for its proposals.
+    pub(super) fn leader_refuses(&self, at: u32) -> bool {
+        let leader = self.leader_of(at).and_then(|node| self.peer_on(at, node));
+        leader.is_some_and(|peer| self.peers[peer].fitness.refusals() & self.refusal_flag(at) != 0)
+    }
+
+    fn refusal_flag(&self, at: u32) -> u8 {
+        match self.keep_of(&self.groups[at as usize]) {
+            Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
+            _ => REFUSES_OTHERS,
+        }
+    }
+}
