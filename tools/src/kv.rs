@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Subcommand;
 use synod::limits::GROUPS_MADE_MAX;
@@ -88,6 +89,9 @@ enum What {
         /// more]
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(0..=1024))]
         threads: Option<u16>,
+        /// How long a script may run, in milliseconds: one that takes longer fails and has no effect
+        #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..=60_000))]
+        script_timeout_ms: u64,
     },
 }
 
@@ -124,7 +128,7 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                 )
             })
         }
-        What::Serve { node, clients, groups, memory_mib, forward, clients_max, threads } => {
+        What::Serve { node, clients, groups, memory_mib, forward, clients_max, threads, script_timeout_ms } => {
             let bytes_max = memory_mib.saturating_mul(1 << 20);
             let machines =
                 Arc::new(move |_| Ok(Some(Box::new(Machine::new(bytes_max)) as Box<dyn synod::StateMachine>)));
@@ -151,6 +155,7 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
                 let settings = Settings { listen, nodes, groups, forwards: forward, clients_max, threads };
                 let server = Server::start(node.handle(), settings)
                     .map_err(|error| ToolError::Io { what: format!("cannot listen for clients at {listen}"), error })?;
+                server.set_script_time_limit(Duration::from_millis(script_timeout_ms));
                 say(format_args!("clients are served at {}\n", server.address()));
                 Ok(server)
             })

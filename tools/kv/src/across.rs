@@ -10,7 +10,6 @@ use synod::GroupId;
 use crate::command::{Command, Error, is};
 use crate::connection::{LOCKED_PAUSE, slices};
 use crate::ledger::Told;
-use crate::machine::now_ms;
 use crate::others::{Others, is_not_done, unknown};
 use crate::reply::{Protocol, Reply};
 use crate::request::Words;
@@ -33,7 +32,7 @@ enum Answer {
     List(Vec<Place>),
     Fixed(&'static str),
     /// No group is asked.
-    Known(Reply),
+    Known(Vec<u8>),
 }
 
 /// What the groups have to do for a client's commands.
@@ -86,7 +85,10 @@ impl Plan {
         }
         let answer = match command.name {
             _ if command.is_constant() => {
-                Answer::Known(command.execute(&mut Store::default(), &slices[1..]).unwrap_or_else(Reply::from))
+                let (reply, mut out) = (command.execute(&mut Store::default(), &slices[1..]), Vec::new());
+                // Such replies are the same in both protocols.
+                reply.unwrap_or_else(Reply::from).write(Protocol::Two, &mut out);
+                Answer::Known(out)
             }
             _ if groups.len() <= 1 => {
                 Answer::Whole(self.push(groups.first_key_value().map_or(1, |(group, _)| *group), words.clone()))
@@ -115,6 +117,17 @@ impl Plan {
         };
         self.answers.push(answer);
         Ok(())
+    }
+
+    /// Adds writes of a sandbox: the client does not read their replies, and one that fails undoes all.
+    pub(crate) fn add_writes(&mut self, shared: &Shared, commands: &[Words]) -> Result<(), Error> {
+        self.is_strict = true;
+        commands.iter().try_for_each(|words| self.add(shared, words, false).map(|()| drop(self.answers.pop())))
+    }
+
+    /// Adds a reply that no group is asked for.
+    pub(crate) fn add_reply(&mut self, reply: Vec<u8>) {
+        self.answers.push(Answer::Known(reply));
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -147,8 +160,7 @@ impl Plan {
                         out.extend_from_slice(list.strip_prefix(b"*1\r\n").unwrap_or(list));
                     }
                 }
-                // Such replies are the same in both protocols.
-                Answer::Known(reply) => reply.write(Protocol::Two, out),
+                Answer::Known(reply) => out.extend_from_slice(reply),
                 Answer::Fixed(text) => out.extend_from_slice(text.as_bytes()),
             }
         }
@@ -171,7 +183,7 @@ pub(crate) fn execute(
     while begin.elapsed() < PATIENCE {
         let id = shared.next_transaction();
         let parts = plan.parts.iter().map(|(group, part)| (*group, part.clone())).collect();
-        let mut transaction = Transaction::new(id, now_ms(), parts, plan.is_strict, protocol);
+        let mut transaction = Transaction::new(id, shared.clock.transaction_ms(), parts, plan.is_strict, protocol);
         if std::mem::take(&mut is_first) {
             transaction.stage();
         }
@@ -221,6 +233,8 @@ pub(crate) fn execute(
             Outcome::Failed(reply) => out.extend_from_slice(reply),
             Outcome::Aborted => {
                 do_chores(shared, others, chores);
+                // A group whose time has jumped takes every transaction for late.
+                shared.observe_times(plan.parts.keys().copied());
                 continue;
             }
             Outcome::Unknown => {

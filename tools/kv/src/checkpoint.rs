@@ -2,7 +2,8 @@
 //!
 //! A checkpoint is a version, the store's time, its [layout](crate::layout), what it knows about transactions across
 //! groups, locks, replies that may be asked for again, and each key with what it holds. Integers are little-endian.
-//! Version 1 had only the time and the keys, version 2 no staged transactions, and version 3 no layout.
+//! Version 1 had only the time and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 has the
+//! latest time after the store's time; it is written only while they differ, since 3b0b169 reads no more than version 4.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
@@ -12,19 +13,21 @@ use synod::Checkpoint;
 
 use crate::layout::Layout;
 use crate::ledger::{Decision, Ledger, Prepared};
+use crate::list::List;
 use crate::locks::{Lock, Locks, Turn};
 use crate::receipts::{Receipts, Replies};
 use crate::slots::Slots;
 use crate::store::{Item, Store};
 use crate::table::Table;
-use crate::value::{List, Sorted, Value};
+use crate::value::{Sorted, Value};
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// All keys at one moment.
 pub(crate) struct Frozen {
     pub(crate) keys: Slots,
     pub(crate) now_ms: u64,
+    pub(crate) latest_ms: u64,
     pub(crate) layout: Layout,
     pub(crate) ledger: Ledger,
     pub(crate) locks: Locks,
@@ -48,7 +51,7 @@ fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
     let (kind, len) = match &*item.value {
         Value::Text(text) => (0, text.len()),
         Value::Hash(hash) => (1, hash.len()),
-        Value::List(list) => (2, list.items().len()),
+        Value::List(list) => (2, list.len()),
         Value::Set(set) => (3, set.len()),
         Value::Sorted(sorted) => (4, sorted.ranks.len()),
     };
@@ -60,7 +63,7 @@ fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
             put(out, field)?;
             put(out, value)
         }),
-        Value::List(list) => list.items().iter().try_for_each(|item| put(out, item)),
+        Value::List(list) => list.iter().try_for_each(|item| put(out, item)),
         Value::Set(set) => set.iter().try_for_each(|(member, ())| put(out, member)),
         Value::Sorted(sorted) => sorted.scores().iter().try_for_each(|(member, score)| {
             put(out, member)?;
@@ -143,8 +146,12 @@ fn put_receipts(out: &mut dyn Write, Receipts(servers): &Receipts) -> io::Result
 
 impl Checkpoint for Frozen {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
-        out.write_all(&[VERSION])?;
+        let is_set_back = self.latest_ms > self.now_ms;
+        out.write_all(&[if is_set_back { VERSION } else { 4 }])?;
         out.write_all(&self.now_ms.to_le_bytes())?;
+        if is_set_back {
+            out.write_all(&self.latest_ms.to_le_bytes())?;
+        }
         out.write_all(&self.layout.encode())?;
         put_ledger(out, &self.ledger)?;
         put_locks(out, &self.locks)?;
@@ -297,7 +304,9 @@ pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, Ledger, Receip
         return Err(invalid("this checkpoint of a key-value store is from a newer version"));
     }
     let mut store = Store::default();
-    store.advance(long(input)?);
+    let now_ms = long(input)?;
+    store.advance(if version >= 5 { long(input)? } else { now_ms });
+    store.set_back(now_ms);
     if version >= 4 {
         store.layout = Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is wrong"))?;
     }

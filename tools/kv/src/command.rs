@@ -58,6 +58,8 @@ pub(crate) type Args<'a, 'b> = &'a [&'b [u8]];
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
     Read(fn(&Store, Args<'_, '_>) -> Answer),
+    /// Reads, and needs the time in milliseconds: outside of the log, that goes on while nobody writes.
+    ReadAt(fn(&Store, u64, Args<'_, '_>) -> Answer),
     Write(fn(&mut Store, Args<'_, '_>) -> Answer),
 }
 
@@ -144,6 +146,7 @@ impl Command {
             Run::Write(_) if self.needs_room && store.is_full => Err(Error::OUT_OF_MEMORY),
             Run::Write(run) => run(store, args),
             Run::Read(run) => run(store, args),
+            Run::ReadAt(run) => run(store, store.now_ms(), args),
         }
     }
 
@@ -155,6 +158,10 @@ impl Command {
 
 const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> Answer) -> Command {
     Command { name, arity, keys, run: Run::Read(run), needs_room: false }
+}
+
+const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> Answer) -> Command {
+    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_room: false }
 }
 
 const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {

@@ -13,13 +13,15 @@ use tokio::task::yield_now;
 use crate::across::{self, Plan};
 use crate::command::{self, Command, Error};
 use crate::machine::{Machine, Slices};
-use crate::others::Others;
+use crate::others::{Others, unknown};
 use crate::reads::Reads;
 use crate::reply::{Protocol, Reply};
 use crate::request::{Requests, Words};
+use crate::script::runner;
 use crate::server::Shared;
 use crate::slots::slot_of;
 use crate::stream::Stream;
+use crate::transaction::Chores;
 use crate::waits::until;
 
 mod own;
@@ -85,7 +87,7 @@ pub(crate) struct Connection {
     /// It takes what this node has, which may be old.
     takes_stale: bool,
     ends: bool,
-    /// Since when the commands that were read last wait for the store to open.
+    /// Since when the commands that were read last wait for the store to open, or for its clock.
     waits_since: Option<Instant>,
     transaction: Option<Transaction>,
     /// Keys, and their versions when the client said `WATCH`.
@@ -123,11 +125,13 @@ impl Connection {
 
     pub(crate) async fn serve(&mut self, stream: &mut impl Stream) -> io::Result<()> {
         let (mut requests, mut buffer) = (Requests::default(), vec![0; BUFFER_BYTES]);
+        let shared = Arc::clone(&self.shared);
         while !self.ends {
             let read = stream.receive(&mut buffer).await?;
             if read == 0 {
                 return Ok(());
             }
+            let Some(_busy) = shared.busy() else { return Ok(()) };
             requests.push(&buffer[..read]);
             self.waits_since = None;
             let mut slice = TimeSlice::default();
@@ -209,7 +213,7 @@ impl Connection {
         }
         if let Some(run) = own::find(words)? {
             self.settle(stream).await;
-            let reply = if own::waits(&words[0]) {
+            let reply = if own::waits(words) {
                 let words = std::mem::take(words);
                 self.aside(move |client| run(client, &slices(&words)[1..])).await?
             } else {
@@ -240,11 +244,18 @@ impl Connection {
             }
             Err(error) => return Err(error),
         };
-        if command.writes() {
+        if command.may_lack_keys() {
+            self.settle(stream).await;
+            let reply = runner::submit(&self.shared, group, words.clone())?.await;
+            self.reply(&reply.map_err(|_| Error(unknown(&"the server stops").into()))?);
+        } else if command.writes() {
             if !self.reads.is_empty() || self.writes.len() >= PENDING_MAX {
                 self.settle(stream).await;
             }
             let entry = Machine::entry(&sliced, self.protocol);
+            if self.must_wait(&entry) {
+                Box::pin(self.wait_turn(stream, &entry)).await?;
+            }
             self.writes.push(slot, group, entry)?;
         } else {
             if !self.writes.is_empty() || self.reads_from != group || self.reads.len() >= PENDING_MAX {
@@ -254,6 +265,22 @@ impl Connection {
             self.reads.push(&sliced);
         }
         Ok(())
+    }
+
+    /// Whether an entry may not be proposed yet.
+    fn must_wait(&self, entry: &[u8]) -> bool {
+        let Shared { clock, holds, .. } = &*self.shared;
+        !clock.is_ready() || holds.is_any() && holds.has_any_of(&Machine::keys_of(entry))
+    }
+
+    async fn wait_turn(&mut self, stream: &mut impl Stream, entry: &[u8]) -> Result<(), Error> {
+        self.settle(stream).await;
+        let (since, entry) = (*self.waits_since.get_or_insert_with(Instant::now), entry.to_vec());
+        self.aside(move |client| {
+            client.shared.holds.wait(&Machine::keys_of(&entry));
+            client.shared.wait_clock(since)
+        })
+        .await
     }
 
     /// The group that has this slot and all these keys.
@@ -350,6 +377,18 @@ impl Connection {
             plan.watch(self.shared.group_of(slot_of(key)), key, *version);
         }
         commands.iter().try_for_each(|words| plan.add(&self.shared, words, false))?;
+        if commands.iter().any(runner::is_script) && (plan.only_group().is_some() || self.shared.settings.forwards) {
+            if let Some(group) = plan.only_group() {
+                self.aside(move |client| runner::check_leader(&client.shared, client.shared.slots_of(group).start))
+                    .await?;
+            }
+            let execute = move |client: &mut Self| {
+                let Self { shared, others, protocol, out, .. } = client;
+                runner::execute_together(shared, others, (&commands, &watched), *protocol, out)
+            };
+            self.execute_with_chores(stream, execute).await;
+            return Ok(());
+        }
         let Some(group) = plan.only_group() else {
             if plan.is_empty() || self.shared.settings.forwards {
                 self.execute_across(stream, plan, true).await;
@@ -360,6 +399,9 @@ impl Connection {
         };
         let conditions: Vec<(&[u8], u64)> = watched.iter().map(|(key, version)| (&key[..], *version)).collect();
         let entry = Machine::transaction(&commands, &conditions, self.protocol);
+        if self.must_wait(&entry) {
+            self.wait_turn(stream, &entry).await?;
+        }
         self.writes.push(self.shared.slots_of(group).start, group, entry)
     }
 
@@ -368,6 +410,14 @@ impl Connection {
         let execute = move |client: &mut Self| {
             across::execute(&client.shared, &mut client.others, &plan, together, client.protocol, &mut client.out)
         };
+        self.execute_with_chores(stream, execute).await;
+    }
+
+    async fn execute_with_chores(
+        &mut self,
+        stream: &mut impl Stream,
+        execute: impl FnOnce(&mut Self) -> Chores + Send + 'static,
+    ) {
         let chores = self.aside(execute).await;
         // The client need not wait for the rest.
         self.ends |= self.send(stream).await.is_err();

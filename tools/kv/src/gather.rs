@@ -3,13 +3,14 @@
 //! The first of those clients sends the commands of all, and hands out the answers.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError};
 use tokio::sync::oneshot::{Sender, channel};
 use tokio::task::yield_now;
 
+use crate::clock::Clock;
 use crate::connection::READ_PATIENCE;
 use crate::machine::Machine;
 use crate::reads::{self, Reads};
@@ -41,6 +42,7 @@ pub(crate) const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Commands that are about to go to the groups.
 pub(crate) struct Gather {
     handle: Handle,
+    clock: Arc<Clock>,
     /// By the number of the group, for as many as a store can have.
     groups: Vec<OnceLock<Box<Mutex<Waiting>>>>,
     /// Clients that wait for a write.
@@ -59,8 +61,8 @@ struct Waiting {
 }
 
 impl Gather {
-    pub(crate) fn new(handle: Handle) -> Self {
-        Self { handle, groups: (0..=SLOTS).map(|_| OnceLock::new()).collect(), writers: AtomicUsize::new(0) }
+    pub(crate) fn new(handle: Handle, clock: Arc<Clock>) -> Self {
+        Self { handle, clock, groups: (0..=SLOTS).map(|_| OnceLock::new()).collect(), writers: AtomicUsize::new(0) }
     }
 
     /// Called before a thread waits for its sockets. While many clients wait for the disk, the next ones would too: so their
@@ -172,7 +174,8 @@ impl Gather {
             asked.push((reads, protocol));
             tells.push(tell);
         }
-        let read = move |machine: &Machine| reads::execute(machine, asked);
+        let now_ms = self.clock.now_ms();
+        let read = move |machine: &Machine| reads::execute(machine, now_ms, asked);
         match self.handle.query(group, Consistency::Linearizable, READ_PATIENCE, read).await {
             Ok(all) => tells.into_iter().zip(all).for_each(|(tell, told)| drop(tell.send(Ok(told)))),
             Err(error) => tells.into_iter().for_each(|tell| drop(tell.send(Err(error.clone())))),

@@ -3,24 +3,32 @@
 //! An entry is a command: a version, what the leader adds (its time, and whether there is room), and the words, each after its
 //! length. In a transaction the first word has the versions of the watched keys, and each other one is a command, made of words in
 //! the same way. If it has several groups, its [order](crate::ledger) comes before them.
+//!
+//! An entry of version 2 is only a head: it sets the time back. It is the only one that 3b0b169 does not know.
 
 use std::collections::BTreeSet;
 use std::io::{BufReader, Read};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use smallvec::SmallVec;
 use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint::{self, Frozen};
+use crate::clock::system_us;
 use crate::command::{Command, Error, Run};
 use crate::layout::{self, Layout};
 use crate::ledger::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
 use crate::locks::Turn;
 use crate::receipts::{Receipt, Receipts, Seen};
 use crate::reply::{Protocol, Reply};
+use crate::script::sandbox::{Effects, Snapshot};
 use crate::store::{Item, Store};
 
 const ENTRY_VERSION: u8 = 1;
+const SET_BACK_VERSION: u8 = 2;
+/// Entries that set the time back, and checkpoints after them.
+pub(crate) const FORMAT_VERSION: u32 = 2;
+/// The longest entry: a little less than the log takes.
+pub(crate) const ENTRY_BYTES_MAX: usize = 63 << 20;
 /// Version, flags and time.
 const ENTRY_HEAD: usize = 10;
 /// The answer goes to a client that speaks RESP3.
@@ -35,13 +43,15 @@ const FLAG_ACROSS: u8 = 8;
 const FLAG_NUMBERED: u8 = 16;
 /// A command that changes nothing leaves its key's version alone. Older entries lack this, and are replayed as they were executed.
 const FLAG_EXACT: u8 = 32;
+/// The writes of a script, which has found room for them. Only the leader looks at this.
+const FLAG_ADMITTED: u8 = 64;
 
 /// The error of a read if a transaction across groups has locked a key.
 pub(crate) const LOCKED: &str = "LOCKED";
 /// The answer to an entry then: it has no effect, and a later try may have one. No reply begins like this.
 pub(crate) const LOCKED_ANSWER: &[u8] = &[0xff];
 /// The most bytes of replies to a transaction. Reads beyond it fail.
-const REPLIES_BYTES_MAX: usize = 64 << 20;
+pub(crate) const REPLIES_BYTES_MAX: usize = 64 << 20;
 
 /// How many commands' keys are fetched into the processor's cache at a time.
 pub(crate) const PREFETCHED: usize = 64;
@@ -51,11 +61,6 @@ pub(crate) fn is_locked(answer: &[u8]) -> bool {
     answer == LOCKED_ANSWER
 }
 
-/// Milliseconds since 1970.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
 /// All keys of a group.
 #[derive(Debug)]
 pub struct Machine {
@@ -63,8 +68,6 @@ pub struct Machine {
     pub(crate) ledger: Ledger,
     receipts: Receipts,
     bytes_max: usize,
-    /// Where a leader takes the time from.
-    pub(crate) clock: fn() -> u64,
 }
 
 /// Why an entry is not proposed.
@@ -75,13 +78,7 @@ pub struct Refusal;
 impl Machine {
     /// An empty store. Once its keys take up so many bytes of memory, about, commands that need more are refused.
     pub fn new(bytes_max: usize) -> Self {
-        Self {
-            store: Store::default(),
-            ledger: Ledger::default(),
-            receipts: Receipts::default(),
-            bytes_max,
-            clock: now_ms,
-        }
+        Self { store: Store::default(), ledger: Ledger::default(), receipts: Receipts::default(), bytes_max }
     }
 
     /// The entry for a command that [writes](crate::Command::writes). Its answer is the reply's bytes in this protocol.
@@ -103,6 +100,29 @@ impl Machine {
         entry[1] |= FLAG_TOGETHER;
         join_part(commands, watched, &mut entry);
         entry
+    }
+
+    /// The entry for the writes of scripts.
+    pub(crate) fn effects(effects: &Effects) -> Vec<u8> {
+        let watched: Vec<(&[u8], u64)> = effects.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
+        let mut entry = Self::transaction(&effects.commands, &watched, Protocol::Two);
+        entry[1] |= FLAG_ADMITTED;
+        entry
+    }
+
+    /// The entry that sets the time back. All replicas must know [`FORMAT_VERSION`].
+    pub(crate) fn set_back(now_ms: u64) -> Vec<u8> {
+        [&[SET_BACK_VERSION, 0][..], &now_ms.to_le_bytes()].concat()
+    }
+
+    /// The keys that an entry names.
+    pub(crate) fn keys_of(entry: &[u8]) -> Vec<&[u8]> {
+        let Some((flags, _, words)) = decode(entry) else { return Vec::new() };
+        if flags & (FLAG_TOGETHER | FLAG_ACROSS) == 0 {
+            return Command::of(&words).map(|command| command.keys_of(&words)).unwrap_or_default();
+        }
+        let part = Part::decode(&words[usize::from(flags & FLAG_ACROSS != 0)..]);
+        part.map(|part| part.keys().collect()).unwrap_or_default()
     }
 
     /// The entry for a group's part of a transaction across groups.
@@ -149,12 +169,40 @@ impl Machine {
 
     /// Executes a command that only reads. The error is `LOCKED` for as long as a transaction across groups has locked a key.
     pub fn read(&self, words: &[&[u8]]) -> Reply {
+        self.read_at(words, system_us() / 1000)
+    }
+
+    /// Like [`read`](Self::read), by another clock than this node's own.
+    pub(crate) fn read_at(&self, words: &[&[u8]], now_ms: u64) -> Reply {
         let read = |command: &Command| match command.run {
             _ if self.ledger.has_locks() && self.ledger.locks_any(command.keys_of(words)) => Err(Error::new(LOCKED)),
             Run::Read(run) => run(&self.store, &words[1..]),
+            Run::ReadAt(run) => run(&self.store, now_ms.max(self.store.now_ms()), &words[1..]),
             Run::Write(_) => Err(Error::new("ERR this command writes: it must go through the log")),
         };
         Command::of(words).and_then(read).unwrap_or_else(Reply::from)
+    }
+
+    /// `None` while a transaction across groups has locked one of the keys.
+    pub(crate) fn snapshot(&self, keys: Vec<Vec<u8>>) -> Option<Snapshot> {
+        let with_item = |key: Vec<u8>| {
+            let item = self.store.item(&key).cloned();
+            (key, item)
+        };
+        (!self.ledger.locks_any(keys.iter().map(Vec::as_slice))).then(|| Snapshot {
+            now_ms: self.store.now_ms(),
+            is_full: self.is_full(),
+            items: keys.into_iter().map(with_item).collect(),
+        })
+    }
+
+    fn is_full(&self) -> bool {
+        self.store.bytes() >= self.bytes_max
+    }
+
+    /// The time by which keys expire, and that by which transactions do.
+    pub(crate) fn times(&self) -> (u64, u64) {
+        (self.store.now_ms(), self.store.latest_ms())
     }
 
     /// Prepares for the first [`PREFETCHED`] of these commands, whose words are [joined](join). Most have a key after their name.
@@ -173,7 +221,10 @@ impl Machine {
     }
 
     pub(crate) fn execute(&mut self, index: u64, entry: &[u8]) -> Option<Vec<u8>> {
-        let (flags, now_ms, words) = decode(entry)?;
+        let Some((flags, now_ms, words)) = decode(entry) else {
+            self.store.set_back(decode_set_back(entry)?);
+            return Some(b"+OK\r\n".to_vec());
+        };
         self.store.advance(now_ms);
         self.store.begin(index);
         let Some(receipt) = receipt_of(entry) else { return self.execute_words(flags, &words) };
@@ -246,7 +297,9 @@ impl Machine {
 
     /// An entry as the leader proposes it at this time.
     pub(crate) fn at(mut entry: Vec<u8>, now_ms: u64) -> Vec<u8> {
-        entry[2..ENTRY_HEAD].copy_from_slice(&now_ms.to_le_bytes());
+        if let Some(time) = entry.get_mut(2..ENTRY_HEAD) {
+            time.copy_from_slice(&now_ms.to_le_bytes());
+        }
         entry
     }
 
@@ -267,7 +320,7 @@ impl Machine {
         let (id, until_ms) = (order.id, order.until_ms);
         match &order.act {
             Act::Commit { .. } | Act::Stage { .. }
-                if self.store.now_ms() > until_ms || self.ledger.decided.contains_key(&id) =>
+                if self.store.latest_ms() > until_ms || self.ledger.decided.contains_key(&id) =>
             {
                 return Some(Told::Aborted);
             }
@@ -311,7 +364,7 @@ impl Machine {
     }
 
     fn ask(&mut self, id: TransactionId, until_ms: u64) -> Option<Told> {
-        match self.ledger.ask(id, until_ms, self.store.now_ms()) {
+        match self.ledger.ask(id, until_ms, self.store.latest_ms()) {
             Some(Decision::Staged { .. }) => Some(Told::Undecided),
             Some(Decision::Committed { answer, .. }) => Told::decode(answer),
             Some(Decision::Aborted { .. }) => Some(Told::Aborted),
@@ -435,6 +488,10 @@ fn decode(entry: &[u8]) -> Option<(u8, u64, Slices<'_>)> {
     (version == ENTRY_VERSION && !words.is_empty()).then_some((flags, time, words))
 }
 
+fn decode_set_back(entry: &[u8]) -> Option<u64> {
+    entry.strip_prefix(&[SET_BACK_VERSION, 0])?.try_into().ok().map(u64::from_le_bytes)
+}
+
 impl StateMachine for Machine {
     fn durable_index(&self) -> u64 {
         0
@@ -459,10 +516,13 @@ impl StateMachine for Machine {
     }
 
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
-        decode(entry).ok_or(Refusal)?;
-        let mut entry = Self::at(entry.to_vec(), (self.clock)());
-        entry[1] |= FLAG_EXACT;
-        if self.store.bytes() >= self.bytes_max {
+        let Some((flags, time, _)) = decode(entry) else {
+            return decode_set_back(entry).map(|_| None).ok_or_else(|| Refusal.into());
+        };
+        // A server has written its [time](crate::clock) into the entry. Without one, there is only this node's clock.
+        let mut entry = Self::at(entry.to_vec(), if time == 0 { system_us() / 1000 } else { time });
+        entry[1] = flags & !FLAG_ADMITTED | FLAG_EXACT;
+        if flags & FLAG_ADMITTED == 0 && self.is_full() {
             entry[1] |= FLAG_FULL;
         }
         Ok(Some(entry))
@@ -477,6 +537,7 @@ impl StateMachine for Machine {
         Ok(Box::new(Frozen {
             keys,
             now_ms,
+            latest_ms: self.store.latest_ms(),
             layout: self.store.layout,
             ledger: self.ledger.clone(),
             locks: self.store.locks.clone(),
@@ -602,6 +663,28 @@ mod tests {
         let mut older = Machine::new(usize::MAX);
         older.restore(9, &mut &include_bytes!("machine/checkpoint-1")[..]).unwrap();
         assert_eq!((older.version(b"a"), older.next_deadline_ms(), older.store.len()), (7, Some(1005), 5));
+    }
+
+    #[test]
+    fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
+        let mut machine = Machine::new(usize::MAX);
+        (0..200).for_each(|key| drop(run(&mut machine, 10, &format!("set {key} 1 px 100"))));
+        run(&mut machine, 10, "set long 1 px 9000");
+        let order = |act| Machine::part(&Order { id: 1, until_ms: 99, is_strict: false, act }, &[], &[], Protocol::Two);
+        assert_eq!(machine.execute(11, &Machine::at(order(Act::Ask), 5000)).unwrap(), Told::Forgotten.encode());
+        let entry = Machine::set_back(20);
+        assert_eq!(entry, b"\x02\0\x14\0\0\0\0\0\0\0");
+        assert_eq!(machine.before_propose(&entry).unwrap(), None);
+        machine.execute(12, &entry).unwrap();
+        let mut bytes = Vec::new();
+        machine.checkpoint().unwrap().write(&mut bytes).unwrap();
+        assert_eq!(bytes, include_bytes!("machine/checkpoint-5"));
+        for mut machine in [restored(&mut machine), machine] {
+            assert_eq!(machine.times(), (20, 5000));
+            assert_eq!([run(&mut machine, 30, "dbsize"), run(&mut machine, 30, "pttl long")], [":1\r\n", ":8980\r\n"]);
+            let late = machine.execute(31, &order(Act::Commit { others: vec![2] }));
+            assert_eq!(late.unwrap(), Told::Aborted.encode());
+        }
     }
 
     #[test]

@@ -1,15 +1,17 @@
 //! Commands that this node cannot execute now: it waits for a leader, and hands them to it for clients that know no cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use synod::{Executed, GroupId, NodeId, ProposeError, Rejection};
+use synod::{Executed, GroupId, NodeId, Pending, ProposeError, Rejection};
 
-use crate::connection::LOCKED_PAUSE;
+use crate::connection::{LOCKED_PAUSE, slices};
 use crate::frames::Frames;
+use crate::holds::{self, Hold};
 use crate::machine::{Machine, is_locked};
+use crate::request::Words;
 use crate::server::Shared;
 use crate::transaction::Proposal;
 
@@ -37,14 +39,63 @@ pub(crate) fn unknown(why: &dyn std::fmt::Display) -> String {
     format!("ERR the outcome is unknown: {why}")
 }
 
-/// Connections to the servers of other nodes.
+/// One proposer's connections to the servers of other nodes, and the keys that leaders hold for it.
 #[derive(Default)]
-pub(crate) struct Others(BTreeMap<NodeId, TcpStream>);
+pub(crate) struct Others {
+    streams: BTreeMap<NodeId, TcpStream>,
+    holds: BTreeMap<GroupId, Hold>,
+    /// Their holds end with the connection too.
+    holding_nodes: BTreeSet<NodeId>,
+}
 
 /// What another node has said: the answer, or an error.
 type Told = Result<Vec<u8>, String>;
 
 impl Others {
+    /// Proposes an entry on this node, with this node's time, once nobody else holds its keys.
+    pub(crate) fn propose(
+        &self,
+        shared: &Shared,
+        group: GroupId,
+        entry: &[u8],
+    ) -> Pending<Result<Executed, ProposeError>> {
+        if shared.holds.is_any() && !self.holds.contains_key(&group) {
+            shared.holds.wait(&Machine::keys_of(entry));
+        }
+        // On a leader, the clock is ready sooner than this gives up.
+        let _ = shared.wait_clock(Instant::now());
+        shared.handle.execute(group, &Machine::at(entry.to_vec(), shared.clock.now_ms()))
+    }
+
+    /// Has the group's leader [hold](crate::holds) keys, if it can be reached and knows how.
+    pub(crate) fn hold(&mut self, shared: &Shared, group: GroupId, keys: &Words, time: Duration) {
+        let Some(node) = shared.handle.leader(group) else { return };
+        if node == shared.handle.node() {
+            self.hold_here(shared, group, &slices(keys), time);
+        } else if let Some(address) = shared.settings.nodes.get(&node) {
+            let mut command = redis::cmd(holds::NAME);
+            command.arg(group).arg(time.as_millis() as u64).arg(keys);
+            if self.send_command(node, *address, &command).and_then(|()| self.receive(node, 1)).is_ok() {
+                self.holding_nodes.insert(node);
+            }
+        }
+    }
+
+    pub(crate) fn hold_here(&mut self, shared: &Shared, group: GroupId, keys: &[&[u8]], time: Duration) {
+        self.holds.entry(group).and_modify(|hold| hold.renew(time)).or_insert_with(|| shared.holds.hold(keys, time));
+    }
+
+    /// Ends all holds.
+    pub(crate) fn release(&mut self) {
+        self.holds.clear();
+        for node in std::mem::take(&mut self.holding_nodes) {
+            if self.streams.contains_key(&node) {
+                let command = redis::cmd(holds::NAME).get_packed_command();
+                let _ = self.over(node, |stream| stream.write_all(&command)).and_then(|()| self.receive(node, 1));
+            }
+        }
+    }
+
     /// Executes an entry wherever the group is led, and waits for transactions that have locked its keys.
     ///
     /// # Errors
@@ -91,7 +142,7 @@ impl Others {
         let is_numbered = Machine::is_numbered(entry);
         while Instant::now() < end && (doubt.is_none() || is_numbered) {
             match shared.handle.leader(group) {
-                Some(node) if node == shared.handle.node() => match shared.handle.execute(group, entry).wait() {
+                Some(node) if node == shared.handle.node() => match self.propose(shared, group, entry).wait() {
                     Ok(Executed { answer, .. }) => {
                         return answer.ok_or("ERR it was done, but its reply is lost".into());
                     }
@@ -138,8 +189,7 @@ impl Others {
             }
         }
         let own = by_node.remove(&shared.handle.node()).unwrap_or_default();
-        let own: Vec<_> =
-            own.into_iter().map(|at| (at, shared.handle.execute(entries[at].0, &entries[at].1))).collect();
+        let own: Vec<_> = own.into_iter().map(|at| (at, self.propose(shared, entries[at].0, &entries[at].1))).collect();
         let mut sent = Vec::new();
         for (node, places) in by_node {
             let Some(address) = shared.settings.nodes.get(&node) else { continue };
@@ -171,12 +221,16 @@ impl Others {
     }
 
     fn send(&mut self, node: NodeId, address: SocketAddr, entries: &[(GroupId, &[u8])]) -> Result<(), Broken> {
-        if let std::collections::btree_map::Entry::Vacant(free) = self.0.entry(node) {
-            free.insert(connect(address).map_err(|error| Broken { was_sent: false, error })?);
-        }
         let mut command = redis::cmd(NAME);
         for (group, entry) in entries {
             command.arg(group).arg(entry);
+        }
+        self.send_command(node, address, &command)
+    }
+
+    fn send_command(&mut self, node: NodeId, address: SocketAddr, command: &redis::Cmd) -> Result<(), Broken> {
+        if let std::collections::btree_map::Entry::Vacant(free) = self.streams.entry(node) {
+            free.insert(connect(address).map_err(|error| Broken { was_sent: false, error })?);
         }
         self.over(node, |stream| stream.write_all(&command.get_packed_command()))
     }
@@ -196,8 +250,8 @@ impl Others {
 
     /// Uses the connection to a node, and drops it if that fails.
     fn over<T>(&mut self, node: NodeId, talk: impl FnOnce(&mut TcpStream) -> io::Result<T>) -> Result<T, Broken> {
-        talk(self.0.get_mut(&node).expect("it was made to send")).map_err(|error| {
-            self.0.remove(&node);
+        talk(self.streams.get_mut(&node).expect("it was made to send")).map_err(|error| {
+            self.streams.remove(&node);
             Broken { was_sent: true, error }
         })
     }

@@ -1,14 +1,15 @@
 //! An ordered set that finds its n-th element, and the rank of an element, without counting through all others.
 
 use std::ops::RangeBounds;
+use std::sync::Arc;
 
 /// Elements in one piece; a full one is halved.
 const PIECE_MAX: usize = 512;
 
-/// Elements in order, in pieces that are never empty.
+/// Elements in order, in pieces that are never empty. Copies share the pieces.
 #[derive(Clone, Debug)]
 pub(crate) struct Ranked<T> {
-    pieces: Vec<Vec<T>>,
+    pieces: Vec<Arc<Vec<T>>>,
     len: usize,
 }
 
@@ -18,7 +19,7 @@ impl<T> Default for Ranked<T> {
     }
 }
 
-impl<T: Ord> Ranked<T> {
+impl<T: Ord + Clone> Ranked<T> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
@@ -38,14 +39,14 @@ impl<T: Ord> Ranked<T> {
     pub(crate) fn insert(&mut self, element: T) -> bool {
         let (at, Err(place)) = self.find(&element) else { return false };
         self.len += 1;
-        let Some(piece) = self.pieces.get_mut(at) else {
-            self.pieces.push(vec![element]);
+        let Some(piece) = self.pieces.get_mut(at).map(Arc::make_mut) else {
+            self.pieces.push(Arc::new(vec![element]));
             return true;
         };
         piece.insert(place, element);
         if piece.len() > PIECE_MAX {
             let half = piece.split_off(PIECE_MAX / 2);
-            self.pieces.insert(at + 1, half);
+            self.pieces.insert(at + 1, Arc::new(half));
         }
         true
     }
@@ -53,7 +54,7 @@ impl<T: Ord> Ranked<T> {
     pub(crate) fn remove(&mut self, element: &T) -> bool {
         let (at, Ok(place)) = self.find(element) else { return false };
         self.len -= 1;
-        self.pieces[at].remove(place);
+        Arc::make_mut(&mut self.pieces[at]).remove(place);
         if self.pieces[at].is_empty() {
             self.pieces.remove(at);
         }
@@ -63,7 +64,7 @@ impl<T: Ord> Ranked<T> {
     /// How many elements are before the first for which `is_before` is false. It must be true for all before that one.
     pub(crate) fn count(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let at = self.pieces.partition_point(|piece| is_before(&piece[0])).saturating_sub(1);
-        let earlier: usize = self.pieces[..at].iter().map(Vec::len).sum();
+        let earlier: usize = self.pieces[..at].iter().map(|piece| piece.len()).sum();
         earlier + self.pieces.get(at).map_or(0, |piece| piece.partition_point(is_before))
     }
 

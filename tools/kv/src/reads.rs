@@ -38,7 +38,7 @@ impl Reads {
 
 /// Executes the reads of several clients. Each gets replies until one finds a locked key, or until all replies together are
 /// long and it has one. Returns their replies, and the reads that are left.
-pub(crate) fn execute(machine: &Machine, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
+pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
     let commands: Vec<&[u8]> = clients.iter().flat_map(|(reads, _)| split(&reads.joined)).collect();
     let (mut first, mut fetched, mut bytes) = (0, 0, 0);
     let (mut replies, mut words, mut out) = (Vec::with_capacity(clients.len()), Vec::new(), Vec::new());
@@ -52,7 +52,7 @@ pub(crate) fn execute(machine: &Machine, clients: Vec<(Reads, Protocol)>) -> Vec
             }
             words.clear();
             words.extend(split(commands[at]));
-            match machine.read(&words) {
+            match machine.read_at(&words, now_ms) {
                 Reply::Error(text) if text == LOCKED => break,
                 reply => reply.write(*protocol, &mut out),
             }

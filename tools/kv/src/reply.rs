@@ -71,6 +71,11 @@ impl Reply {
         Self::Bytes(bytes.to_vec())
     }
 
+    /// The reply to `TIME`, at so many microseconds since 1970.
+    pub(crate) fn time(us: u64) -> Self {
+        Self::List([us / 1_000_000, us % 1_000_000].map(|part| Self::Bytes(part.to_string().into_bytes())).into())
+    }
+
     pub(crate) fn maybe(bytes: Option<impl AsRef<[u8]>>) -> Self {
         bytes.map_or(Self::Nothing, |bytes| Self::bytes(bytes.as_ref()))
     }

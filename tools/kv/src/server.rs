@@ -1,4 +1,4 @@
-//! The server: it accepts clients, and looks after the groups that this node leads.
+//! The server: it accepts clients, and starts the threads that keep its clock and look after its groups.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -15,31 +15,34 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
-use crate::across::{self, Plan, do_chores};
+use crate::across::{self, Plan};
+use crate::care::Care;
+use crate::clock::Clock;
+use crate::clock::keeper::{self, Keeper};
 use crate::command::Error;
 use crate::connection::{Connection, LOCKED_PAUSE, READ_PATIENCE, slices};
 use crate::gather::Gather;
+use crate::holds::Holds;
 use crate::layout;
 use crate::ledger::TransactionId;
-use crate::locks::Watch;
-use crate::machine::{LOCKED, Machine, now_ms};
+use crate::machine::{LOCKED, Machine};
 use crate::others::Others;
 use crate::receipts::Numbers;
 use crate::reply::{Protocol, Reply};
+use crate::script::runner::{self, Runner};
 use crate::scripts::Scripts;
 use crate::slots::{SLOTS, slot_of, slots_of};
 use crate::stream::Stream;
-use crate::transaction::Chores;
 use crate::waits::{Waits, until};
 
-/// How often to look for keys whose time is over.
-const LOOK: Duration = Duration::from_millis(100);
 /// How often to look whether the store is open.
 const OPEN_PAUSE: Duration = Duration::from_millis(10);
 /// How long to wait after it has refused to open.
 const OPEN_AGAIN: Duration = Duration::from_secs(1);
-/// How long a transaction may have keys locked, as seen from here, before others look after it.
-const TRANSACTION: Duration = Duration::from_secs(2);
+/// How long a shard may take to say a group's time.
+const TIMES_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a server that is dropped waits for the commands in progress.
+const DRAIN: Duration = Duration::from_secs(1);
 
 /// Where clients find the store.
 #[derive(Clone, Debug)]
@@ -81,15 +84,65 @@ pub(crate) struct Shared {
     /// Clients are served on the shards' threads.
     is_on_shards: bool,
     pub(crate) scripts: Scripts,
+    pub(crate) runner: Runner,
+    pub(crate) holds: Arc<Holds>,
+    pub(crate) clock: Arc<Clock>,
+    pub(crate) keeper: Keeper,
     pub(crate) numbers: Numbers,
     stops: AtomicBool,
+    /// Connections with commands in progress.
+    busy: AtomicUsize,
     next: AtomicU64,
     /// The first half of the names of transactions that begin here.
     chance: u64,
     next_transaction: AtomicU64,
 }
 
+/// A connection that has commands in progress.
+pub(crate) struct Busy<'a>(&'a AtomicUsize);
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
 impl Shared {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stops.load(Ordering::SeqCst)
+    }
+
+    /// `None` if the server stops: no further command may begin then.
+    pub(crate) fn busy(&self) -> Option<Busy<'_>> {
+        self.busy.fetch_add(1, Ordering::SeqCst);
+        Some(Busy(&self.busy)).filter(|_| !self.is_stopping())
+    }
+
+    /// Waits until entries can get their time.
+    pub(crate) fn wait_clock(&self, since: Instant) -> Result<(), Error> {
+        while !self.clock.is_ready() {
+            if since.elapsed() > READ_PATIENCE {
+                return Err(Error::new("CLUSTERDOWN this node has not heard from most nodes yet: see `synod status`"));
+            }
+            thread::sleep(OPEN_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// The time of each group as this node has it. The clock learns when transactions must begin.
+    pub(crate) fn observe_times(&self, groups: impl Iterator<Item = GroupId>) -> Vec<(GroupId, u64)> {
+        let ask = |group| (group, self.handle.query(group, Consistency::Stale, TIMES_TIMEOUT, Machine::times));
+        let (asked, end): (Vec<_>, _) = (groups.map(ask).collect(), Instant::now() + TIMES_TIMEOUT);
+        let mut times = Vec::new();
+        for (group, asked) in asked {
+            if let Ok(Ok((now_ms, latest_ms))) = asked.wait_timeout(end.saturating_duration_since(Instant::now())) {
+                self.clock.observe(latest_ms);
+                times.push((group, now_ms));
+            }
+        }
+        times
+    }
+
     pub(crate) fn client_count(&self) -> usize {
         self.clients.load(Ordering::Relaxed)
     }
@@ -154,9 +207,10 @@ impl Shared {
 
     async fn admit(self: Arc<Self>, mut stream: TcpStream, place: Place) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        // Other nodes come for each of their clients too.
+        // Other nodes come for each of their clients too, and each of them reads this node's clock.
+        let readers = self.settings.nodes.len().saturating_sub(1);
         let nodes = if self.settings.forwards { self.settings.nodes.len() } else { 1 };
-        if place.number > self.settings.clients_max.saturating_mul(nodes) {
+        if place.number > self.settings.clients_max.saturating_mul(nodes).saturating_add(readers) {
             let _ = stream.write_all(b"-ERR max number of clients reached\r\n").await;
         } else if self.is_on_shards {
             let served = self.serve_on_shard(id, stream).await;
@@ -185,7 +239,7 @@ impl Shared {
     /// Returns when the store is open, or the server stops.
     fn open(&self) {
         let (mut others, mut told) = (Others::default(), None);
-        while !self.is_open() && !self.stops.load(Ordering::SeqCst) {
+        while !self.is_open() && !self.is_stopping() {
             match layout::open(self, &mut others) {
                 Ok(Some(groups)) => {
                     tracing::info!(groups, "the store is open");
@@ -199,47 +253,6 @@ impl Shared {
                     thread::sleep(OPEN_AGAIN);
                 }
             }
-        }
-    }
-
-    /// Looks after the groups that are led here. Where keys are expired it proposes an entry, as only entries make time pass; and
-    /// it ends transactions whose clients may be gone.
-    fn look_after(&self) {
-        self.open();
-        let mut watches = BTreeMap::<GroupId, Watch>::new();
-        let (mut others, mut seen) = (Others::default(), BTreeMap::<(GroupId, TransactionId), Instant>::new());
-        while !self.stops.load(Ordering::SeqCst) {
-            let mut open = BTreeMap::new();
-            for group in 1..=self.groups() {
-                if self.handle.leader(group) != Some(self.handle.node()) {
-                    watches.remove(&group);
-                    continue;
-                }
-                let look = move |machine: &Machine| {
-                    (machine.next_deadline_ms(), Chores::of(group, &machine.ledger), machine.leases())
-                };
-                let looked = self.handle.query(group, Consistency::Stale, LOOK, look).wait();
-                let Ok((deadline_ms, chores, leases)) = looked else { continue };
-                let over = watches.entry(group).or_default().look(leases, self.since.elapsed().as_millis() as u64);
-                for (name, turn) in over {
-                    let renewed = turn.renewed.to_string();
-                    let words = [b"lock.end", &name[..], &turn.owner, renewed.as_bytes()];
-                    let _ = self.handle.execute(group, &Machine::entry(&words, Protocol::Two)).wait_timeout(LOOK);
-                }
-                if deadline_ms.is_some_and(|deadline_ms| deadline_ms <= now_ms()) {
-                    let _ = self.handle.execute(group, &Machine::entry(&[b"dbsize"], Protocol::Two)).wait_timeout(LOOK);
-                }
-                for chores in chores {
-                    let key = (group, chores.id());
-                    let since = seen.get(&key).copied().unwrap_or_else(Instant::now);
-                    open.insert(key, since);
-                    if since.elapsed() > TRANSACTION {
-                        do_chores(self, &mut others, chores);
-                    }
-                }
-            }
-            seen = open;
-            thread::sleep(LOOK);
         }
     }
 }
@@ -287,7 +300,8 @@ impl From<Error> for ExecuteError {
     }
 }
 
-/// A server for clients of Redis. Dropping it ends their connections, and frees its address.
+/// A server for clients of Redis. Dropping it lets commands in progress finish, for up to a second, ends the connections, and frees
+/// its address.
 pub struct Server {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -311,7 +325,8 @@ impl Server {
         // A client that waits for another node has a thread meanwhile.
         let waiting = settings.clients_max.saturating_mul(settings.nodes.len()).clamp(1, 1 << 16);
         builder.worker_threads(threads.max(1)).max_blocking_threads(waiting);
-        let gather = Arc::new(Gather::new(handle.clone()));
+        let clock = Arc::new(Clock::new());
+        let gather = Arc::new(Gather::new(handle.clone(), Arc::clone(&clock)));
         if threads > 0 {
             let naps = Arc::clone(&gather);
             builder.on_thread_park(move || naps.nap());
@@ -329,8 +344,13 @@ impl Server {
             waits: Waits(runtime.handle().clone()),
             is_on_shards: threads == 0,
             scripts: Scripts::default(),
+            runner: Runner::default(),
+            holds: Arc::default(),
+            clock,
+            keeper: Keeper::default(),
             numbers: Numbers::new(chance()),
             stops: AtomicBool::new(false),
+            busy: AtomicUsize::new(0),
             next: AtomicU64::new(1),
             chance: chance(),
             next_transaction: AtomicU64::new(1),
@@ -338,12 +358,20 @@ impl Server {
         let looks_after = Arc::clone(&shared);
         let (open, closed) = mpsc::channel();
         let care = thread::Builder::new().name("synod-kv-care".into()).spawn(move || {
-            looks_after.look_after();
+            looks_after.open();
+            Care::new(looks_after).run();
             // Whoever drops the server waits for this thread, and may then listen at the same address.
             let _ = closed.recv();
         })?;
         runtime.spawn(Arc::clone(&shared).accept(Listening { listener, _open: open }));
-        Ok(Self { shared, address, care: Some(care), runtime: Some(runtime) })
+        let server = Self { shared, address, care: Some(care), runtime: Some(runtime) };
+        keeper::start(&server.shared)?;
+        Ok(server)
+    }
+
+    /// For how long a script may run; at first, 5 seconds. One that takes longer fails and has no effect.
+    pub fn set_script_time_limit(&self, limit: Duration) {
+        self.shared.runner.running.set_time_limit(limit);
     }
 
     /// Executes a command that only reads and whose keys are in one group. Sees everything that was answered before. Returns its
@@ -359,11 +387,11 @@ impl Server {
         let group = plan.only_group().ok_or(Error::CROSS_SLOT)?;
         let begin = Instant::now();
         loop {
-            let words = words.clone();
+            let (words, now_ms) = (words.clone(), self.shared.clock.now_ms());
             let read = move |machine: &Machine| {
                 let words = slices(&words);
                 let first = crate::command::find(words[0]).and_then(|command| command.keys_of(&words).first().copied());
-                (machine.read(&words), first.map_or(0, |key| machine.version(key)))
+                (machine.read_at(&words, now_ms), first.map_or(0, |key| machine.version(key)))
             };
             let told = self.shared.handle.query(group, Consistency::Linearizable, READ_PATIENCE, read).wait();
             match told.map_err(|error| ExecuteError(format!("CLUSTERDOWN {error}")))? {
@@ -388,12 +416,16 @@ impl Server {
         self.shared.wait_open(Instant::now())?;
         let mut plan = Plan::default();
         watched.iter().for_each(|(key, version)| plan.watch(self.shared.group_of(slot_of(key)), key, *version));
-        for words in commands {
-            let words = words.iter().map(|word| word.to_vec()).collect();
-            plan.add(&self.shared, &words, false)?;
-        }
+        let commands: Vec<Vec<Vec<u8>>> =
+            commands.iter().map(|words| words.iter().map(|word| word.to_vec()).collect()).collect();
+        commands.iter().try_for_each(|words| plan.add(&self.shared, words, false))?;
         let (mut others, mut out) = (Others::default(), Vec::new());
-        let chores = across::execute(&self.shared, &mut others, &plan, true, Protocol::Two, &mut out);
+        let chores = if commands.iter().any(runner::is_script) {
+            let watched: Vec<_> = watched.iter().map(|(key, version)| (key.to_vec(), *version)).collect();
+            runner::execute_together(&self.shared, &mut others, (&commands, &watched), Protocol::Two, &mut out)
+        } else {
+            across::execute(&self.shared, &mut others, &plan, true, Protocol::Two, &mut out)
+        };
         across::do_chores(&self.shared, &mut others, chores);
         match Reply::read(&out) {
             Some((Reply::List(replies), _)) => Ok(Some(replies)),
@@ -412,6 +444,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.shared.stops.store(true, Ordering::SeqCst);
+        let begin = Instant::now();
+        while self.shared.busy.load(Ordering::SeqCst) > 0 && begin.elapsed() < DRAIN {
+            thread::sleep(Duration::from_millis(1));
+        }
         // Whoever drops this may be a task itself, and must not wait for others then.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
         let _ = self.care.take().map(JoinHandle::join);

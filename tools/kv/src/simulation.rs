@@ -1,8 +1,9 @@
-//! The store on simulated nodes: the production shards and logs, under kills, power cuts, partitions, pauses and stalled disks.
+//! The store on simulated nodes: the production shards and logs, under kills, power cuts, partitions, pauses, stalled disks and wrong clocks.
 //!
 //! Clients are futures that are polled once per simulated millisecond. A seed gives the same run again.
 
 mod clients;
+mod time;
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -18,6 +19,7 @@ use synod_sim::shards::{MS, Setup, Shards, Told, answer};
 
 use crate::machine::Machine;
 use clients::Seen;
+use time::Clocks;
 
 const NODES: usize = 3;
 const GROUPS: GroupId = 3;
@@ -43,12 +45,19 @@ enum Flaw {
     PartsAlone,
     /// The leader's clock runs much too fast.
     ShortLeases,
+    /// A script's writes take effect whatever has happened to its keys.
+    BlindScripts,
+    /// A leader believes its own clock.
+    OwnClock,
+    /// A group's time stays ahead.
+    NeverSetBack,
 }
 
 struct World {
     shards: RefCell<Shards>,
     dice: RefCell<Dice>,
     seen: RefCell<Seen>,
+    clocks: RefCell<Clocks>,
     flaw: Flaw,
 }
 
@@ -80,10 +89,10 @@ impl World {
     /// Gives an entry to a node that takes itself for the leader.
     fn send(&self, group: GroupId, entry: &[u8]) -> Told<Option<Vec<u8>>> {
         let (mut shards, (told, tell), first) = (self.shards.borrow_mut(), answer(), self.any_node());
-        if let Some(at) = (first..first + NODES).map(|at| at % NODES).find(|at| shards.leads_in(group, *at)) {
-            shards
-                .shard(at)
-                .execute(group, Entries::one(entry).unwrap(), |done| tell(done.ok().and_then(|done| done.answer)));
+        let leaders = (first..first + NODES).map(|at| at % NODES).filter(|at| shards.leads_in(group, *at));
+        if let Some((at, now_ms)) = leaders.into_iter().find_map(|at| Some((at, self.time_at(at)?))) {
+            let entry = Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap();
+            shards.shard(at).execute(group, entry, |done| tell(done.ok().and_then(|done| done.answer)));
         }
         told
     }
@@ -138,15 +147,21 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     let mut shards = Shards::new(Setup { nodes: NODES, seed, ..Setup::default() }).configured(|config| {
         (config.groups, config.preferred_leader, config.checkpoint_entries) = (GROUPS, None, 100);
     });
-    shards.machines = Some(Arc::new(|_| {
-        let mut machine = Machine::new(usize::MAX);
-        machine.clock = || NOW_MS.get();
-        Ok(Some(Box::new(machine) as Box<dyn StateMachine>))
-    }));
+    shards.machines = Some(Arc::new(|_| Ok(Some(Box::new(Machine::new(usize::MAX)) as Box<dyn StateMachine>))));
     (0..NODES).for_each(|at| shards.start(at));
-    let world = World { shards: shards.into(), dice: Dice::new(seed).into(), seen: RefCell::default(), flaw };
+    let world = World {
+        shards: shards.into(),
+        dice: Dice::new(seed).into(),
+        seen: RefCell::default(),
+        clocks: RefCell::default(),
+        flaw,
+    };
     let mut tasks: Vec<Pin<Box<dyn Future<Output = ()>>>> = vec![Box::pin(world.storm()), Box::pin(world.count())];
+    tasks.push(Box::pin(world.set_clocks(seed)));
+    tasks.push(Box::pin(world.expire()));
+    (0..NODES).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
     for client in 0..2 {
+        tasks.push(Box::pin(world.script(client)));
         tasks.push(Box::pin(world.register(client)));
         tasks.push(Box::pin(world.bank()));
         tasks.push(Box::pin(world.lock(client)));
@@ -172,12 +187,14 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
 }
 
 #[test]
-fn keys_transactions_and_locks_keep_their_promises_under_faults() {
+fn keys_scripts_transactions_and_locks_keep_their_promises_under_faults() {
     let seeds = std::env::var("SYNOD_KV_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         let seen = run(seed, Flaw::None);
         assert_eq!(seen.wrong, [""; 0], "seed {seed}");
-        assert!(seen.last_ms.values().filter(|ms| **ms > STORM_MS).count() == 4, "seed {seed}: {:?}", seen.last_ms);
+        let goes_on = |work| seen.last_ms.get(work).is_some_and(|ms| *ms > STORM_MS);
+        let all = ["counter", "register", "accounts", "lock", "script", "expiry"];
+        assert!(all.into_iter().all(goes_on), "seed {seed}: {:?}", seen.last_ms);
     }
     assert_eq!(run(1, Flaw::None).last_ms, run(1, Flaw::None).last_ms, "a seed gives the same run");
 }
@@ -189,6 +206,9 @@ fn the_checks_find_planted_bugs() {
         (Flaw::NoReceipts, "counter"),
         (Flaw::PartsAlone, "accounts"),
         (Flaw::ShortLeases, "lock"),
+        (Flaw::BlindScripts, "script"),
+        (Flaw::OwnClock, "the expiry"),
+        (Flaw::NeverSetBack, "late expiry"),
     ] {
         assert!((0..50).any(|seed| run(seed, flaw).wrong.iter().any(|wrong| wrong.contains(words))), "{flaw:?}");
     }

@@ -1,7 +1,7 @@
 //! All keys of a group, their deadlines, and the store's own time.
 //!
-//! Invariants: time comes only with commands from the log, and never goes back, so every replica finds the same keys expired.
-//! No collection is empty.
+//! Invariants: time comes only with commands from the log, and goes back only by an entry that says so, so every replica
+//! finds the same keys expired. No collection is empty.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -43,6 +43,8 @@ pub(crate) struct Store {
     /// Only the first group has one.
     pub(crate) layout: Layout,
     now_ms: u64,
+    /// The latest time from which it was set back.
+    set_back_from_ms: u64,
     /// The entry that is being executed may take up no more room.
     pub(crate) is_full: bool,
     /// It gives new versions only to keys that it really changes.
@@ -57,6 +59,27 @@ impl Store {
     /// The time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// The latest time that it ever had. Transactions go by this: the ledger forgets them as it passes, and must not meet them again.
+    pub(crate) fn latest_ms(&self) -> u64 {
+        self.now_ms.max(self.set_back_from_ms)
+    }
+
+    /// Undoes the time of a wrong clock. Keys that have expired stay away, and the others keep their deadlines.
+    pub(crate) fn set_back(&mut self, now_ms: u64) {
+        while self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
+            self.advance(0);
+        }
+        (self.set_back_from_ms, self.now_ms) = (self.latest_ms(), self.now_ms.min(now_ms));
+    }
+
+    /// A store with only these keys, in which commands on them do the same.
+    pub(crate) fn copy_of(&self, keys: &[&[u8]]) -> Self {
+        let (deadlines, locks, drawn) = (BTreeSet::new(), Locks::default(), self.drawn.clone());
+        let mut copy = Self { keys: Slots::default(), deadlines, locks, drawn, ..*self };
+        keys.iter().for_each(|key| copy.put(key, self.item(key).cloned()));
+        copy
     }
 
     /// Whether there are keys in this hash slot or a higher one.

@@ -1,8 +1,8 @@
 //! What a key can hold.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
 
+use crate::list::List;
 use crate::ranked::Ranked;
 use crate::table::{Table, Weight};
 
@@ -34,7 +34,8 @@ impl Ord for Score {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sorted {
     scores: Table<f64>,
-    pub(crate) ranks: Ranked<(Score, Box<[u8]>)>,
+    /// Boxed, or every string would be as large as a sorted set.
+    pub(crate) ranks: Box<Ranked<(Score, Box<[u8]>)>>,
 }
 
 impl Sorted {
@@ -59,37 +60,6 @@ impl Sorted {
     pub(crate) fn remove(&mut self, member: &[u8]) -> bool {
         let old = self.scores.remove(member);
         old.is_some_and(|old| self.ranks.remove(&(Score(old), member.into())))
-    }
-}
-
-/// A list, and the bytes in it.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct List {
-    items: VecDeque<Vec<u8>>,
-    bytes: usize,
-}
-
-impl List {
-    pub(crate) fn items(&self) -> &VecDeque<Vec<u8>> {
-        &self.items
-    }
-
-    /// Changes the list as a whole: costs as much as the list is long.
-    pub(crate) fn change<R>(&mut self, change: impl FnOnce(&mut VecDeque<Vec<u8>>) -> R) -> R {
-        let result = change(&mut self.items);
-        self.bytes = self.items.iter().map(Weight::weight).sum();
-        result
-    }
-
-    pub(crate) fn push(&mut self, item: &[u8], at_front: bool) {
-        self.bytes += 24 + item.len();
-        if at_front { self.items.push_front(item.into()) } else { self.items.push_back(item.into()) }
-    }
-
-    pub(crate) fn pop(&mut self, at_front: bool) -> Option<Vec<u8>> {
-        let item = if at_front { self.items.pop_front() } else { self.items.pop_back() }?;
-        self.bytes -= item.weight();
-        Some(item)
     }
 }
 
@@ -120,7 +90,7 @@ impl Value {
         match self {
             Self::Text(_) => false,
             Self::Hash(hash) => hash.len() == 0,
-            Self::List(list) => list.items.is_empty(),
+            Self::List(list) => list.len() == 0,
             Self::Set(set) => set.len() == 0,
             Self::Sorted(sorted) => sorted.scores.len() == 0,
         }
@@ -132,7 +102,7 @@ impl Weight for Value {
         match self {
             Self::Text(text) => text.weight(),
             Self::Hash(hash) => hash.bytes(),
-            Self::List(list) => list.bytes,
+            Self::List(list) => list.bytes(),
             Self::Set(set) => set.bytes(),
             // Each member is there twice.
             Self::Sorted(sorted) => 2 * sorted.scores.bytes(),

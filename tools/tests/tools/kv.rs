@@ -1,6 +1,7 @@
 //! `synod kv` as real processes that are killed and paused, with a client of Redis.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use rustix::process::Signal;
 use synod_sim::free_addresses;
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, arg, wait_for};
+use crate::process::{Running, SYNOD, arg, wait_for};
 
 /// Adds to keys of three groups in one transaction: `a` gets what `b` loses, and `c` counts.
 fn transfer(address: SocketAddr, amount: i64) -> RedisResult<(i64, i64, u64)> {
@@ -126,4 +127,40 @@ fn a_store_refuses_a_plain_port_beside_tls_and_to_place_groups() {
     std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
     Running::start(&["kv", "serve", "--config", arg(&file), "--client=1=0.0.0.0:0"])
         .wait_stderr("[tls] does not cover");
+}
+
+/// The replicas of the older release get only writes, whoever leads.
+#[test]
+fn scripts_and_expiry_work_beside_released_nodes() {
+    let Some(released) = std::env::var_os("SYNOD_RELEASED").map(|dir| Path::new(&dir).join("synod-3b0b169")) else {
+        eprintln!("skipped: SYNOD_RELEASED is not set; `.ci/released` builds the earlier releases");
+        return;
+    };
+    let (cluster, addresses) = (TestCluster::unpack_stopped("store-3b0b169.tar.xz"), free_addresses(3));
+    let start = |(program, node): (&Path, u64)| {
+        let clients = addresses.iter().zip(1..).map(|(address, node)| format!("--client={node}={address}"));
+        let file = cluster.config_file(node);
+        let command = ["kv", "serve", "--forward", "--config", arg(&file)].map(String::from);
+        Running::start_as(program, &command.into_iter().chain(clients).collect::<Vec<_>>())
+    };
+    let _nodes = [(Path::new(SYNOD), 1), (&released, 2), (&released, 3)].map(start);
+    cluster.wait_whole();
+    let connect =
+        |address| wait_for("a node", || redis::Client::open(format!("redis://{address}")).ok()?.get_connection().ok());
+    let mut nodes: Vec<redis::Connection> = addresses.iter().map(connect).collect();
+    let script = "local t,s={},0 for i=1,200 do local k={} t[k]=1 t[k]=nil t[i*2]=1 t[i]=1 s=s+#t end \
+                  s = s .. redis.call('time')[2] redis.call('set', KEYS[1], s) redis.call('set', KEYS[2], s, 'px', 50) return s";
+    // In each of the three groups.
+    for key in ["a", "b", "c"] {
+        let short = format!("{{{key}}}short");
+        let run = redis::cmd("eval").arg(script).arg(2).arg(key).arg(&short).clone();
+        let value: String = wait_for("the script", || run.query(&mut nodes[0]).ok());
+        let crash =
+            redis::cmd("eval").arg("return {unpack({1,2,3}, 0, 2147483647)}").arg(1).arg(key).exec(&mut nodes[0]);
+        assert!(crash.unwrap_err().to_string().contains("too many results"));
+        for node in &mut nodes {
+            assert_eq!(wait_for("the value", || redis::cmd("get").arg(key).query::<String>(node).ok()), value);
+            wait_for("the expiry", || (redis::cmd("exists").arg(&short).query(node) == Ok(0)).then_some(()));
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Keys, whatever they hold.
 
 use super::options::{Scan, Unit};
-use super::{ALL, Answer, Args, Command, Error, NONE, ONE, TWO, free, is, read};
+use super::{ALL, Answer, Args, Command, Error, NONE, ONE, TWO, free, is, read, read_at};
 use crate::pattern::fits;
 use crate::reply::Reply;
 use crate::store::Store;
@@ -16,10 +16,8 @@ pub(super) const COMMANDS: &[Command] = &[
     free("pexpire", -3, ONE, |store, args| keep(store, args, "px", "pexpire")),
     free("expireat", -3, ONE, |store, args| keep(store, args, "exat", "expireat")),
     free("pexpireat", -3, ONE, |store, args| keep(store, args, "pxat", "pexpireat")),
-    read("ttl", 2, ONE, |store, args| {
-        Ok(deadline(store, args[0], |ms| (ms.saturating_sub(store.now_ms()) + 500) / 1000))
-    }),
-    read("pttl", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms.saturating_sub(store.now_ms())))),
+    read_at("ttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| (ms.saturating_sub(now_ms) + 500) / 1000))),
+    read_at("pttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| ms.saturating_sub(now_ms)))),
     read("expiretime", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms / 1000))),
     read("pexpiretime", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms))),
     free("persist", 2, ONE, |store, args| {

@@ -1,9 +1,9 @@
 //! Lists, which grow and shrink at both ends.
 
 use super::{Answer, Args, Command, Error, ONE, TWO, count, free, is, read, span, whole, write};
+use crate::list::List;
 use crate::reply::Reply;
 use crate::store::Store;
-use crate::value::List;
 
 pub(super) const COMMANDS: &[Command] = &[
     write("lpush", -3, ONE, |store, args| push(store, args, true)),
@@ -12,35 +12,29 @@ pub(super) const COMMANDS: &[Command] = &[
     write("rpushx", -3, ONE, |store, args| push_if_there(store, args, false)),
     free("lpop", -2, ONE, |store, args| pop(store, args, true, "lpop")),
     free("rpop", -2, ONE, |store, args| pop(store, args, false, "rpop")),
-    read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.map_or(0, |list| list.items().len())))),
+    read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.map_or(0, List::len)))),
     read("lrange", 4, ONE, |store, args| {
         let (first, last) = (whole(args[1])?, whole(args[2])?);
         let Some(list) = list(store, args[0])? else { return Ok(Reply::List(Vec::new())) };
-        let items = list.items().range(span(first, last, list.items().len()));
+        let items = list.range(span(first, last, list.len()));
         Ok(Reply::List(items.map(|item| Reply::bytes(item)).collect()))
     }),
     read("lindex", 3, ONE, |store, args| {
         let Some(list) = list(store, args[0])? else { return Ok(Reply::Nothing) };
-        let at = place(whole(args[1])?, list.items().len());
-        Ok(Reply::maybe(at.map(|at| &list.items()[at])))
+        let at = place(whole(args[1])?, list.len());
+        Ok(Reply::maybe(at.map(|at| list.get(at))))
     }),
     write("lset", 4, ONE, |store, args| {
-        let len = list(store, args[0])?.ok_or(Error::NO_KEY)?.items().len();
+        let len = list(store, args[0])?.ok_or(Error::NO_KEY)?.len();
         let at = place(whole(args[1])?, len).ok_or(Error::OUT_OF_RANGE)?;
-        store.edit(args[0], |list: &mut List| list.change(|items| items[at] = args[2].to_vec()))?;
+        store.edit(args[0], |list: &mut List| list.set(at, args[2]))?;
         Ok(Reply::OK)
     }),
     write("linsert", 5, ONE, insert),
     free("lrem", 4, ONE, remove),
     free("ltrim", 4, ONE, |store, args| {
         let (first, last) = (whole(args[1])?, whole(args[2])?);
-        store.edit(args[0], |list: &mut List| {
-            list.change(|items| {
-                let kept = span(first, last, items.len());
-                items.truncate(kept.end);
-                items.drain(..kept.start);
-            });
-        })?;
+        store.edit(args[0], |list: &mut List| list.keep(span(first, last, list.len())))?;
         Ok(Reply::OK)
     }),
     write("lmove", 5, TWO, |store, args| {
@@ -71,7 +65,7 @@ fn at_front(side: &[u8]) -> Result<bool, Error> {
 fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Answer {
     store.edit(args[0], |list: &mut List| {
         args[1..].iter().for_each(|item| list.push(item, at_front));
-        Reply::count(list.items().len())
+        Reply::count(list.len())
     })
 }
 
@@ -101,10 +95,10 @@ fn insert(store: &mut Store, args: Args<'_, '_>) -> Answer {
         return Err(Error::SYNTAX);
     }
     let Some(list) = list(store, args[0])? else { return Ok(Reply::Whole(0)) };
-    let Some(at) = list.items().iter().position(|item| item == pivot) else { return Ok(Reply::Whole(-1)) };
+    let Some(at) = list.iter().position(|item| item == pivot) else { return Ok(Reply::Whole(-1)) };
     store.edit(args[0], |list: &mut List| {
         list.change(|items| items.insert(at + usize::from(is_after), args[3].to_vec()));
-        Reply::count(list.items().len())
+        Reply::count(list.len())
     })
 }
 

@@ -1,11 +1,13 @@
 //! Commands that concern the connection, the node or the cluster, and no key.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use super::{Connection, Transaction};
+use crate::clock::keeper;
 use crate::command::{self, Args, Error, is};
 use crate::reply::{Protocol, Reply};
 use crate::request::Words;
+use crate::script::runner;
 use crate::slots::slot_of;
 
 type Run = fn(&mut Connection, Args<'_, '_>) -> Result<Reply, Error>;
@@ -52,7 +54,11 @@ const COMMANDS: &[(&str, isize, Run)] = &[
         Ok(Reply::OK)
     }),
     ("script", -2, |client, args| match args {
-        [what, text] if is(what, "load") => Ok(Reply::Bytes(client.shared.scripts.add(text).into_bytes())),
+        [what, text] if is(what, "load") => {
+            runner::check_syntax(&client.shared, text)?;
+            Ok(Reply::Bytes(client.shared.scripts.add(text).into_bytes()))
+        }
+        [what] if is(what, "kill") => client.shared.runner.running.kill().map(|()| Reply::OK),
         [what, names @ ..] if is(what, "exists") && !names.is_empty() => {
             Ok(Reply::List(names.iter().map(|name| Reply::is(client.shared.scripts.has(name))).collect()))
         }
@@ -62,13 +68,11 @@ const COMMANDS: &[(&str, isize, Run)] = &[
         }
         _ => Err(unknown_part(args, "script")),
     }),
-    ("time", 1, |_, _| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let text = |number: u64| Reply::Bytes(number.to_string().into_bytes());
-        Ok(Reply::List(vec![text(now.as_secs()), text(now.subsec_micros().into())]))
-    }),
+    ("time", 1, |client, _| Ok(Reply::time(client.shared.clock.now_us()))),
+    (keeper::NAME, 1, |_, _| Ok(keeper::reply())),
     // From another node, for a client of that one.
     (crate::others::NAME, -3, execute),
+    (crate::holds::NAME, -1, hold),
     ("multi", 1, |client, _| {
         if client.transaction.is_some() {
             return Ok(Reply::Error("ERR MULTI calls can not be nested".into()));
@@ -108,9 +112,10 @@ pub(super) fn is_at_once(name: &[u8]) -> bool {
     ["discard", "quit", "reset", "watch", "multi"].iter().any(|own| is(name, own))
 }
 
-/// Whether a command waits for groups or other nodes.
-pub(super) fn waits(name: &[u8]) -> bool {
-    ["watch", "cluster", crate::others::NAME].iter().any(|own| is(name, own))
+/// Whether a command waits for groups, other nodes or Lua.
+pub(super) fn waits(words: &Words) -> bool {
+    let loads = matches!(&words[..], [name, what, _] if is(name, "script") && is(what, "load"));
+    loads || ["watch", "cluster", crate::others::NAME, crate::holds::NAME].iter().any(|own| is(&words[0], own))
 }
 
 /// Whether a command must know which group has which keys.
@@ -137,8 +142,11 @@ fn execute(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> 
     let (pairs, []) = args.as_chunks() else { return Err(Error::SYNTAX) };
     let group = |[group, _]: &[&[u8]; 2]| crate::number::whole(group).and_then(|group| u64::try_from(group).ok());
     let groups: Vec<u64> = pairs.iter().map(group).collect::<Option<_>>().ok_or(Error::NO_WHOLE)?;
-    let sent: Vec<_> =
-        groups.iter().zip(pairs).map(|(group, [_, entry])| client.shared.handle.execute(*group, entry)).collect();
+    let sent: Vec<_> = groups
+        .iter()
+        .zip(pairs)
+        .map(|(group, [_, entry])| client.others.propose(&client.shared, *group, entry))
+        .collect();
     let replies = sent.into_iter().map(|sent| match sent.wait() {
         Ok(executed) => Reply::maybe(executed.answer),
         Err(error @ synod::ProposeError::Unknown) => Reply::Error(format!("{} {error}", crate::others::UNKNOWN)),
@@ -146,6 +154,18 @@ fn execute(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> 
     });
     let mut replies: Vec<Reply> = replies.collect();
     Ok(if replies.len() == 1 { replies.remove(0) } else { Reply::List(replies) })
+}
+
+fn hold(client: &mut Connection, args: Args<'_, '_>) -> Result<Reply, Error> {
+    let number = |word| crate::number::whole(word).and_then(|of| u64::try_from(of).ok()).ok_or(Error::NO_WHOLE);
+    match args {
+        [] => client.others.release(),
+        [group, ms, keys @ ..] => {
+            client.others.hold_here(&client.shared, number(group)?, keys, Duration::from_millis(number(ms)?));
+        }
+        _ => return Err(Error::SYNTAX),
+    }
+    Ok(text(""))
 }
 
 fn text(text: &str) -> Reply {

@@ -10,15 +10,12 @@ use synod::{Entries, ExecutedBatch, GroupId, Pending, ProposeError, Rejection};
 use super::{Connection, LOCKED_PAUSE, OUT_BYTES_MAX, READ_PATIENCE};
 use crate::command::Error;
 use crate::gather::{BATCH_BYTES_MAX, ENOUGH, Written};
-use crate::machine::{Machine, is_locked};
+use crate::machine::{ENTRY_BYTES_MAX, Machine, is_locked};
 use crate::others::unknown;
 use crate::reads;
 use crate::reply::Reply;
 use crate::server::Shared;
 use crate::stream::Stream;
-
-/// The longest entry: a little less than the log takes.
-const ENTRY_BYTES_MAX: usize = 63 << 20;
 
 /// Entries for one group.
 struct Batch {
@@ -61,10 +58,11 @@ impl Writes {
 
     /// # Errors
     /// If the command is too long.
-    pub(super) fn push(&mut self, slot: u16, group: GroupId, mut entry: Vec<u8>) -> Result<(), Error> {
+    pub(super) fn push(&mut self, slot: u16, group: GroupId, entry: Vec<u8>) -> Result<(), Error> {
         if entry.len() > ENTRY_BYTES_MAX {
             return Err(Error::new("ERR the command is too long"));
         }
+        let mut entry = Machine::at(entry, self.shared.clock.now_ms());
         let receipt = self.shared.numbers.next();
         self.numbers.push(receipt.number);
         Machine::number(&mut entry, receipt);
@@ -216,7 +214,8 @@ impl Connection {
         while !reads.is_empty() {
             let count = reads.len();
             let told = if self.takes_stale || count >= ENOUGH {
-                let read = move |machine: &Machine| reads::execute(machine, vec![(reads, protocol)]).remove(0);
+                let now_ms = self.shared.clock.now_ms();
+                let read = move |machine: &Machine| reads::execute(machine, now_ms, vec![(reads, protocol)]).remove(0);
                 self.shared.handle.query(self.reads_from, self.consistency(), READ_PATIENCE, read).await
             } else {
                 self.shared.gather.read(self.reads_from, reads, protocol).await

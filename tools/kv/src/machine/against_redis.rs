@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 use synod_sim::free_addresses;
 
 use super::*;
+use crate::script::running::Limit;
+use crate::script::sandbox::Sandbox;
+use crate::script::{Script, interpreter};
 
 /// A Redis of its own, that ends with this.
 struct Redis {
@@ -150,6 +153,38 @@ const SCRIPTS: &[&str] = &[
     "return {string.find('hello', 'l+'), string.gsub('hello', 'l', 'L')}",
     "return redis.sha1hex('abc')",
     "return #ARGV + tonumber(ARGV[1])",
+    "return {string.match('2026-12-26T13:34:49', '(%d+)-(%d+)-(%d+)T(%d+):(%d+):(%d+)')}",
+    "redis.call('del', KEYS[2]) for i = 1, 9000 do redis.call('rpush', KEYS[2], i) end return redis.call('lrange', KEYS[2], 0, -1)",
+    "return redis.call('rpush', KEYS[2], unpack(redis.call('lrange', KEYS[2], 0, 7990)))",
+    "local t, all = {a = 1, b = 2, c = 3}, 0 local k, v = next(t) while k do all = all + v k, v = next(t, k) end return all",
+    "local n = 0 for k in pairs({[{}] = 1, a = 1}) do n = n + 1 end return n",
+    "return {xpcall(function() error('x', 0) end, function(why) return why .. 'y' end)}",
+    "return {xpcall(function() return 1, 2 end, error)}",
+    "return {xpcall(function() redis.call('incrby', KEYS[1], 'x') end, type)}",
+    "return {pcall(redis.call, 'incrby', KEYS[1], 'x')}",
+    "return select('#', pcall(function() return nil, nil end))",
+    "local time = redis.call('TIME') return {#time, type(time[1]), tonumber(time[1]) > 1e9}",
+    "redis.call('set', KEYS[1], 'kept')\nredis.call('incr', KEYS[1])",
+    "return redis.call('get', KEYS[1])",
+    "error('x')",
+    "error({err = 'MY x'})",
+    "error()",
+    "local t return t.x",
+    "syntax error",
+    "return redis.call('nosuch')",
+    "return redis.call('get')",
+    "return redis.call()",
+    "return redis.pcall('get', {})",
+    "return redis.call('ping')",
+    "return {redis.error_reply('fault'), redis.error_reply('MY fault'), redis.replicate_commands(), redis.LOG_WARNING}",
+    "local each = coroutine.wrap(function() coroutine.yield(redis.call('get', KEYS[1])) return 2 end) return {each(), each()}",
+    "local t = {} for i = 1, 99 do t[i] = i * 37 % 101 end table.sort(t) table.remove(t) table.remove(t, 1) return t",
+    "math.randomseed(7) local one = math.random(1e9) math.randomseed(7) return one == math.random(1e9)",
+    "return {bit.tohex(255), bit.tohex(-1, -4), bit.band(7, -2, 3), bit.tobit(2^32 + 5), bit.rshift(-1, 28), bit.rol(2^31, 1)}",
+    r#"return cjson.encode({1, 2, {a = 1.5}, 'x/"\n\127', cjson.null, {}, 1e15, 1 / 3, true, {[1] = 1, [3] = 2}})"#,
+    r#"local t = cjson.decode(' {"a": [1, -2.5e1, "\\u00e4\\ud83d\\ude00\\n"], "b": null, "c": {}} ') return {t.a, t.b == cjson.null}"#,
+    "return {(pcall(cjson.decode, '[1,]')), (pcall(cjson.decode, '{\"a\":1,}')), (pcall(cjson.decode, '1 2')), (pcall(cjson.decode, ''))}",
+    "return cjson.encode({[1] = 1, [300] = 2})",
 ];
 
 #[test]
@@ -158,7 +193,11 @@ fn scripts_come_to_the_same_as_in_redis() {
     let mut machine = Machine::new(usize::MAX);
     for (index, script) in SCRIPTS.iter().enumerate() {
         let words = [b"eval", script.as_bytes(), b"2", b"k1", b"k2", b"3", b"x"];
-        let ours = machine.execute(index as u64 + 1, &Machine::entry(&words, Protocol::Two)).unwrap();
+        let snapshot = machine.snapshot(vec![b"k1".into(), b"k2".into()]).unwrap();
+        let (mut sandbox, mut ours) = (Sandbox::new(vec![snapshot], system_us(), 1), Vec::new());
+        let reply = interpreter::run(&mut sandbox, Script::parse(&words[1..]).unwrap(), &Limit::new(Duration::MAX));
+        reply.unwrap().write(Protocol::Two, &mut ours);
+        machine.execute(index as u64 + 1, &Machine::effects(&sandbox.finish())).unwrap();
         assert_eq!(Told::read(&mut &ours[..]), redis.ask(&words), "{script}");
     }
 }

@@ -1,6 +1,7 @@
 //! What simulated clients and servers do, and what they check.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use synod::{Consistency, GroupId};
 use synod_sim::check::porcupine::{Event, Kind, Operation};
@@ -13,6 +14,9 @@ use crate::machine::Machine;
 use crate::receipts::Numbers;
 use crate::reply::{Protocol, Reply};
 use crate::request::Words;
+use crate::script::running::Limit;
+use crate::script::sandbox::Sandbox;
+use crate::script::{Script, interpreter, runner};
 use crate::transaction::{Chores, Outcome, Part, Step, Transaction};
 
 const LEASE_MS: u64 = 400;
@@ -26,6 +30,8 @@ pub(super) struct Seen {
     pub(super) last_ms: BTreeMap<&'static str, u64>,
     /// Who last got the lock: its token, and until when it relies on it.
     holder: (i64, u64),
+    /// The numbers that scripts have counted.
+    counted: BTreeSet<i64>,
 }
 
 fn words(line: &str) -> Words {
@@ -47,22 +53,49 @@ fn number(reply: &Reply) -> Option<i64> {
 }
 
 impl World {
-    fn check(&self, work: &'static str, holds: bool) {
+    pub(super) fn check(&self, work: &'static str, holds: bool) {
         let mut seen = self.seen.borrow_mut();
         seen.last_ms.insert(work, NOW_MS.get());
         seen.wrong.extend((!holds).then(|| format!("the {work} at {} ms", NOW_MS.get())));
     }
 
     /// Repeats a command until it is answered.
-    async fn execute(&self, numbers: &Numbers, group: GroupId, line: &str) -> Option<i64> {
-        let (mut entry, receipt) = (entry(line), numbers.next());
+    async fn commit(&self, numbers: &Numbers, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
+        let receipt = numbers.next();
         if self.flaw != Flaw::NoReceipts {
             Machine::number(&mut entry, receipt);
         }
         loop {
             if let Some(answer) = hear(self.send(group, &entry)).await {
                 numbers.settle([receipt.number]);
-                return number(&Reply::read(&answer)?.0);
+                return answer;
+            }
+        }
+    }
+
+    pub(super) async fn execute(&self, numbers: &Numbers, group: GroupId, line: &str) -> Option<i64> {
+        number(&Reply::read(&self.commit(numbers, group, entry(line)).await)?.0)
+    }
+
+    /// One of two clients that count with a script, on any node: each number comes once, and none is left out.
+    pub(super) async fn script(&self, client: u32) {
+        let numbers = Numbers::new(300 + u64::from(client));
+        let text = b"local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
+        loop {
+            sleep(self.below(150)).await;
+            let (at, take) = (self.any_node(), |machine: &Machine| machine.snapshot(vec![b"s".into()]));
+            let Some(Some(snapshot)) = hear(self.look(at, 1, Consistency::Linearizable, take)).await else { continue };
+            let mut sandbox = Sandbox::new(vec![snapshot], 1000 * self.time_at(at).unwrap_or(0), self.below(u64::MAX));
+            let script = Script { text, keys: &[b"s"], args: &[] };
+            let count = number(&interpreter::run(&mut sandbox, script, &Limit::new(Duration::MAX)).unwrap()).unwrap();
+            let mut effects = sandbox.finish();
+            effects.watched.retain(|_| self.flaw != Flaw::BlindScripts);
+            sleep(self.below(20)).await;
+            if runner::is_committed(&self.commit(&numbers, 1, Machine::effects(&effects)).await).unwrap() {
+                let is_new = self.seen.borrow_mut().counted.insert(count);
+                // The other client may still wait for its answer.
+                let most = self.seen.borrow().counted.len() as i64 + 1;
+                self.check("script", is_new && count <= most);
             }
         }
     }
@@ -121,7 +154,8 @@ impl World {
     }
 
     async fn transact(&self, parts: Vec<(GroupId, Part)>) -> Outcome {
-        let mut transaction = Transaction::new(self.below(u64::MAX).into(), NOW_MS.get(), parts, true, Protocol::Two);
+        let mut transaction =
+            Transaction::new(self.below(u64::MAX).into(), self.transaction_ms(), parts, true, Protocol::Two);
         if self.below(3) > 0 {
             transaction.stage();
         }
@@ -175,8 +209,11 @@ impl World {
                 watch = Watch::default();
                 continue;
             }
-            let look = move |machine: &Machine| (Chores::of(group, &machine.ledger), machine.leases());
-            let Some((chores, leases)) = hear(self.look(at, group, Consistency::Stale, look)).await else { continue };
+            let look = move |machine: &Machine| (Chores::of(group, &machine.ledger), machine.leases(), machine.times());
+            let Some((chores, leases, times)) = hear(self.look(at, group, Consistency::Stale, look)).await else {
+                continue;
+            };
+            self.look_after_time(at, group, times);
             for (_, turn) in watch.look(leases, speed * NOW_MS.get()) {
                 self.send(group, &entry(&format!("lock.end l {} {}", turn.owner.escape_ascii(), turn.renewed)));
             }

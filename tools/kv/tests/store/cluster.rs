@@ -312,3 +312,21 @@ fn a_number_of_groups_that_cannot_work_is_not_recorded() {
         assert!(start.elapsed() < PATIENCE);
     }
 }
+
+#[test]
+fn a_server_that_stops_answers_the_commands_in_progress() {
+    let mut cluster = Cluster::stopped(1, 1, false);
+    cluster.threads.insert(1, 1);
+    let node = cluster.start_node(1);
+    let server = cluster.serve(&node, 1, cluster.clients[&1]);
+    let [mut client, mut other] = [(); 2].map(|()| Client::connect(server.address()).unwrap());
+    // They are read together: once the first has taken effect, the others are in progress.
+    client.send(&"incr a\r\nget a\r\n".repeat(5));
+    crate::nodes::wait_until("the first", || other.ask("exists a") == ":1");
+    let begin = Instant::now();
+    drop(server);
+    // It waits for a second at most.
+    if begin.elapsed() < Duration::from_secs(1) {
+        assert_eq!((0..10).map(|_| client.told()).last().unwrap(), "5");
+    }
+}

@@ -4,3 +4,5 @@ mod clients;
 mod cluster;
 mod linearizable;
 mod nodes;
+mod scripts;
+mod time;

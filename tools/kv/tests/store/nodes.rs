@@ -13,6 +13,14 @@ use synod_sim::free_addresses;
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) const CLIENTS_MAX: usize = 20;
 
+pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !holds() {
+        assert!(start.elapsed() < PATIENCE, "waited in vain for {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
 /// Nodes with their servers, in this process.
 pub(crate) struct Cluster {
     configs: Vec<Config>,
@@ -69,6 +77,14 @@ impl Cluster {
     pub(crate) fn run(&mut self, node: u64) {
         let running = self.start_node(node);
         self.running.insert(node, (self.serve(&running, self.configs[0].groups, self.clients[&node]), running));
+    }
+
+    pub(crate) fn server(&self, node: u64) -> &Server {
+        &self.running[&node].0
+    }
+
+    pub(crate) fn node(&self, node: u64) -> &Node {
+        &self.running[&node].1
     }
 
     /// Starts a node without its server.

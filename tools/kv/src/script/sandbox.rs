@@ -1,0 +1,194 @@
+//! A private copy of some keys, on which commands run before anything is proposed.
+//!
+//! Sans-IO. Invariant: if the [watched](Effects::watched) keys are unchanged, the [commands](Effects::commands) leave them as they
+//! are here, at whatever index and time they are applied. So commands that depend on chance or on the time are recorded by
+//! their results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::command::{Answer, Command};
+use crate::machine::joined_len;
+use crate::reply::Reply;
+use crate::request::Words;
+use crate::store::{Item, Store};
+use crate::value::Kind;
+
+/// The most bytes of recorded commands: they must fit into one entry.
+const EFFECTS_BYTES_MAX: usize = 32 << 20;
+/// By how much the keys may grow.
+const GROWTH_BYTES_MAX: usize = 128 << 20;
+/// The most CPU time of the recorded commands. Each replica's shard spends as much to apply them, and does nothing else.
+const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// Some keys of a group, at one index of its log.
+pub(crate) struct Snapshot {
+    pub(crate) now_ms: u64,
+    pub(crate) is_full: bool,
+    pub(crate) items: Vec<(Vec<u8>, Option<Item>)>,
+}
+
+/// A transaction that does in the groups what was done in a sandbox.
+#[derive(Debug, Default)]
+pub(crate) struct Effects {
+    pub(crate) watched: Vec<(Vec<u8>, u64)>,
+    pub(crate) commands: Vec<Words>,
+}
+
+pub(crate) struct Sandbox {
+    store: Store,
+    /// Stands for the index of an entry, and is greater than any.
+    index: u64,
+    /// The time of day, and when it was read.
+    clock: (u64, Instant),
+    /// Each key's version in the snapshot, and whether a command has used the key.
+    keys: BTreeMap<Vec<u8>, (u64, bool)>,
+    commands: Vec<Words>,
+    /// Deadlines are left to the end: if one passed on the way to the log, later commands would not find their key.
+    has_deadlines: bool,
+    bytes_at_first: usize,
+    effects_bytes: usize,
+    apply_time: Duration,
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+impl Sandbox {
+    pub(crate) fn new(snapshots: Vec<Snapshot>, clock_us: u64, seed: u64) -> Self {
+        let (mut store, mut keys, mut now_ms) = (Store::default(), BTreeMap::new(), clock_us / 1000);
+        for snapshot in snapshots {
+            now_ms = now_ms.max(snapshot.now_ms);
+            store.is_full |= snapshot.is_full;
+            for (key, item) in snapshot.items {
+                let version = item.as_ref().map_or(0, |item| item.version);
+                store.put(&key, item);
+                keys.insert(key, (version, false));
+            }
+        }
+        // Only the log expires keys: other readers still see one that is due.
+        store.advance(now_ms.min(store.next_deadline_ms().map_or(u64::MAX, |deadline_ms| deadline_ms - 1)));
+        store.has_exact_versions = true;
+        Self {
+            bytes_at_first: store.bytes(),
+            store,
+            index: 1 << 63 | seed >> 2,
+            clock: (clock_us, Instant::now()),
+            keys,
+            commands: Vec::new(),
+            has_deadlines: false,
+            effects_bytes: 0,
+            apply_time: Duration::ZERO,
+        }
+    }
+
+    /// Microseconds since 1970.
+    pub(crate) fn time_us(&self) -> u64 {
+        self.clock.0 + self.clock.1.elapsed().as_micros() as u64
+    }
+
+    /// A number that looks random.
+    pub(crate) fn draw(&self) -> u64 {
+        self.store.draw() ^ self.index
+    }
+
+    /// The version that a key has in the snapshot. The effects depend on it from now on.
+    pub(crate) fn watch(&mut self, key: &[u8]) -> u64 {
+        let (version, is_used) = self.keys.get_mut(key).expect("commands use only keys of the snapshot");
+        *is_used = true;
+        *version
+    }
+
+    pub(crate) fn effects_bytes(&self) -> usize {
+        self.effects_bytes
+    }
+
+    /// Whether more may be written. The error says which limit stands against it.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.effects_bytes > EFFECTS_BYTES_MAX {
+            return Err(format!("the script's writes have more than {} MiB", EFFECTS_BYTES_MAX >> 20));
+        }
+        if self.store.bytes() > self.bytes_at_first + GROWTH_BYTES_MAX {
+            return Err(format!("the script's keys grow by more than {} MiB", GROWTH_BYTES_MAX >> 20));
+        }
+        if self.apply_time > APPLY_TIME_MAX {
+            return Err(format!("the script's writes would stop the group for more than {APPLY_TIME_MAX:?}"));
+        }
+        Ok(())
+    }
+
+    /// Executes a command on keys of the snapshot.
+    pub(crate) fn execute(&mut self, command: &Command, words: &[&[u8]]) -> Answer {
+        let keys = command.keys_of(words);
+        keys.iter().for_each(|key| _ = self.watch(key));
+        self.index += 1;
+        self.store.begin(self.index);
+        if !command.writes() {
+            return command.execute(&mut self.store, &words[1..]);
+        }
+        let versions = |store: &Store| keys.iter().map(|key| store.version(key)).collect::<Vec<_>>();
+        let (before, begin) = (versions(&self.store), cpu_time());
+        let reply = command.execute(&mut self.store, &words[1..])?;
+        // One that names no key may change any.
+        if keys.is_empty() || versions(&self.store) != before {
+            self.apply_time += cpu_time().saturating_sub(begin);
+            self.record(command, words, &reply);
+        }
+        Ok(reply)
+    }
+
+    fn record(&mut self, command: &Command, words: &[&[u8]], reply: &Reply) {
+        let item = words.get(1).and_then(|key| self.store.item(key));
+        let recorded: Vec<&[u8]> = match (command.name, item) {
+            ("set", _) if words.len() == 3 => words.to_vec(),
+            ("set" | "setex" | "psetex" | "getex" | "expire" | "pexpire" | "expireat" | "pexpireat", None) => {
+                vec![b"del", words[1]]
+            }
+            ("set" | "setex" | "psetex", Some(item)) => {
+                self.has_deadlines |= item.deadline_ms.is_some();
+                vec![b"set", words[1], Vec::of(&item.value).expect("it was just set")]
+            }
+            ("getex" | "expire" | "pexpire" | "expireat" | "pexpireat", _) => {
+                self.has_deadlines = true;
+                return;
+            }
+            ("spop", _) => {
+                let popped = if let Reply::Set(members) = reply { &members[..] } else { std::slice::from_ref(reply) };
+                let members =
+                    popped.iter().filter_map(|of| if let Reply::Bytes(of) = of { Some(&of[..]) } else { None });
+                [b"srem", words[1]].into_iter().chain(members).collect()
+            }
+            _ => words.to_vec(),
+        };
+        self.effects_bytes += joined_len(&recorded);
+        self.commands.push(recorded.into_iter().map(<[u8]>::to_vec).collect());
+    }
+
+    /// The commands so far, which [`finish`](Self::finish) then leaves out.
+    pub(crate) fn take_commands(&mut self) -> Vec<Words> {
+        std::mem::take(&mut self.commands)
+    }
+
+    /// Also lets go of the values: while they are shared, a shard copies them before it changes them.
+    pub(crate) fn finish(mut self) -> Effects {
+        let mut written = BTreeSet::new();
+        let mut watched = Vec::new();
+        for (key, (version, _)) in self.keys.into_iter().filter(|(_, (_, is_used))| *is_used) {
+            if self.has_deadlines && self.store.version(&key) != version {
+                written.insert(key.clone());
+            }
+            watched.push((key, version));
+        }
+        for key in written {
+            match self.store.item(&key).map(|item| item.deadline_ms) {
+                Some(Some(ms)) => self.commands.push(vec![b"pexpireat".into(), key, ms.to_string().into_bytes()]),
+                Some(None) => self.commands.push(vec![b"persist".into(), key]),
+                None => {}
+            }
+        }
+        Effects { watched, commands: self.commands }
+    }
+}

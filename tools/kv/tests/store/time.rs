@@ -1,0 +1,169 @@
+//! Wrong clocks, and time that passes while nobody writes or a node is frozen.
+
+use std::collections::BTreeMap;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use synod::Node;
+use synod::monitoring::Value;
+use synod_kv::{Machine, Protocol};
+
+use crate::nodes::{Client, Cluster, PATIENCE, wait_until};
+
+const TWO_HOURS: i64 = 7200;
+
+fn now() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap().as_secs() as i64
+}
+
+/// Answers for a node of 3b0b169 whose clock differs from this host's by so many seconds.
+fn old_server(listener: TcpListener, offset: Arc<AtomicI64>) {
+    let serve = move |mut stream: TcpStream, offset: Arc<AtomicI64>| {
+        let mut buffer = [0; 1024];
+        while let Ok(read @ 1..) = stream.read(&mut buffer) {
+            for command in String::from_utf8_lossy(&buffer[..read]).split('*').skip(1) {
+                let time = UNIX_EPOCH.elapsed().unwrap();
+                let seconds = time.as_secs() as i64 + offset.load(Ordering::SeqCst);
+                let time = format!("*2\r\n:{seconds}\r\n:{}\r\n", time.subsec_micros());
+                let _ = stream.write_all(if command.contains("time") {
+                    time.as_bytes()
+                } else {
+                    b"-ERR unknown command\r\n"
+                });
+            }
+        }
+    };
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let offset = Arc::clone(&offset);
+            std::thread::spawn(move || serve(stream, offset));
+        }
+    });
+}
+
+fn lead(node: &Node, group: u64, all: &[&Node]) {
+    let to = node.handle().node();
+    wait_until("the transfer", || {
+        let _ = all.iter().map(|of| of.handle().transfer(group, to, Duration::from_secs(5)).wait()).count();
+        node.handle().leader(group) == Some(to)
+    });
+}
+
+/// Applies an entry from a leader whose clock is two hours ahead.
+fn jump(nodes: &[&Node], group: u64) {
+    let mut entry = Machine::entry(&[b"dbsize"], Protocol::Two);
+    entry[2..10].copy_from_slice(&((now() + TWO_HOURS) * 1000).to_le_bytes());
+    wait_until("the entry", || nodes.iter().any(|node| node.handle().execute(group, &entry).wait().is_ok()));
+}
+
+fn wait_problem(node: &Node, words: &str) {
+    wait_until(words, || node.metrics().problems().iter().any(|problem| problem.contains(words)));
+}
+
+fn gauge(node: &Node, name: &str) -> f64 {
+    let family = node.metrics().families().into_iter().find(|family| family.name == name).unwrap();
+    let Value::Gauge(value) = family.samples[0].1 else { panic!("{family:?}") };
+    value
+}
+
+fn expires(address: SocketAddr, key: &str) {
+    let mut client = Client::connect(address).unwrap();
+    wait_until("the expiry", || client.ask(&format!("set {key} 1 px 50 nx")) == "+OK");
+    wait_until("the expiry", || client.ask(&format!("exists {key}")) == ":0");
+}
+
+#[test]
+fn a_leader_goes_by_the_clocks_of_the_majority() {
+    let mut cluster = Cluster::stopped(3, 1, false);
+    let offset = Arc::new(AtomicI64::new(-TWO_HOURS));
+    for node in [2, 3] {
+        old_server(TcpListener::bind(cluster.clients[&node]).unwrap(), Arc::clone(&offset));
+    }
+    let others = [2, 3].map(|node| cluster.start_node(node));
+    cluster.run(1);
+    lead(cluster.node(1), 1, &[&others[0], &others[1]]);
+    let mut client = Client::connect(cluster.clients[&1]).unwrap();
+    // By the leader's own clock, this was an hour ago.
+    wait_until("the write", || client.ask(&format!("set a 1 exat {}", now() - 3600)) == "+OK");
+    assert!((3000..=3601).contains(&client.ask("ttl a")[1..].parse().unwrap()));
+    assert!(client.ask("time").split(' ').next().unwrap().parse::<i64>().unwrap() < now() - 7000);
+    wait_problem(cluster.node(1), "its clock is 2 h ahead of that of most nodes");
+    assert_eq!(gauge(cluster.node(1), "synod_kv_clock_ok"), 0.0);
+    assert!((gauge(cluster.node(1), "synod_kv_clock_offset_seconds") - 7200.0).abs() < 2.0);
+    expires(cluster.clients[&1], "b");
+    assert_eq!(client.ask("get a"), "1");
+    offset.store(0, Ordering::SeqCst);
+    wait_until("the expiry by the true time", || client.ask("exists a") == ":0");
+    wait_until("the all-clear", || gauge(cluster.node(1), "synod_kv_clock_ok") == 1.0);
+}
+
+#[test]
+fn a_store_whose_time_is_ahead_recovers_once_all_nodes_can_follow() {
+    let mut cluster = Cluster::stopped(3, 2, true);
+    let (third, is_old) = (cluster.start_node(3), TcpListener::bind("127.0.0.1:0").unwrap());
+    // To the others, node 3 is one of 3b0b169.
+    let address = cluster.clients.insert(3, is_old.local_addr().unwrap()).unwrap();
+    old_server(is_old, Arc::default());
+    (1..=2).for_each(|node| cluster.run(node));
+    (1..=2).for_each(|group| lead(cluster.node(group), group, &[cluster.node(1), cluster.node(2), &third]));
+    let mut client = Client::connect(cluster.clients[&1]).unwrap();
+    wait_until("the write", || client.ask("set {a}long 1 ex 100000") == "+OK");
+    (1..=2).for_each(|group| jump(&[cluster.node(1), cluster.node(2), &third], group));
+    // `a` and `b` are in different groups.
+    assert_eq!(client.ask("mset a 1 b 2"), "+OK", "transactions depend on no time of day");
+    wait_problem(cluster.node(1), "run this release, also node 3");
+    std::thread::sleep(Duration::from_millis(1200));
+    assert!(client.ask("ttl {a}long")[1..].parse::<i64>().unwrap() < 93_000, "node 3 would not follow");
+
+    third.shutdown();
+    cluster.clients.insert(3, address);
+    (1..=2).for_each(|node| cluster.stop(node));
+    (1..=3).for_each(|node| cluster.run(node));
+    wait_until("the time to be set back", || cluster.ask("ttl {a}long")[1..].parse::<i64>().unwrap() > 99_000);
+    expires(cluster.clients[&2], "{a}short");
+    assert_eq!([cluster.ask("mset a 3 b 4"), cluster.ask("mget a b")], ["+OK", "3 4"]);
+}
+
+#[test]
+fn the_time_to_live_runs_while_nobody_writes() {
+    let cluster = Cluster::alone(0);
+    assert_eq!(cluster.ask("set a 1 ex 1000"), "+OK");
+    std::thread::sleep(Duration::from_millis(100));
+    for line in ["pttl a", "eval \"return redis.call('pttl', KEYS[1])\" 1 a"] {
+        assert!(cluster.ask(line)[1..].parse::<u64>().unwrap() <= 999_910, "{line}");
+    }
+}
+
+#[test]
+fn keys_and_leases_end_while_a_transaction_waits_for_a_frozen_node() {
+    let mut cluster = Cluster::stopped(3, 2, true);
+    let (third, frozen) = (cluster.start_node(3), TcpListener::bind(cluster.clients[&3]).unwrap());
+    (1..=2).for_each(|node| cluster.run(node));
+    let all = [cluster.node(1), cluster.node(2), &third];
+    lead(all[0], 1, &all);
+    lead(&third, 2, &all);
+    let [mut stuck, mut client] = [(); 2].map(|()| Client::connect(cluster.clients[&1]).unwrap());
+    wait_until("the write", || client.ask("set b 0") == "+OK");
+    stuck.send("mset a 1 b 2\r\n");
+    // First the client's entry arrives, and then that of the leader that wants to end the transaction.
+    let mut waiting = BTreeMap::new();
+    for mut stream in frozen.incoming().flatten() {
+        let mut buffer = [0; 4096];
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        let read = stream.read(&mut buffer).unwrap();
+        if String::from_utf8_lossy(&buffer[..read]).contains("synod.execute") {
+            waiting.insert(waiting.len(), stream);
+        }
+        if waiting.len() == 2 {
+            break;
+        }
+    }
+    client.ask("lock.take {b}lock me 100");
+    expires(cluster.clients[&1], "{b}short");
+    wait_until("the lease", || client.ask("lock.place {b}lock me") == ":-1");
+    waiting[&1].set_nonblocking(true).unwrap();
+    assert_eq!(waiting[&1].peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "it has not given up first");
+}
