@@ -205,7 +205,8 @@ impl Shard {
     /// This shard's report in a heartbeat to a peer.
     pub(super) fn condition_for(&self, peer: usize) -> Condition {
         let (disk, releases) = (&self.transfers.disk, self.peers[peer].fitness.is_released());
-        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving: self.is_leaving(), releases, refusals: 0 }
+        let (leaving, refusals) = (self.is_leaving(), self.refusal_flags());
+        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving, releases, refusals }
     }
 
     fn step_transfer(&mut self, at: u32) -> Option<Result<(), TransferError>> {

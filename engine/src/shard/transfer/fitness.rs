@@ -49,7 +49,6 @@ impl Fitness {
         self.condition.map_or(0, |condition| condition.sync_us)
     }
 
-    #[allow(dead_code)]
     pub(in crate::shard) fn refusals(&self) -> u8 {
         self.condition.map_or(0, |condition| condition.refusals)
     }
