@@ -5,9 +5,9 @@
 use super::plan::{MS, S};
 use super::world::World;
 
-/// Longer than a node is distrusted after a failed transfer.
-const CALM_NS: u64 = 31 * S;
-/// The mean duration of a write on the slow disk; writes vary little, so that the log never counts as stuck.
+/// Long enough to replace half-open connections, and to clear disks that were slow.
+const CALM_NS: u64 = 6 * S;
+/// The same delay for each write on the slow disk, so that the log never counts as stuck.
 const SLOW_NS: u64 = 200 * MS;
 /// A leader with a slow disk has handed over by then, and stays a follower for as long again.
 const HAND_OVER_NS: u64 = 8 * S;
@@ -37,7 +37,15 @@ impl World {
 
     /// Runs the plan's drill.
     pub(super) fn drill(&mut self) -> Result<(), String> {
+        while self.nodes.iter().any(|node| node.process.as_ref().is_none_or(|process| process.stop.is_some())) {
+            self.run_for(S)?;
+        }
         self.run_for(CALM_NS)?;
+        if self.plan.drill == 1 && self.plan.part_bytes > 0 {
+            // A transfer waits for an entry in parts, and each part takes a write on the slow disk.
+            (self.plan.large_percent, self.plan.entry_bytes_max) =
+                (0, self.plan.entry_bytes_max.min(self.plan.part_bytes));
+        }
         self.load_on = true;
         self.plan.transfer_permille = 0;
         self.run_for(500 * MS)?;
