@@ -213,3 +213,15 @@ fn a_format_of_a_later_release_is_refused_and_nothing_is_changed() {
     assert!(matches!(look_into(path, (5, Some(2), 2), 4), Err(DirectoryError::Format(_))));
     assert_eq!(fs::read(path.join(META)).unwrap(), before);
 }
+
+#[test]
+fn both_versions_of_the_file_keep_their_bytes() {
+    let mut marked = meta();
+    marked.formats.insert("synod-kv", 2);
+    let hex = |meta: &MetaV8| {
+        let bytes = encode_meta(meta);
+        assert_eq!(decode_meta(&bytes).as_ref(), Ok(meta));
+        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+    };
+    assert_eq!(hex(&meta()) + &hex(&marked), include_str!("../../../tests/golden/meta-8-and-9.txt"));
+}
