@@ -8,8 +8,10 @@ use synod_core::Slot;
 use synod_transport::{datagram, frame, hello};
 use synod_wal::segment;
 
+use crate::api::keep::Keep;
 use crate::api::placement::{GroupLayout, Layout, Move, NodeLayout, Order, Policy, Replicas};
 use crate::checkpoint::{format, packs};
+use crate::client::log_requests::{AdminReply, AdminRequest};
 use crate::codec::wire;
 use crate::codec::wire::placement::{PlacementMessage, Profile};
 use crate::data_dir::meta;
@@ -119,4 +121,26 @@ fn placement_has_the_bytes_of_its_first_version() {
         lines(&[Layout { directories: 2, nodes: vec![node], groups: vec![group] }]),
     ];
     assert_eq!(text.join("\n"), include_str!("../tests/golden/placement-1.txt"));
+}
+
+#[test]
+fn the_steps_of_admin_commands_keep_their_bytes() {
+    let requests = lines(&[
+        AdminRequest::Create { group: 7, phase_2: 2, replicas: Some(Replicas::Copies(3)), token: 300, wait_ms: 5 },
+        AdminRequest::Keep { uid: 9, keep: Keep::Window },
+        AdminRequest::Fence { node: 4, token: 300, hold_ms: 5 },
+        AdminRequest::Forget { node: 4, token: 300 },
+        AdminRequest::Forgotten,
+    ]);
+    assert_eq!(requests, "000702010003ac0205\n010901\n0204ac0205\n0304ac02\n04\n");
+    let replies = lines(&[
+        AdminReply::Done,
+        AdminReply::Retry { reason: "a".into() },
+        AdminReply::Unknown,
+        AdminReply::Created { uid: 9, version: 6 },
+        AdminReply::Exists { is_foreign: true },
+        AdminReply::Nodes(vec![4]),
+    ]);
+    assert_eq!(replies, "00\n010161\n02\n030906\n0401\n050104\n");
+    assert_eq!(lines(&[Order::DrainBeside { directory: 2, node: 3, drained: vec![3, 4] }]), "040203020304\n");
 }

@@ -111,7 +111,7 @@ fn the_configuration_counts_more() {
     assert!(known.list().is_empty(), "there is nothing to remember");
     known.merge(&[of(1, 7011, 3), of(2, 7012, 3), of(4, 7004, 1)]);
     assert_eq!(known.list().len(), 3, "others may need them");
-    assert_eq!(known.members(&config()).collect::<Vec<_>>(), [member(4, 7004)]);
+    assert_eq!(known.members(&config()).collect::<Vec<_>>(), [config().members, vec![member(4, 7004)]].concat());
     // Node 2's address by the config is in use; the one it was introduced at is not.
     assert_eq!(known.introduce(&config(), member(5, 7012), false), Ok(of(5, 7012, 1)));
 }
