@@ -68,6 +68,7 @@ pub mod tls {
 
 pub use crate::api::reads::{CommittedEntries, ReadError};
 pub use api::batch::{Batch, Entries};
+pub use api::formats::{Format, Formats};
 pub use api::groups::{GroupError, GroupOutcome, MadeGroup, directory_group};
 pub use api::keep::Keep;
 pub use api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFactory, StateMachine};

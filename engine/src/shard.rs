@@ -51,6 +51,7 @@ pub(crate) mod clients;
 mod counterparts;
 pub(crate) mod elections;
 pub(crate) mod events;
+pub(crate) mod formats;
 pub(crate) mod frames;
 pub(crate) mod group;
 mod identity;
@@ -96,6 +97,7 @@ use clients::Clients;
 use counterparts::Nodes;
 use elections::Elections;
 use events::OnEvent;
+use formats::FormatGuard;
 use frames::{Flying, Frames, Held};
 use group::{Group, GroupKind};
 use introductions::Introduced;
@@ -229,6 +231,7 @@ pub(crate) struct Shard {
     /// Why this shard must stop.
     fatal: Option<String>,
     pub(crate) own_log: OwnLog,
+    pub(crate) formats: FormatGuard,
     seen: Arc<Seen>,
     /// When each group's idle sessions may end.
     expiry: Expiry,
@@ -311,6 +314,7 @@ impl Shard {
             random: parts.seed | 1,
             fatal: None,
             own_log,
+            formats: FormatGuard::default(),
             seen: parts.seen,
             expiry: parts.expiry,
             stopping: false,
@@ -479,6 +483,7 @@ impl Shard {
         record: &synod_core::Record<Payload>,
         received: &[u8],
     ) {
+        self.guard_record(at, record, received);
         let group = &mut self.groups[at as usize];
         let (header, mut own) = match record {
             synod_core::Record::Installed { .. } => group.summary(),
@@ -770,6 +775,7 @@ impl Shard {
                     self.cleaning.segment_filled(filled, self.writer.bytes_live());
                     self.write_summaries();
                     self.rolled = true;
+                    self.fence_segment();
                     if !self.started {
                         tracing::info!(generation, "the log is open");
                         self.started = true;

@@ -403,6 +403,7 @@ impl Shard {
                 group.checkpoints.lacks = false;
                 tracing::info!(group = group.names.id, index, "the state machine is restored from a checkpoint");
                 let group = group.names.id;
+                self.require_formats_of_state(at);
                 self.tell_event(Event::CheckpointInstalled { group, index });
                 self.feed_machine(at);
             }

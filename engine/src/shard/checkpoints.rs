@@ -349,6 +349,10 @@ impl Shard {
     }
 
     fn take_checkpoint(&mut self, at: u32) {
+        self.require_formats_of_state(at);
+        if self.formats.has_failed() {
+            return;
+        }
         let group = &mut self.groups[at as usize];
         let ready = group.machine_next == group.apply.next_index && !group.still;
         let of = &mut group.checkpoints;

@@ -23,6 +23,7 @@ use super::transfer::Transfer;
 use super::trim::Unread;
 use crate::api::answers::Answers;
 use crate::api::batch::{Batch, Entries};
+use crate::api::formats::Formats;
 use crate::api::machine::{CommittedBatch, StateMachine};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::persist::Summary;
@@ -188,6 +189,8 @@ pub(crate) struct Group {
     pub(crate) ending: bool,
     /// The machine may replace or refuse entries before they are proposed.
     pub(crate) prepares: bool,
+    /// Whether `unused_formats` has any.
+    pub(crate) has_unused_formats: bool,
     /// It is about to leave for another shard: it neither sends nor receives.
     pub(crate) still: bool,
     /// In the shard's list of groups with open batches.
@@ -225,6 +228,8 @@ pub(crate) struct Group {
     pub(crate) machine: Option<Box<dyn StateMachine>>,
     /// The index that the machine gets next.
     pub(crate) machine_next: u64,
+    /// The machine's formats that no entry has needed since the start.
+    pub(crate) unused_formats: Formats,
     /// The first slot of a large entry that is being put together for it.
     pub(crate) gathers_from: Option<Slot>,
     /// Entries that took effect and are still in the log.
@@ -328,6 +333,8 @@ impl Group {
             kind: _,
             ending: _,
             prepares: _,
+            has_unused_formats: _,
+            unused_formats: _,
             preferred: _,
             arrival: _,
             stay: _,
@@ -394,6 +401,7 @@ impl Group {
     ) -> Self {
         let machine_next = machine.as_ref().map_or(apply.next_index, |m| m.durable_index().max(restored) + 1);
         let last_recorded = replica.log().last();
+        let unused_formats = machine.as_ref().map(|machine| machine.formats()).unwrap_or_default();
         Self {
             names,
             kind: GroupKind::Configured,
@@ -401,6 +409,8 @@ impl Group {
             replica,
             apply,
             prepares: machine.as_ref().is_some_and(|machine| machine.prepares_proposals()),
+            has_unused_formats: !unused_formats.is_empty(),
+            unused_formats,
             machine,
             machine_next,
             feeding: false,

@@ -192,6 +192,9 @@ impl Shard {
                     mark(Mark::ReserveKept);
                 }
             }
+            if self.formats.has_failed() {
+                return;
+            }
             let Some(filling) = self.frames.filling.pop_front() else { return };
             // No earlier slots are waiting for votes, so nothing is lost while the thread waits for this frame.
             let alone = (is_first || self.proposals.slots <= 1) && self.frames.filling.is_empty();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use synod_core::{Configuration, Quorums, ReplicaId, Slot};
 use synod_wal::recover::{Expect, Recovery, recover};
 
+use crate::api::formats::Format;
 use crate::api::groups::{directory_group, name_of};
 use crate::api::limits::MIB;
 use crate::api::machine::MachineFactory;
@@ -21,6 +22,7 @@ use crate::data_dir::seen::Seen;
 use crate::log_store::{LogPlace, LogStore};
 use crate::random::random_u128;
 use crate::shard::Shard;
+use crate::shard::formats::FormatGuard;
 use crate::shard::memory::Memory;
 use crate::shard::recovery::Recoverer;
 use crate::start::assemble::{AssembleError, ShardPlace, assemble};
@@ -147,6 +149,18 @@ impl Opening<'_> {
         (0..first_shards).filter(here).filter_map(|first| Some((first, self.peers.genesis(first)?))).collect()
     }
 
+    /// A factory that fails instead of making a state machine that is too old for the directory.
+    fn checking_formats(&self, machines: &MachineFactory) -> MachineFactory {
+        let (machines, in_use) = (Arc::clone(machines), self.directory.snapshot().formats);
+        let path = self.directory.path().to_owned();
+        Arc::new(move |group| {
+            let machine = machines(group)?;
+            let known: Vec<Format> =
+                machine.as_ref().map_or_else(Vec::new, |machine| machine.formats().iter().collect());
+            in_use.refusal_by_machine(&path, &known).map_or(Ok(machine), |reason| Err(reason.into()))
+        })
+    }
+
     fn recover(&self, shard: usize) -> Result<(Shard, Recovery, Store), AssembleError> {
         let logs = self.directory.logs();
         let log = meta::log_dir(&logs, shard);
@@ -177,7 +191,14 @@ impl Opening<'_> {
         let files = SystemFiles::open(log.join("checkpoints")).map_err(failed)?;
         let mut store = Store::open(Box::new(files), cluster).map_err(failed)?;
         let mut segments = self.logs.segments(&self.place(shard)).map_err(failed)?;
-        let (shard_machine, recovery) = assemble(self.config, &place, &mut *segments, &mut store, self.machines)?;
+        let machines = self.machines.map(|machines| self.checking_formats(machines));
+        let (mut shard_machine, recovery) =
+            assemble(self.config, &place, &mut *segments, &mut store, machines.as_ref())?;
+        let marker = self.directory.marker();
+        shard_machine.formats =
+            FormatGuard::new(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
+        // A crash may have come between storing a peer's checkpoint and restoring it.
+        (0..shard_machine.groups.len() as u32).for_each(|group| shard_machine.require_formats_of_state(group));
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
                 "the log in {} is lost, and with it this node's votes: put its files back (is its disk mounted, and is \

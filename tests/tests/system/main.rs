@@ -6,6 +6,7 @@ mod checkers;
 mod checkpoints;
 mod cluster;
 mod events;
+mod formats;
 mod groups;
 mod growth;
 mod hostile;

@@ -4,6 +4,7 @@
 //! directories. Tests that run an earlier release need `SYNOD_RELEASED`, the directory that `.ci/released` prints.
 
 mod placed;
+mod rollback;
 mod store;
 
 use std::path::{Path, PathBuf};
