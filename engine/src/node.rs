@@ -667,6 +667,10 @@ impl Shared {
         if hello.role == Role::Client {
             return judge(hello, &identity, None).map(|()| None);
         }
+        if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {
+            let text = format!("the cluster has forgotten node {}: stop it, and delete its directory", hello.node);
+            return Err(Refusal { status: HelloStatus::UnknownNode, text });
+        }
         self.refuse_copy(hello)?;
         // The numbers of shards are judged with the pair.
         let identity = Identity { shard_count: hello.shard_count, ..identity };

@@ -49,6 +49,7 @@ use crate::state::configuration;
 use crate::state::large::Cutting;
 use crate::state::payload::CONFIGURATION;
 
+mod admin;
 mod datagrams;
 
 pub use datagrams::SimDatagram;

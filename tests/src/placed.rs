@@ -3,6 +3,7 @@
 //! A message takes one step, and so does a write: a crash can fall between any two. After each step the `judge` looks at all
 //! nodes. [`run`] draws a cluster, orders and faults from a seed; `schedules` has what takes exact timing.
 
+mod admin;
 mod capacity;
 mod judge;
 mod random;

@@ -23,9 +23,14 @@ pub(crate) struct Survey {
 impl Survey {
     /// Asks every node.
     pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
-        let nodes: Vec<_> =
+        let mut nodes: Vec<_> =
             cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
         let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
+        // The cluster file may still name a forgotten node, and that node may still run.
+        let forgotten: BTreeSet<NodeId> =
+            up.iter().flat_map(|node| client.forgotten(*node, PATIENCE).unwrap_or_default()).collect();
+        nodes.retain(|(node, _)| !forgotten.contains(node));
+        up.retain(|node| !forgotten.contains(node));
         // The node that knows most comes first.
         up.sort_by_cached_key(|node| {
             Reverse(

@@ -182,6 +182,12 @@ bugs! {
     WindowsCountNeighbours,
     /// Recovery ignores what was copied forward before a segment was deleted.
     CopiesAreForgotten,
+    /// A retry of a create takes any group of that number for its own.
+    RivalGroupsCountAsOwn,
+    /// A conditional drain is checked only against the drains that are applied.
+    DrainsInFlightAreIgnored,
+    /// A node that is about to be forgotten gets a vote.
+    FencedNodesGetVotes,
     /// A node that gets a group back is the replica that it was, and votes as it again, without its votes.
     StaysAreOneReplica,
     /// The report that a move is done counts for a later move of the group.

@@ -3,6 +3,10 @@
 use synod::placement::{Order, Replicas};
 
 use super::World;
+use super::admin::{
+    a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
+    one_of_two_creates_wins_whenever_the_leader_dies,
+};
 use crate::disk::Dice;
 use crate::schedules::{Schedule, schedules};
 use crate::shards::MS;
@@ -17,6 +21,10 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     an_old_replica_stays_until_the_new_one_is_durable shows MovesSettleEarly,
     the_successor_of_an_only_voter_leads_above_it shows EpochsGoBack,
     a_log_is_given_up_only_for_what_a_restart_finds shows AppliedCountsAsDurable,
+    one_of_two_creates_wins_whenever_the_leader_dies shows RivalGroupsCountAsOwn,
+    drains_in_one_turn_take_turns shows DrainsInFlightAreIgnored,
+    a_fenced_node_gets_no_vote shows FencedNodesGetVotes,
+    a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     a_larger_node_gets_more_new_groups,
     a_node_gets_no_more_groups_than_its_segments_hold,

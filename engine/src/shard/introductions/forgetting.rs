@@ -1,5 +1,7 @@
 //! A shard's part in forgetting a node: `docs/internals/network.md`.
 
+use synod_core::planted::{AnyBug, is_any};
+
 use crate::api::limits::INTRODUCED_MAX;
 use crate::api::outcome::NodeId;
 use crate::client::log_requests::AdminReply;
@@ -15,7 +17,7 @@ impl Shard {
 
     /// Whether a node must get no vote and no replica.
     pub(in crate::shard) fn is_fenced(&self, node: NodeId) -> bool {
-        self.introduced.fences.tokens(node, self.now_ns).next().is_some()
+        self.introduced.fences.tokens(node, self.now_ns).next().is_some() && !is_any(AnyBug::FencedNodesGetVotes)
     }
 
     /// Fences a node. That is done once everything that this shard proposed for the node earlier has its outcome.

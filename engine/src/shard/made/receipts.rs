@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 
 use synod_core::Slot;
+use synod_core::planted::{AnyBug, is_any};
 use synod_wal::record::body_crc;
 
 use crate::api::batch::Entries;
@@ -43,7 +44,10 @@ impl Receipts {
     /// The slot in which a request with this token created the group.
     pub(crate) fn find(&self, group: GroupId, token: u64) -> Option<Slot> {
         let crc = entries(Some(token)).with_parts(body_crc);
-        self.0.iter().rfind(|receipt| (receipt.group, receipt.crc) == (group, crc)).map(|receipt| receipt.slot)
+        self.0
+            .iter()
+            .rfind(|receipt| receipt.group == group && (receipt.crc == crc || is_any(AnyBug::RivalGroupsCountAsOwn)))
+            .map(|receipt| receipt.slot)
     }
 
     /// Whether it is known which request created the group in this slot.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use synod_core::Slot;
+use synod_core::planted::{AnyBug, is_any};
 
 use crate::api::groups::{DIRECTORY_NUMBERS, GroupError};
 use crate::api::limits::{DIRECTORY_BYTES_MAX, GROUP_ORDERS_MAX};
@@ -284,7 +285,8 @@ impl Shard {
         expected: &[NodeId],
     ) -> Result<Command, String> {
         let applied = nodes.iter().filter(|of| of.drained).map(|of| of.node);
-        let drained: Vec<NodeId> = applied.chain(self.placing.orders.draining(place)).collect();
+        let in_flight = self.placing.orders.draining(place).filter(|_| !is_any(AnyBug::DrainsInFlightAreIgnored));
+        let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
             // A retry finds its own mark, which was checked when it was set.
             Some(other) if !drained.contains(&node) => {

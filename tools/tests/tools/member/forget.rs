@@ -54,6 +54,7 @@ fn a_forgotten_node_is_missed_by_nobody() {
         let peers = cluster.client().peers(4, PATIENCE).ok()?;
         peers.iter().all(|peer| peer.away.is_some()).then_some(())
     });
+    cluster.wait_log(4, "the cluster has forgotten node 4");
     cluster.kill(4);
     cluster.serve(3);
     wait_for("node 3 to hear of it", || (peers(&cluster, 3) == [1, 2]).then_some(()));
@@ -70,6 +71,13 @@ fn a_forgotten_node_is_missed_by_nobody() {
             let (_, page) = wait_for("metrics", || http_get(metrics[node as usize - 1], "/metrics", "*/*"));
             assert!(page.contains("synod_peer_connected{") && !page.contains("peer=\"4\""), "{page}");
         }
+        cluster.wait_whole();
+        let status = cluster.run("status --json");
+        let json: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
+        assert_eq!(
+            (json["nodes"].as_array().unwrap().len(), json["problems"].to_string().contains("node 4")),
+            (3, false)
+        );
         cluster.append_all(9, b"entry\n").success();
         let shown = text(&cluster, "member show --group 9");
         assert!(shown.contains("voters 1, 2, 3, learners none") && shown.ends_with("node 4 is forgotten\n"), "{shown}");

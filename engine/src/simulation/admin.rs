@@ -1,0 +1,22 @@
+//! The steps of admin commands, for a simulated shard.
+
+use super::SimShard;
+use crate::api::outcome::GroupId;
+use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use crate::shard::request::ShardRequest;
+
+impl SimShard {
+    /// Takes a client's request for a group, a directory or this shard. `reply` gets the response, or the text of a refusal.
+    pub fn admin(
+        &mut self,
+        group: GroupId,
+        request: AdminRequest,
+        reply: impl FnOnce(Result<AdminReply, String>) + Send + 'static,
+    ) {
+        let reply = Box::new(move |response| match response {
+            Ok(LogReply::Admin(response)) => reply(Ok(response)),
+            other => reply(Err(format!("{other:?}"))),
+        });
+        self.shard.on_request(group, ShardRequest::Log { asked: LogRequest::Admin { group, request }, reply });
+    }
+}
