@@ -26,7 +26,7 @@ use crate::command::{Args, Error};
 use crate::number;
 
 /// Lua nests up to 200 calls of C, some with large buffers: more than a thread's default stack is sure to hold.
-const STACK_BYTES: usize = 16 << 20;
+pub(crate) const STACK_BYTES: usize = 8 << 20;
 
 /// The arguments of `EVAL`.
 #[derive(Clone, Copy)]
@@ -51,7 +51,7 @@ impl<'a, 'b> Script<'a, 'b> {
 ///
 /// # Errors
 /// If the system has no thread to spare.
-fn on_deep_stack<T: Send>(run: impl FnOnce() -> T + Send) -> std::io::Result<Option<T>> {
+pub(crate) fn on_deep_stack<T: Send>(run: impl FnOnce() -> T + Send) -> std::io::Result<Option<T>> {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("synod-kv-lua".into()).stack_size(STACK_BYTES);
         Ok(builder.spawn_scoped(scope, run)?.join().ok())

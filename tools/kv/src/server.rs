@@ -30,6 +30,7 @@ use crate::others::Others;
 use crate::receipts::Numbers;
 use crate::reply::{Protocol, Reply};
 use crate::script::runner::{self, Runner};
+use crate::script::{STACK_BYTES, on_deep_stack};
 use crate::scripts::Scripts;
 use crate::slots::{SLOTS, slot_of, slots_of};
 use crate::stream::Stream;
@@ -147,9 +148,15 @@ impl Shared {
         self.clients.load(Ordering::Relaxed)
     }
 
+    /// Each other node has a connection on which it reads this node's clock.
+    fn clock_readers(&self) -> usize {
+        self.settings.nodes.len().saturating_sub(1)
+    }
+
     /// For how many clients a group's writes linger. With half of them, the other half can work while those are served.
     pub(crate) fn writers_wanted(&self) -> usize {
-        if self.is_on_shards { self.client_count() / (2 * self.groups() as usize) } else { 0 }
+        let clients = self.client_count().saturating_sub(self.clock_readers());
+        if self.is_on_shards { clients / (2 * self.groups() as usize) } else { 0 }
     }
 
     pub(crate) fn next_transaction(&self) -> TransactionId {
@@ -207,10 +214,9 @@ impl Shared {
 
     async fn admit(self: Arc<Self>, mut stream: TcpStream, place: Place) {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        // Other nodes come for each of their clients too, and each of them reads this node's clock.
-        let readers = self.settings.nodes.len().saturating_sub(1);
+        // Other nodes come for each of their clients too.
         let nodes = if self.settings.forwards { self.settings.nodes.len() } else { 1 };
-        if place.number > self.settings.clients_max.saturating_mul(nodes).saturating_add(readers) {
+        if place.number > self.settings.clients_max.saturating_mul(nodes).saturating_add(self.clock_readers()) {
             let _ = stream.write_all(b"-ERR max number of clients reached\r\n").await;
         } else if self.is_on_shards {
             let served = self.serve_on_shard(id, stream).await;
@@ -324,7 +330,7 @@ impl Server {
         let mut builder = Builder::new_multi_thread();
         // A client that waits for another node has a thread meanwhile.
         let waiting = settings.clients_max.saturating_mul(settings.nodes.len()).clamp(1, 1 << 16);
-        builder.worker_threads(threads.max(1)).max_blocking_threads(waiting);
+        builder.worker_threads(threads.max(1)).max_blocking_threads(waiting).thread_stack_size(STACK_BYTES);
         let clock = Arc::new(Clock::new());
         let gather = Arc::new(Gather::new(handle.clone(), Arc::clone(&clock)));
         if threads > 0 {
@@ -422,7 +428,11 @@ impl Server {
         let (mut others, mut out) = (Others::default(), Vec::new());
         let chores = if commands.iter().any(runner::is_script) {
             let watched: Vec<_> = watched.iter().map(|(key, version)| (key.to_vec(), *version)).collect();
-            runner::execute_together(&self.shared, &mut others, (&commands, &watched), Protocol::Two, &mut out)
+            let run =
+                || runner::execute_together(&self.shared, &mut others, (&commands, &watched), Protocol::Two, &mut out);
+            let ran = on_deep_stack(run)
+                .map_err(|error| ExecuteError(format!("TRYAGAIN the script has no thread: {error}")))?;
+            ran.expect("panics of Lua are caught")
         } else {
             across::execute(&self.shared, &mut others, &plan, true, Protocol::Two, &mut out)
         };

@@ -20,7 +20,7 @@ use crate::server::Shared;
 
 /// The command by which nodes ask each other. The reply is the node's own clock in microseconds, and its [`FORMAT_VERSION`].
 pub(crate) const NAME: &str = "synod.clock";
-/// How often clocks are read, and how often while a node does not answer.
+/// How often clocks are read, and how often until the server has a time.
 const PERIOD: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(50);
 /// A slower response says too little about the time.
@@ -94,7 +94,7 @@ fn read_clock(shared: &Shared, node: NodeId, address: SocketAddr) {
             // It may come back with another clock, or another release.
             shared.keeper.state().readings.remove(&node);
         }
-        thread::sleep(if connection.is_some() { PERIOD } else { RETRY });
+        thread::sleep(if connection.is_some() || shared.clock.is_ready() { PERIOD } else { RETRY });
     }
 }
 

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::LazyLock;
 
 use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, Variadic, VmState};
@@ -23,7 +24,11 @@ pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
 const INSTRUCTIONS: u32 = 100;
 /// The script's name in errors.
 const NAME: &str = "@user_script";
-const RUNTIME: &str = include_str!("runtime.lua");
+/// Compiled once: that would take longer than most scripts.
+static RUNTIME: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let lua = Lua::new();
+    lua.load(include_str!("runtime.lua")).set_name("=redis").into_function().expect("it compiles").dump(false)
+});
 
 /// Whether a script must stop. Once it must, that stays so, whatever errors it catches.
 pub(super) struct Guard {
@@ -129,7 +134,7 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
             Ok((dice.draw() >> 11) as f64 / (1_u64 << 53) as f64)
         })?;
         let natives = (call, check, explain, note_line, search, replace, draw);
-        let run: Function = lua.load(RUNTIME).set_name("=redis").call(natives)?;
+        let run: Function = lua.load(&RUNTIME[..]).set_mode(ChunkMode::Binary).call(natives)?;
         let checked = Rc::clone(guard);
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
         // Global, so that coroutines have it too.

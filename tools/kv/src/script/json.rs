@@ -7,7 +7,7 @@ use mlua::{Error, Lua, LuaString, Result, Table, Value};
 use super::interpreter::{Guard, MEMORY_BYTES_MAX};
 use super::values::string;
 
-const DEPTH_MAX: usize = 1000;
+const DEPTH_MAX: usize = 200;
 /// Bytes, and the letters that stand for them after a backslash.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];

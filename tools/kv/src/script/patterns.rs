@@ -6,7 +6,8 @@ use super::interpreter::{Guard, MEMORY_BYTES_MAX};
 use super::values::string;
 
 const CAPTURES_MAX: usize = 32;
-const DEPTH_MAX: usize = 2_000;
+/// As in later versions of Lua. Without optimisation, a level takes 4 KiB of stack.
+const DEPTH_MAX: usize = 200;
 /// After how many steps the guard is asked.
 const STEPS: usize = 1 << 14;
 

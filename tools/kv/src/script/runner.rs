@@ -1,6 +1,9 @@
 //! Takes scripts from snapshot to commit, and runs them again while their keys change in between.
+//!
+//! All of this blocks, and needs a [deep stack](super::STACK_BYTES), as the threads of the server's runtime have.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -10,7 +13,7 @@ use tokio::sync::oneshot::{Receiver, channel};
 use super::lanes::{Job, LaneId, Lanes};
 use super::running::Running;
 use super::sandbox::{Effects, Sandbox, Snapshot};
-use super::{Script, interpreter, on_deep_stack};
+use super::{Script, interpreter};
 use crate::across::{self, Plan};
 use crate::command::{Answer, Command, Error, is};
 use crate::connection::{LOCKED_PAUSE, READ_PATIENCE, slices};
@@ -131,10 +134,10 @@ pub(crate) fn check_leader(shared: &Shared, slot: u16) -> Result<(), Error> {
     address.map_or(Ok(()), |address| Err(Error(format!("MOVED {slot} {address}").into())))
 }
 
-fn in_lua<T: Send>(run: impl FnOnce() -> T + Send) -> Result<T, Error> {
-    let ended =
-        on_deep_stack(run).map_err(|error| Error(format!("TRYAGAIN the script has no thread: {error}").into()))?;
-    ended.ok_or(Error::new("ERR the script has too many values at once: it has no effect"))
+/// The bindings panic beyond 8,000 references. The caller throws the sandbox away then.
+fn in_lua<T>(run: impl FnOnce() -> T) -> Result<T, Error> {
+    catch_unwind(AssertUnwindSafe(run))
+        .or(Err(Error::new("ERR the script has too many values at once: it has no effect")))
 }
 
 fn run_script(shared: &Shared, sandbox: &mut Sandbox, words: &Words) -> Answer {

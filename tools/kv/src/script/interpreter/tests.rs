@@ -64,6 +64,11 @@ fn what_crashed_or_stalled_the_interpreter_is_an_error() {
         ("local t = {} t[1] = t return cjson.encode(t)", "nesting"),
         ("return cjson.decode(('['):rep(99999))", "nested"),
         ("local s = ('x'):rep(2^20) while true do redis.call('set', KEYS[1], s) end", "the script's writes"),
+        (
+            "local function f() table.sort({1, 2}, function() pcall(cjson.decode, ('['):rep(999)) \
+          pcall(string.find, '', ('a*'):rep(9999)) f() end) end f()",
+            "stack overflow",
+        ),
         ("error({})", "unknown error"),
         ("return redis.call('get', 'other')", "only keys that EVAL has named"),
     ] {
