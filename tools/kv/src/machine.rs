@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::io::{BufReader, Read};
 
 use smallvec::SmallVec;
-use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
+use synod::{Checkpoint, CommittedBatch, Format, Formats, MachineError, StateMachine};
 
 use crate::checkpoint::{self, Frozen};
 use crate::clock::system_us;
@@ -27,6 +27,7 @@ const ENTRY_VERSION: u8 = 1;
 const SET_BACK_VERSION: u8 = 2;
 /// Entries that set the time back, and checkpoints after them.
 pub(crate) const FORMAT_VERSION: u32 = 2;
+const FORMAT: Format = Format::new("synod-kv", FORMAT_VERSION);
 /// The longest entry: a little less than the log takes.
 pub(crate) const ENTRY_BYTES_MAX: usize = 63 << 20;
 /// Version, flags and time.
@@ -528,6 +529,14 @@ impl StateMachine for Machine {
         Ok(Some(entry))
     }
 
+    fn formats(&self) -> Formats {
+        Formats::default().with(FORMAT, |entry| decode_set_back(entry).is_some())
+    }
+
+    fn formats_of_state(&self) -> Vec<Format> {
+        Vec::from_iter((self.store.latest_ms() > self.store.now_ms()).then_some(FORMAT))
+    }
+
     fn takes_checkpoints(&self) -> bool {
         true
     }
@@ -674,16 +683,18 @@ mod tests {
         assert_eq!(machine.execute(11, &Machine::at(order(Act::Ask), 5000)).unwrap(), Told::Forgotten.encode());
         let entry = Machine::set_back(20);
         assert_eq!(entry, b"\x02\0\x14\0\0\0\0\0\0\0");
-        assert_eq!(machine.before_propose(&entry).unwrap(), None);
+        assert_eq!((machine.formats_of_state(), machine.before_propose(&entry).unwrap()), (vec![], None));
         machine.execute(12, &entry).unwrap();
         let mut bytes = Vec::new();
         machine.checkpoint().unwrap().write(&mut bytes).unwrap();
         assert_eq!(bytes, include_bytes!("machine/checkpoint-5"));
         for mut machine in [restored(&mut machine), machine] {
-            assert_eq!(machine.times(), (20, 5000));
+            assert_eq!((machine.times(), machine.formats_of_state()), ((20, 5000), vec![FORMAT]));
             assert_eq!([run(&mut machine, 30, "dbsize"), run(&mut machine, 30, "pttl long")], [":1\r\n", ":8980\r\n"]);
             let late = machine.execute(31, &order(Act::Commit { others: vec![2] }));
             assert_eq!(late.unwrap(), Told::Aborted.encode());
+            run(&mut machine, 5000, "dbsize");
+            assert_eq!(machine.formats_of_state(), [], "the time has caught up");
         }
     }
 
