@@ -10,7 +10,7 @@ use synod_core::{Quorums, Slot};
 
 use crate::api::groups::directory_number;
 use crate::api::keep::Keep;
-use crate::api::limits::{BATCH_ENTRIES_MAX, SESSIONS_MAX};
+use crate::api::limits::{BATCH_ENTRIES_MAX, MIB, SESSIONS_MAX, SUMMARIES_PART, SUMMARY_BYTES};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_zone;
 use crate::api::shard_map::ShardMap;
@@ -501,6 +501,12 @@ impl Config {
         check(
             self.wal_mib_max >= self.retain_mib + 4 * self.segment_mib,
             "`wal_mib_max` must be at least `retain_mib` and four segments, or the log could never be trimmed in time",
+        )?;
+        let groups = self.groups.div_ceil(self.shards as u64);
+        let needed_mib = (groups * SUMMARY_BYTES * SUMMARIES_PART).div_ceil(MIB);
+        check(
+            self.wal_mib_max >= needed_mib,
+            &format!("{groups} `groups` per shard need a `wal_mib_max` of at least {needed_mib}, or more `shards`"),
         )?;
         check(
             (1..=BATCH_ENTRIES_MAX).contains(&self.batch_entries_max),

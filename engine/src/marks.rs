@@ -95,6 +95,8 @@ synod_core::marks!(
         ShardWindowFull,
         /// A batch waits, because it is not known yet whether the disk has room for another segment.
         ReserveKept,
+        /// A value is dropped, because the disk is full.
+        ValueLeftForReserve,
         /// A value is dropped, because memory is full of unapplied values.
         MemoryFull,
         /// Values leave memory although older ones must stay.

@@ -83,7 +83,9 @@ mod requests;
 mod rounds;
 pub(crate) mod serve;
 pub(crate) mod sessions;
+mod space;
 mod stock;
+mod summaries;
 pub(crate) mod support;
 pub(crate) mod transfer;
 mod trim;
@@ -117,7 +119,9 @@ use proposals::Proposals;
 use pulse::BEAT_NS;
 use reads::Reads;
 use sessions::Expiry;
+use space::Space;
 use stock::Stock;
+use summaries::SummaryQueue;
 use support::{Drift, Granted};
 use transfer::Transfers;
 use trim::Retention;
@@ -216,6 +220,8 @@ pub(crate) struct Shard {
     pub(crate) large: Large,
     admission: Admission,
     retention: Retention,
+    space: Space,
+    summaries: SummaryQueue,
     cleaning: Cleaning,
     pub(crate) node: u64,
     shard: (usize, usize),
@@ -301,6 +307,8 @@ impl Shard {
             large: Large::new(parts.cutting),
             admission: parts.admission,
             retention: Retention::within(parts.retain_bytes, parts.index_bytes_max),
+            space: Space::default(),
+            summaries: SummaryQueue::default(),
             cleaning: Cleaning::default(),
             node: parts.node,
             shard: parts.shard,
@@ -660,6 +668,7 @@ impl Shard {
                 Incoming::Vote(..) | Incoming::Hint(_) if !votes => {}
                 Incoming::Hint(hint) => self.act(at, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Message(message) if self.withholds_message(at, peer, &message) => {}
+                Incoming::Message(message) if !self.has_disk_for(at, &message) => {}
                 Incoming::Vote(vote, _) if self.withholds_vote(at, peer, &vote) => {}
                 Incoming::Message(message) => {
                     // With its memory full, a shard takes no more values; the sender sends them again.
@@ -773,7 +782,7 @@ impl Shard {
                 WalEvent::Rolled { generation } => {
                     let filled = self.writer.segments().rev().nth(1).map_or(0, |of| of.bytes_used);
                     self.cleaning.segment_filled(filled, self.writer.bytes_live());
-                    self.write_summaries();
+                    self.schedule_summaries();
                     self.rolled = true;
                     self.fence_segment();
                     if !self.started {
@@ -914,6 +923,7 @@ impl Shard {
         }
         self.now_ns = now_ns;
         self.send_requests();
+        self.write_summaries();
         self.start_frames();
         self.release_cache();
         self.send_points();
@@ -938,35 +948,6 @@ impl Shard {
     }
 
     // ---- the log ----
-
-    /// Appends a summary of every group's votes, after all the records that it sums up.
-    fn write_summaries(&mut self) {
-        let before = self.frames.bytes_filling();
-        for at in 0..self.groups.len() as u32 {
-            if !self.is_gone(at) {
-                self.push_summary(at);
-            }
-        }
-        // Each segment would call for the next one, and the log would never write anything else.
-        let bytes = (self.frames.bytes_filling() - before) as u64;
-        if self.writer.segments().next_back().is_some_and(|open| bytes >= open.segment_bytes) {
-            self.fail(format!(
-                "each segment begins with the state of all groups and their sessions, which no longer fits into one: set \
-                 `segment_mib` to {} or more, or use more `shards`",
-                4 * bytes.div_ceil(MIB)
-            ));
-        }
-    }
-
-    /// Appends a summary of a group's votes, and returns the id of its frame.
-    fn push_summary(&mut self, at: u32) -> u64 {
-        let group = &self.groups[at as usize];
-        let (header, body) = group.summary();
-        let state = group.anchor();
-        let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((at, state, span));
-        filling.id
-    }
 
     /// Memory taken by the slots' places and first indexes, in bytes.
     fn index_bytes(&self) -> usize {

@@ -484,6 +484,12 @@ impl SimShard {
         self.shard.on_request(group, ShardRequest::Session { ask: Ask::Open, submitted_ns, reply });
     }
 
+    /// Sets how long a group's log keeps its entries.
+    pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
+        let (submitted_ns, reply) = (self.shard.now_ns, Reply::Callback(Box::new(|_| ())));
+        self.shard.on_request(group, ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns, reply });
+    }
+
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
         let submitted_ns = self.shard.now_ns;

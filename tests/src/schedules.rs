@@ -14,6 +14,7 @@ mod idle;
 mod lane;
 mod load;
 mod slow_disks;
+mod space;
 mod stops;
 mod transfers;
 mod voters;
@@ -46,7 +47,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
     parts
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
-        .chain([slow_disks::SCHEDULES, stops::SCHEDULES])
+        .chain([slow_disks::SCHEDULES, space::SCHEDULES, stops::SCHEDULES])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
         .flatten()
 }

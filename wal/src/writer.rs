@@ -82,7 +82,7 @@ pub enum WalEvent {
         /// The highest such sequence.
         through: u64,
     },
-    /// A new segment is open: its first frames must be the owner's summaries. Also reported once after every start.
+    /// A new segment is open: the time for the owner to summarize older ones. Also reported once after every start.
     Rolled {
         /// The segment.
         generation: u64,
@@ -218,7 +218,7 @@ impl Writer {
         }
         // Ascending, so that no file is renamed to the name of one that is still to be renamed itself.
         for generation in std::mem::take(&mut self.free) {
-            self.reuse(generation, ops);
+            self.reuse(generation, self.surplus(), ops);
         }
         self.keep_spares(self.config.spare_segments, ops);
     }
@@ -241,6 +241,26 @@ impl Writer {
         let reserve = (RESERVE_FRAMES * self.frame_bytes_max() as u64).min(self.config.segment_bytes / 2);
         let left = self.segments.back().map_or(0, |open| open.segment_bytes - open.bytes_used);
         2 <= ready || ready == self.spares.len() || reserve <= left
+    }
+
+    /// Bytes that can be appended for certain before another segment must be created.
+    pub fn room_bytes(&self) -> u64 {
+        let open = match (self.state, self.segments.back()) {
+            (State::Open, Some(open)) => self.segment_capacity().saturating_sub(open.bytes_used - PAGE_BYTES as u64),
+            (State::Opening { .. }, _) => self.segment_capacity(),
+            _ => 0,
+        };
+        open + self.spares_ready() as u64 * self.segment_capacity()
+    }
+
+    /// Bytes of frames that a segment holds for certain: it ends when a frame of full size might not fit.
+    pub fn segment_capacity(&self) -> u64 {
+        self.config.segment_bytes - (self.frame_bytes_max() + PAGE_BYTES) as u64
+    }
+
+    /// How many segments fit into the configuration's `bytes_max`.
+    pub fn segments_max(&self) -> u64 {
+        self.config.bytes_max / self.config.segment_bytes
     }
 
     /// Seals `frame` and submits it; an empty one is a mark that only states what is durable. Returns (sequence,
@@ -393,6 +413,15 @@ impl Writer {
     /// # Panics
     /// If it is not the oldest live segment, or no newer one is open yet.
     pub fn release(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
+        self.release_with(generation, self.surplus(), ops);
+    }
+
+    /// Like [`release`](Self::release), for a log that shrinks for good: no files are kept beyond the spare ones.
+    pub fn shrink(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
+        self.release_with(generation, 0, ops);
+    }
+
+    fn release_with(&mut self, generation: u64, surplus: usize, ops: &mut Vec<DiskOp>) {
         let oldest = self.segments.front().expect("there is a segment");
         assert_eq!(oldest.generation, generation, "segments are released oldest first");
         // Only with an open successor: its header is durable then, so the log is never left without a segment.
@@ -404,7 +433,7 @@ impl Writer {
         }
         // A shortened file would need room again, so it is not kept for reuse.
         if segment.segment_bytes == self.config.segment_bytes && bytes_held(&segment) == segment.segment_bytes {
-            self.reuse(generation, ops);
+            self.reuse(generation, surplus, ops);
         } else {
             ops.push(DiskOp::Discard { generation });
         }
@@ -572,13 +601,13 @@ impl Writer {
         }
     }
 
-    fn reuse(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
+    fn reuse(&mut self, generation: u64, surplus: usize, ops: &mut Vec<DiskOp>) {
         // Never set aside: keeping a file while a newer one is deleted would leave a gap for recovery.
         if let Some((wanted, spare)) = self.spares.iter_mut().find(|(_, spare)| spare.state == Preparation::Failed) {
             mark(Mark::ReusedForFailed);
             *spare = Spare { recycled: true, state: Preparation::UnderWay };
             ops.push(DiskOp::Prepare { generation: *wanted, recycle: Some(generation) });
-        } else if self.spares.len() < self.config.spare_segments + self.surplus() {
+        } else if self.spares.len() < self.config.spare_segments + surplus {
             self.prepare(Some(generation), ops);
         } else {
             mark(Mark::Discarded);

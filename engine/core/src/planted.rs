@@ -232,6 +232,10 @@ bugs! {
     StopsWaitForEver,
     /// Elections time out before slow disks have made the promises durable.
     ElectionsOutrunDisks,
+    /// Each segment begins with the summaries of all groups, however large they are.
+    SummariesFillTheLog,
+    /// A follower with a full disk accepts values until nothing more can be written.
+    FollowersTakeTheReserve,
 }
 
 #[cfg(feature = "planted")]

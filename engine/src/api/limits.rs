@@ -70,6 +70,14 @@ pub const EARLIER_POSITIONS_MAX: usize = 256;
 /// The size of a group's sessions in the log: six numbers for a session with one position, and three for an earlier position,
 /// each of at most nine bytes; the count of positions takes one byte.
 pub const SESSIONS_BYTES_MAX: usize = SESSIONS_MAX * (6 * 9 + 1) + EARLIER_POSITIONS_MAX * 3 * 9;
+/// The summary of a group of three voters without sessions, rounded up.
+pub(crate) const SUMMARY_BYTES: u64 = 320;
+/// What a session usually adds to it, rounded up.
+pub(crate) const SESSION_BYTES: u64 = 12;
+/// A group gets its next summary once the log has grown by this many times the size of all summaries.
+pub(crate) const SUMMARY_SPACING: u64 = 8;
+/// The summaries of a shard's groups may take this part of `wal_mib_max`: the log must hold them several times over.
+pub(crate) const SUMMARIES_PART: u64 = 5;
 /// Groups made at run time, with a replica on every node, that a directory can have. There is one directory for each shard
 /// that the cluster began with.
 pub const GROUPS_MADE_MAX: usize = 1024;

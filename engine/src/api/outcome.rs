@@ -69,11 +69,11 @@ pub enum Overload {
     /// The shard's memory for proposals that wait for a slot, or for values that are not applied yet.
     Memory,
     /// The log has reached `wal_mib_max`, and something prevents trimming: a replica that is away, a reader's pin, a missing
-    /// checkpoint.
+    /// checkpoint. A new session is refused so, too, when the sessions of all groups take a fifth of it.
     Log,
     /// The log's index has reached twice `index_mib`.
     Index,
-    /// The disk.
+    /// The disk of this node, or those of so many voters that the others are no quorum.
     Disk,
     /// Nothing is full, but the proposal waited longer than `queue_ms_max`.
     Wait,
@@ -125,10 +125,10 @@ impl std::fmt::Display for Overload {
             Self::Memory => "the shard's memory for proposals is full",
             Self::Log => {
                 "the log has reached wal_mib_max: trim what nobody needs, bring back replicas that are away, unpin what \
-                 readers do not need, or have checkpoints taken"
+                 readers do not need, have checkpoints taken, close sessions, or raise it"
             }
             Self::Index => "the log's index has reached twice index_mib",
-            Self::Disk => "the disk is full",
+            Self::Disk => "the disk is full, here or at too many voters",
             Self::Wait => "it has waited longer than queue_ms_max",
             Self::Session => "the session has too many unsettled batches",
             Self::Machine => "the state machine prepares proposals, and is being restored",

@@ -25,7 +25,7 @@ pub(crate) fn record_header(uid: u128, chosen: Slot, record: &Record<Payload>) -
     }
 }
 
-/// A group's votes in short form, at the beginning of every segment. It replaces all older records of the group, except the
+/// A group's votes in short form. It replaces all older records of the group, except the
 /// values above `apply.slot`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Summary {

@@ -4,10 +4,12 @@
 //! Invariants: what is refused was never proposed; when a proposal of an ordered handle is refused, the handle is closed.
 
 use super::Shard;
-use super::group::OpenBatch;
+use super::group::{GroupKind, OpenBatch};
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
+use crate::state::directory::Order;
+use crate::state::sessions::command::Command;
 
 /// The longest hint for when to try again, in milliseconds.
 const RETRY_MS_MAX: u64 = 1000;
@@ -38,6 +40,12 @@ impl Admission {
     }
 }
 
+/// Whether the batch with this session and sequence is a command that may relieve a full log.
+pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
+    matches!(Order::of(session, sequence), Some(Order::End { .. } | Order::Forget { .. } | Order::Piece(_)))
+        || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
+}
+
 impl Shard {
     /// Whether this many bytes, submitted at `submitted_ns`, may wait in a group's queue.
     pub(super) fn admit(&self, at: u32, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
@@ -53,10 +61,12 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::admit`], for a command about placement: a move may be what relieves a log at its limit.
+    /// Like [`Shard::admit`], for a [command that may free space](frees_space). On a full disk only a directory has any.
     pub(super) fn admit_command(&self, at: u32) -> Result<(), Rejection> {
+        let is_directory = self.groups[at as usize].kind == GroupKind::Directory;
         match self.admit(at, 0, self.now_ns) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
+            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_directory => Ok(()),
             admitted => admitted,
         }
     }
@@ -69,7 +79,7 @@ impl Shard {
         } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || self.memory_full() {
             Some(Overload::Memory)
         } else {
-            self.lack_of_room(at)
+            self.lack_of_room(at).or_else(|| self.voters_are_full(at).then_some(Overload::Disk))
         }
     }
 
@@ -78,7 +88,7 @@ impl Shard {
         if self.writer.starved().is_some() {
             mark(Mark::DiskFull);
             Some(Overload::Disk)
-        } else if self.writer.bytes_over_limit() || self.promises_are_full(at) {
+        } else if self.writer.bytes_over_limit() || self.is_out_of_space(at) {
             mark(Mark::LogOverLimit);
             Some(Overload::Log)
         } else if self.index_bytes() > 2 * self.retention.index_bytes_max {

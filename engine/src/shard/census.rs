@@ -118,7 +118,7 @@ impl Shard {
             oldest.generation,
             oldest.sealed,
             self.writer.bytes_live(),
-            self.retention.promised,
+            self.space,
             self.cleaning
         ))
     }

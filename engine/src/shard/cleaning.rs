@@ -148,14 +148,14 @@ impl Shard {
         };
         let base = match group.last_states(may_begin).max_by_key(|of| of.slot) {
             Some(of) => (of.slot, of.next_index, of.written),
-            // The group has come from another shard, or has no summary of its beginning.
-            None => (group.gone, group.first_index(), group.written),
+            // The group has no summary of its beginning.
+            None => (group.gone, group.first_index(), group.beginning().1),
         };
         let next = base.0.next();
         let has_copies = self.index.get(uid, next.0).is_some_and(|place| place.generation > generation);
         let from = if has_copies { group.kept_to.max(base.0) } else { base.0 };
         let written_at = |slot: Slot| group.anchors.last_that(|of| of.slot <= slot).map_or(base.2, |of| of.written);
-        let bytes = written_at(to).saturating_sub(written_at(from));
+        let bytes = group.copy_bytes((from, written_at(from)), (to, written_at(to)));
         Some(Copying { at, uid, base, next, to, begun: false, bytes })
     }
 
@@ -164,19 +164,18 @@ impl Shard {
         let bytes: u64 = plan.iter().map(|of| of.bytes).sum();
         let total = self.writer.bytes_live();
         // All of this is copied once in the time that it takes to replace the whole log.
-        let stays: u64 = plan.iter().map(|of| self.groups[of.at as usize].kept_bytes()).sum();
+        let stays: u64 = plan.iter().map(|of| self.groups[of.at as usize].live_bytes(|_| false)).sum();
         let is_replaced = 4 * stays <= total && 0 <= self.cleaning.credit;
-        let is_full = total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some();
-        // What copying the whole log would free. The ends of segments do not count: there are as many afterwards.
-        let used: u64 = self.writer.segments().filter(|of| of.sealed).map(|of| of.bytes_used).sum();
-        let frees = || self.retention.promised.until_trimmed + self.windows_after_copying(window) + total / 16 <= used;
-        let room = self.writer.segments().last().map_or(0, |open| open.segment_bytes - open.bytes_used);
-        let fits = self.writer.starved().is_none() || 2 * bytes <= room;
+        let is_full =
+            total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some() || self.is_shrinking();
+        let fits = self.writer.starved().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
         // An order waits for a copy that lets its group's log begin later, however little that frees.
         let is_awaited =
             plan.iter().any(|of| of.base.0 > self.groups[of.at as usize].gone && self.has_trim_order(of.at));
-        fits && (is_little || is_awaited || (is_full || self.trim_is_ordered(oldest.generation)) && frees())
+        fits && (is_little
+            || is_awaited
+            || (is_full || self.trim_is_ordered(oldest.generation)) && self.compaction_frees(window))
     }
 
     /// Continues copying. Called on ticks.
@@ -239,6 +238,7 @@ impl Shard {
             if !of.begun {
                 of.begun = true;
                 let anchor = group.anchor_at(base.0);
+                bytes += anchor.map_or(0, |anchor| u64::from(anchor.place.bytes));
                 places.extend(anchor.map(|anchor| anchor.place));
                 items.push(Item::Base { at, uid, base, is_read: anchor.is_some() });
             }

@@ -28,7 +28,7 @@ use crate::api::machine::{CommittedBatch, StateMachine};
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
-use crate::state::anchors::Anchors;
+use crate::state::anchors::{Anchors, WRITTEN_AT_START};
 use crate::state::apply::ApplyState;
 use crate::state::indexes::Indexes;
 use crate::state::payload::Payload;
@@ -439,7 +439,7 @@ impl Group {
             gone,
             anchors: Anchors::default(),
             bases: Anchors::default(),
-            written: 0,
+            written: WRITTEN_AT_START,
             counted: last_recorded,
             kept_to: Slot::ZERO,
             old_copy: Cell::default(),

@@ -3,10 +3,8 @@
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
 use super::Shard;
-use super::group::Group;
 use super::pins::PINS_MAX;
-use crate::api::keep::Keep;
-use crate::api::limits::{GROUPS_TOLD_MAX, MIB};
+use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace};
@@ -63,17 +61,6 @@ impl Shard {
     fn logs_reply(&self, places: Vec<u32>) -> LogReply {
         let room_bytes = self.room_until_trimmed();
         LogReply::Logs { logs: places.into_iter().map(|at| self.log_info(at, room_bytes)).collect() }
-    }
-
-    /// How many more bytes the groups that keep their entries until they are trimmed may write before they are refused.
-    fn room_until_trimmed(&self) -> u64 {
-        let kept = |keep| {
-            let groups = self.groups.iter().filter(move |group| self.keep_of(group) == Some(keep));
-            groups.map(Group::kept_bytes).sum::<u64>()
-        };
-        let reserve = 4 * self.made.maker.config.segment_mib * MIB;
-        let promised = kept(Keep::UntilTrimmed) + kept(Keep::Window).min(self.retention.bytes);
-        self.writer.bytes_max().saturating_sub(reserve + promised)
     }
 
     fn log_info(&self, at: u32, room_bytes: u64) -> LogInfo {

@@ -497,6 +497,7 @@ impl Shard {
     /// A group is gone from this shard: everyone waiting for it gets an answer, and a tombstone takes its place.
     pub(super) fn retire(&mut self, at: u32, transfer: TransferError, change: MembershipError, read: &ReadError) {
         let GroupNames { id, uid, home } = self.groups[at as usize].names;
+        self.note_departure(at);
         self.forget_election(at);
         self.forget_placement(at);
         self.fail_in_flight(at);

@@ -9,6 +9,7 @@ use synod_wal::index::Place as IndexPlace;
 use synod_wal::record::body_crc;
 
 use super::Shard;
+use super::admission::frees_space;
 use super::frames::{Flying, Held};
 use super::group::{OpenBatch, Pending, Reply, Run};
 use super::prefetch::Work;
@@ -22,7 +23,6 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::state::anchors::padding;
 use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
-use crate::state::placements::Piece;
 
 /// With thousands of busy groups, followers work on one frame while the leader fills the next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
@@ -59,7 +59,7 @@ impl Shard {
         session: Option<(u64, u64)>,
         run: Run,
     ) -> Result<(), (Run, Rejection)> {
-        let is_command = session.is_some_and(|(client, sequence)| Piece::of(client, sequence).is_some());
+        let is_command = session.is_some_and(frees_space);
         let admitted =
             if is_command { self.admit_command(at) } else { self.admit(at, entries.body_bytes(), run.submitted_ns) };
         if let Err(rejection) = admitted {
@@ -186,11 +186,7 @@ impl Shard {
             }
             let is_first = self.proposals.slots == 0;
             if self.frames.filling.len() < 2 && !delays {
-                if self.writer.has_reserve() {
-                    self.close_batches();
-                } else if !self.proposals.dirty.is_empty() {
-                    mark(Mark::ReserveKept);
-                }
+                self.close_batches();
             }
             if self.formats.has_failed() {
                 return;
@@ -249,6 +245,7 @@ impl Shard {
         let dirty = std::mem::take(&mut self.proposals.dirty);
         let mut again = Vec::new();
         let mut parts = 0;
+        let has_reserve = self.writer.has_reserve();
         let slots_max = self.proposals.slots + SLOTS_PER_FRAME_MAX;
         let waits = |&(step, at): &(usize, &u32)| {
             if self.proposals.slots >= slots_max {
@@ -262,6 +259,10 @@ impl Shard {
                 group.dirty = false;
                 return false;
             };
+            if !has_reserve && group.kind.is_visible() {
+                mark(Mark::ReserveKept);
+                return true;
+            }
             let (bytes, is_large) = (batch.next_bytes(), batch.large.is_some());
             if group.transfer.as_ref().is_some_and(Transfer::holds) && !batch.has_begun() || quorum_is_leaving {
                 return true;

@@ -19,17 +19,13 @@ use crate::api::groups::name_of;
 use crate::codec::persist::{Summary, base_of, readable_runs, record_header};
 use crate::codec::wire::{RECORD_VERSION, kind, value_with};
 use crate::config::Config;
-use crate::state::anchors::{Anchor, Anchors, padding};
+use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::indexes::Indexes;
 use crate::state::kept::{Beginning, Kept, KeptValue};
 use crate::state::large::PartOf;
 use crate::state::payload::{BATCH, PART, Payload, Place};
 use crate::state::sessions::command::is_of_users;
-
-/// Where [`Anchor::written`] starts for a recovered group. Not at zero: copies at the log's end are of older values, which
-/// count as written before.
-const WRITTEN_BEFORE: u64 = 1 << 60;
 
 /// What the log says about one group.
 #[derive(Default)]
@@ -269,7 +265,7 @@ impl RecoveredGroup {
 
     /// What the log has written of its values, as [`Anchor::written`] counts.
     pub(crate) fn written(&self) -> u64 {
-        WRITTEN_BEFORE + self.written
+        WRITTEN_AT_START + self.written
     }
 
     /// The first slot that is missing although later ones are there.
@@ -284,7 +280,7 @@ impl RecoveredGroup {
         Summary {
             promised: self.promised,
             chosen: self.chosen,
-            apply: self.apply.clone(),
+            apply: self.apply.settled(),
             arrival: self.arrival,
             stay: self.stay,
             accepted: accepted.collect(),

@@ -13,7 +13,7 @@ use super::Shard;
 use super::group::{Reply, Run};
 use crate::api::batch::Entries;
 use crate::api::keep::Keep;
-use crate::api::outcome::Rejection;
+use crate::api::outcome::{Overload, Rejection};
 use crate::state::sessions::command::Command;
 
 /// What a client asks for besides appending.
@@ -89,6 +89,12 @@ impl Expiry {
 impl Shard {
     /// Opens or closes a session for a client.
     pub(crate) fn ask(&mut self, at: u32, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
+        let group = &self.groups[at as usize];
+        // At `sessions_max` a new session replaces another.
+        let adds = ask == Ask::Open && (group.apply.sessions.len() as u64) < self.expiry.sessions_max;
+        if adds && group.replica.epoch().is_some() && !self.admit_session() {
+            return Err((run, Overload::Log.rejection()));
+        }
         let command = match ask {
             Ask::Open => Command::Open { sessions_max: self.expiry.sessions_max },
             Ask::Close(session) => Command::Close { session: session ^ self.groups[at as usize].kind.session_mark() },

@@ -1,13 +1,20 @@
 //! The stock of segments that the log will need, and what a shard does while the disk has no room for them.
 
+use synod_core::planted::{AnyBug, is_any};
+use synod_core::{Body, Message};
+
 use super::Shard;
 use super::events::Event;
 use super::links::Peer;
+use crate::marks::{Mark, mark};
+use crate::state::payload::Payload;
 
 /// If the log's oldest frame is in flight this long, its shard falls silent, so that others take over.
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often a full disk is checked for room.
 const RETRY_PREPARE_NS: u64 = 1_000_000_000;
+/// How long a disk that was full keeps its reserve. A replica that catches up would use it before the next segment is refused.
+const WARY_NS: u64 = 60_000_000_000;
 /// After a restart, one segment is added to the stock this often.
 pub(super) const SPARE_EVERY_NS: u64 = 1_000_000_000;
 
@@ -22,6 +29,10 @@ pub(super) struct Stock {
     retry_ns: u64,
     /// Since when the log has been waiting for its next segment.
     closed_since_ns: Option<u64>,
+    /// Until then the disk counts as nearly full.
+    wary_until_ns: u64,
+    /// Whether any peer's disk was full at the last tick.
+    any_peer_full: bool,
 }
 
 impl Shard {
@@ -51,6 +62,7 @@ impl Shard {
     /// After a restart the stock of segments grows one by one: writing them all at once would leave the disk no time for what
     /// the node has missed, or for other shards' logs on the same disk.
     pub(super) fn stock_up(&mut self) {
+        self.stock.any_peer_full = self.peers.iter().any(|peer| peer.disk_full);
         self.stock.closed_since_ns = match self.writer.open_generation() {
             Some(_) => None,
             None => self.stock.closed_since_ns.or(Some(self.now_ns)),
@@ -69,6 +81,42 @@ impl Shard {
         self.writer.starved().is_some() && self.sharers(at).into_iter().any(|peer| has_room(&self.peers[peer]))
     }
 
+    /// Whether the disk has room for the value that a message brings; if not, the sender sends it again. A full disk's last
+    /// segment is reserved for what frees space: the directory's orders, changes of voters, summaries, and the next start.
+    pub(super) fn has_disk_for(&self, at: u32, message: &Message<Payload>) -> bool {
+        let is_wary = self.writer.starved().is_some() || self.now_ns < self.stock.wary_until_ns;
+        if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
+            return true;
+        }
+        let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
+        let group = &self.groups[at as usize];
+        let Body::Batch(batch) = &value.body else { return true };
+        if !group.kind.is_visible() || *slot <= group.replica.log().last() {
+            return true;
+        }
+        // The spare segment is opened as soon as this one is used up, so some of this one stays free too.
+        let reserve = self.writer.segment_capacity() + self.writer.frame_bytes_max() as u64 / 4;
+        let needed = self.frames.bytes_filling() as u64 + u64::from(batch.header().bytes);
+        let has_room = self.writer.room_bytes() >= reserve + needed;
+        if !has_room {
+            mark(Mark::ValueLeftForReserve);
+        }
+        has_room
+    }
+
+    /// Whether too many of a group's voters have a full disk to choose more values.
+    pub(super) fn voters_are_full(&self, at: u32) -> bool {
+        if !self.stock.any_peer_full {
+            return false;
+        }
+        let replica = &self.groups[at as usize].replica;
+        let voters = &replica.configuration().voters;
+        let of_voter =
+            |peer: &&Peer| voters.iter().any(|voter| voter.node == peer.node) && self.is_counterpart(at, peer);
+        let up = || self.peers.iter().filter(of_voter).filter(|peer| peer.is_up());
+        up().any(|peer| peer.disk_full) && 1 + up().filter(|peer| !peer.disk_full).count() < replica.quorums().phase_2
+    }
+
     /// Logs when the disk fills up, and when there is room again.
     pub(super) fn note_starved(&mut self, before: bool) {
         match self.writer.starved() {
@@ -85,6 +133,7 @@ impl Shard {
                 self.tell_event(Event::DiskFull { shard: self.shard.0 });
             }
             None if before => {
+                self.stock.wary_until_ns = self.now_ns + WARY_NS;
                 tracing::info!("there is room for the log again");
                 self.tell_event(Event::DiskHasRoom { shard: self.shard.0 });
             }

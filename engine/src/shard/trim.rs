@@ -12,7 +12,6 @@ use super::Shard;
 use super::events::Event;
 use super::group::{Group, GroupKind};
 use crate::api::keep::Keep;
-use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::state::anchors::Anchor;
@@ -21,8 +20,6 @@ use crate::state::anchors::Anchor;
 const LOG_FULL_AGAIN_NS: u64 = 60_000_000_000;
 /// How long to wait, per group, before reporting again that entries went unread.
 const UNREAD_AGAIN_NS: u64 = 3_600_000_000_000;
-/// Segments that groups with `until_trimmed` must leave free, for votes and for copies of what must stay.
-const RESERVED_SEGMENTS: u64 = 4;
 /// Index memory per slot, in bytes.
 const SLOT_BYTES: u64 = 40;
 
@@ -81,22 +78,6 @@ pub(crate) struct Unread {
 }
 
 impl Group {
-    /// Disk space that the group's values take up in the log, in bytes.
-    pub(super) fn kept_bytes(&self) -> u64 {
-        self.anchor_at(self.gone).map_or(0, |begin| self.written.saturating_sub(begin.written))
-    }
-
-    /// How much of that nobody has ordered to be trimmed.
-    fn untrimmed_bytes(&self) -> u64 {
-        let kept = self.kept_bytes();
-        if self.trimmed <= self.first_index() {
-            return kept;
-        }
-        let is_trimmed = |of: &Anchor| of.next_index <= self.trimmed;
-        let untrimmed = self.last_states(is_trimmed).map(|end| self.written.saturating_sub(end.written)).min();
-        untrimmed.map_or(kept, |untrimmed| kept.min(untrimmed))
-    }
-
     /// The last fitting state that a summary records, and the last one that stands before copies.
     pub(super) fn last_states(&self, is_right: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
         [self.anchors.last_that(&is_right), self.bases.last_that(&is_right)].into_iter().flatten()
@@ -126,18 +107,9 @@ impl Group {
 /// reaches back less far.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
-    bytes: u64,
+    pub(super) bytes: u64,
     /// As many as fit into the group's share of the index's memory.
     slots: u64,
-}
-
-/// How much the log holds because the shard's groups have promised to keep it, in bytes.
-#[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Promised {
-    /// For groups that keep their entries until somebody trims them.
-    pub(super) until_trimmed: u64,
-    /// For groups that keep a window.
-    pub(super) windows: u64,
 }
 
 /// When all groups were last asked what they need from the log.
@@ -151,21 +123,18 @@ pub(super) struct Looked {
     pub(super) anchored: u64,
 }
 
-/// How much the log may hold, and what it holds.
+/// How much the log may hold.
 #[derive(Debug)]
 pub(super) struct Retention {
     /// What it may hold as long as no group has promised more.
     pub(super) bytes: u64,
     pub(super) index_bytes_max: usize,
     pub(super) looked: Looked,
-    pub(super) promised: Promised,
-    /// Since when some group has refused proposals for lack of room.
-    full_since_ns: Option<u64>,
 }
 
 impl Retention {
     pub(super) fn within(bytes: u64, index_bytes_max: usize) -> Self {
-        Self { bytes, index_bytes_max, looked: Looked::default(), promised: Promised::default(), full_since_ns: None }
+        Self { bytes, index_bytes_max, looked: Looked::default() }
     }
 }
 
@@ -193,13 +162,18 @@ impl Shard {
         self.retention.looked = Looked { at_ns: self.now_ns, durable, anchored };
         self.release_segments();
         self.renew_summaries();
+        self.measure_space();
         self.unpin_oldest();
     }
 
+    /// Whether the log takes more of the disk than it should.
+    fn wants_disk_back(&self) -> bool {
+        self.writer.bytes_live() > self.retention.bytes || self.writer.starved().is_some() || self.is_shrinking()
+    }
+
     /// Whether the log should free space.
-    fn is_over_budget(&self) -> bool {
-        self.writer.bytes_live() > self.retention.bytes
-            || self.writer.starved().is_some()
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.wants_disk_back()
             || self.index_bytes() > self.retention.index_bytes_max
             || self.writer.oldest().is_some_and(|oldest| self.trim_is_ordered(oldest.generation))
     }
@@ -227,7 +201,7 @@ impl Shard {
                 group.bases.forget(generation);
             }
             self.index.forget(generation);
-            self.writer.release(generation, &mut self.disk_ops);
+            self.release_segment(oldest);
         }
     }
 
@@ -256,7 +230,7 @@ impl Shard {
     }
 
     /// The groups that share the log.
-    fn visible(&self) -> impl Iterator<Item = &Group> {
+    pub(super) fn visible(&self) -> impl Iterator<Item = &Group> {
         self.groups.iter().filter(|group| group.kind.is_visible())
     }
 
@@ -265,7 +239,10 @@ impl Shard {
         let groups = self.visible().count().max(1) as u64;
         // Counted as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
-        Window { bytes: self.retention.bytes / groups, slots: slots / groups }
+        // The unused ends of segments count towards the windows if the log could not hold both. The oldest segment and the open
+        // one are only partly in them.
+        let fits = self.writer.segments_max().saturating_sub(2) * self.writer.segment_capacity();
+        Window { bytes: self.retention.bytes.min(fits) / groups, slots: slots / groups }
     }
 
     /// How long a group's log keeps its entries; `None` if it need not keep them for anybody.
@@ -274,49 +251,9 @@ impl Shard {
         is_kept.then(|| group.apply.keep.unwrap_or(self.made.maker.config.keep))
     }
 
-    /// Measures how much the log holds because of promises.
-    fn measure_promises(&mut self) {
-        let mut promised = Promised::default();
-        for group in self.visible() {
-            match self.keep_of(group) {
-                Some(Keep::UntilTrimmed) => promised.until_trimmed += group.untrimmed_bytes(),
-                Some(Keep::Window) => promised.windows += group.untrimmed_bytes().min(self.retention.bytes),
-                None => {}
-            }
-        }
-        self.retention.promised = promised;
-        let is_full = (0..self.groups.len() as u32).any(|at| self.lack_of_room(at).is_some());
-        self.retention.full_since_ns = if is_full { self.retention.full_since_ns.or(Some(self.now_ns)) } else { None };
-    }
-
-    /// How much would be left of the groups that keep a window if the whole log were copied: each would begin at its last
-    /// anchor before the window. It walks through their anchors, so it is not for every look.
-    pub(super) fn windows_after_copying(&self, window: Window) -> u64 {
-        let left = |group: &Group| {
-            let begins = group.last_states(|of| !self.is_promised(group, of, window));
-            let lengths = begins.map(|begin| group.written.saturating_sub(begin.written));
-            lengths.fold(group.untrimmed_bytes().min(self.retention.bytes), u64::min)
-        };
-        self.visible().filter(|group| self.keep_of(group) == Some(Keep::Window)).map(left).sum()
-    }
-
-    /// How long some group here has been refusing proposals for lack of room.
-    pub(super) fn full_for_ns(&self) -> u64 {
-        self.retention.full_since_ns.map_or(0, |since| self.now_ns.saturating_sub(since))
-    }
-
     /// The group that takes up the most space in the log, and how many bytes.
     pub(super) fn largest(&self) -> Option<(GroupId, u64)> {
         self.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
-    }
-
-    /// Whether this group keeps everything until it is trimmed, and such groups leave no room for the others or for votes.
-    pub(super) fn promises_are_full(&self, at: u32) -> bool {
-        let reserve = RESERVED_SEGMENTS * self.made.maker.config.segment_mib * MIB;
-        let room =
-            self.writer.bytes_max().saturating_sub(reserve + self.retention.promised.windows.min(self.retention.bytes));
-        self.keep_of(&self.groups[at as usize]) == Some(Keep::UntilTrimmed)
-            && self.retention.promised.until_trimmed >= room
     }
 
     /// The last slot of a group that the oldest segment has a record of; zero if there is none. A slot that is accepted but not
@@ -434,15 +371,8 @@ impl Shard {
     /// Makes sure that a log over its budget can be trimmed: has checkpoints taken, appends again what is accepted but not
     /// chosen in the oldest segment, and has everything else that must stay copied to the log's end.
     fn unpin_oldest(&mut self) {
-        if self.is_over_budget() {
-            self.measure_promises();
-        } else {
-            // There is room for everything that was promised.
-            (self.retention.promised, self.retention.full_since_ns) = (Promised::default(), None);
-        }
-        let over = self.writer.bytes_live() > self.retention.bytes || self.writer.starved().is_some();
         let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !over && !self.trim_is_ordered(oldest.generation) {
+        if !self.wants_disk_back() && !self.trim_is_ordered(oldest.generation) {
             return;
         }
         let window = self.window();
@@ -477,27 +407,6 @@ impl Shard {
         let (group, why) = (group.names.id, keeps.text(group.checkpoints.taken, self.keep_of(group)));
         tracing::error!(group, why, "the log has wal_mib_max and cannot be trimmed: proposals are refused");
         self.tell_event(Event::LogFull { shard: self.shard.0, group, why: why.into() });
-    }
-
-    /// A log that takes no proposals never opens another segment, whose summaries would let older ones go. So the summaries are
-    /// written again into the current segment.
-    fn renew_summaries(&mut self) {
-        let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
-        if !self.is_over_budget() || self.writer.open_generation().is_none() {
-            return;
-        }
-        let (window, durable) = (self.window(), self.writer.durable_through());
-        let lacks = |at: &u32| {
-            let group = &self.groups[*at as usize];
-            let is_flying = group.anchors.last().is_some_and(|last| last.sequence > durable);
-            let helps = group.apply.settled_slot() >= self.last_in(group, oldest.generation);
-            !is_flying && helps && self.keeps(*at as usize, oldest.generation, window) == Some(Keeps::Summary)
-        };
-        let lacking: Vec<u32> = (0..self.groups.len() as u32).filter(lacks).collect();
-        for at in lacking {
-            mark(Mark::SummariesRenewed);
-            self.push_summary(at);
-        }
     }
 
     fn rewrite_unchosen(&mut self, at: u32, generation: u64) {

@@ -10,12 +10,17 @@ use synod_wal::record::RecordHeader;
 use synod_wal::recover::Recovery;
 use synod_wal::writer::{WalEvent, Writer, WriterConfig};
 
+use crate::api::limits::SUMMARY_SPACING;
+
 /// A new log, written frame by frame; each is durable before the next.
 pub(crate) struct NewLog {
     disk: Box<dyn Disk>,
     writer: Writer,
     frame: Rc<SharedFrame>,
     rolled: bool,
+    /// Bytes of the records so far, and from how many on the next summaries are due.
+    bytes: u64,
+    summaries_from: u64,
 }
 
 impl NewLog {
@@ -27,7 +32,7 @@ impl NewLog {
         let config = WriterConfig { segment_bytes, spare_segments: 1, ..WriterConfig::new(shard as u32, log) };
         let writer = Writer::new(config, &Recovery::empty());
         let frame = Self::empty_frame(&writer);
-        let mut log = Self { disk, writer, frame, rolled: false };
+        let mut log = Self { disk, writer, frame, rolled: false, bytes: 0, summaries_from: 0 };
         log.with_ops(Writer::start);
         log.settle()?;
         log.rolled = false;
@@ -72,9 +77,21 @@ impl NewLog {
         self.frame.fits(body_bytes)
     }
 
-    /// Whether a segment was opened since the last call: if so, it must begin with summaries.
-    pub(crate) fn take_rolled(&mut self) -> bool {
-        std::mem::take(&mut self.rolled)
+    /// Makes what was added durable. If that ends a segment, the next one begins with `summaries`, spaced as a shard does it.
+    pub(crate) fn flush_and_summarize(
+        &mut self,
+        summaries: impl Iterator<Item = (RecordHeader, Vec<u8>)>,
+    ) -> Result<(), String> {
+        self.flush()?;
+        if !std::mem::take(&mut self.rolled) || self.bytes < self.summaries_from {
+            return Ok(());
+        }
+        let start = self.bytes;
+        for (header, body) in summaries {
+            self.push(&header, &body)?;
+        }
+        self.summaries_from = start + SUMMARY_SPACING * (self.bytes - start);
+        Ok(())
     }
 
     /// Adds a record.
@@ -83,6 +100,7 @@ impl NewLog {
             self.flush()?;
         }
         self.frame.push(header, &[body]);
+        self.bytes += header.record_bytes() as u64;
         Ok(())
     }
 

@@ -1,12 +1,16 @@
 //! Where a group's log can begin: records with the effects of all slots up to a given one.
 //!
-//! Every segment begins with one such record per group, and a start reads a group's entries from the first of them on. A
-//! replica that lacks trimmed entries gets the state in the oldest one, and then the entries after it.
+//! A start reads a group's entries from the first such record on. A replica that lacks trimmed entries gets the state in the
+//! oldest one, and then the entries after it.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use synod_core::Slot;
 use synod_wal::ops::RecordPlace;
+
+/// Where [`Anchor::written`] starts. Not at zero: after a restart, copies at the log's end count as written before.
+pub(crate) const WRITTEN_AT_START: u64 = 1 << 60;
 
 /// A record of a group's state after a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +54,12 @@ impl Anchors {
     /// The one after exactly this slot.
     pub(crate) fn at(&self, slot: Slot) -> Option<&Anchor> {
         self.0.binary_search_by_key(&slot, |of| of.slot).ok().map(|at| &self.0[at])
+    }
+
+    /// The size of the records of those in a range of slots.
+    pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
+        let from = self.0.partition_point(|of| of.slot < slots.start);
+        self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.place.bytes)).sum()
     }
 
     /// The newest one.

@@ -1,7 +1,7 @@
 //! The apply state of a group: a function of the chosen log, and so equal on every replica.
 //!
 //! Slots go in one after another, and out comes what each one means: entries with their indexes, or nothing. The state is
-//! saved in every segment's summary, so that the log before it can be trimmed.
+//! saved in summaries, so that the log before it can be trimmed.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};

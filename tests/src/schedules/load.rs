@@ -31,14 +31,6 @@ fn the_cache_fills_only_for_readers_and_voters_that_lag() {
     assert_eq!(filled(&mut world), [true, false]);
 }
 
-fn groups_that_fill_each_segment_stop_the_node_with_the_remedy() {
-    let setup = Setup { nodes: 1, segment_bytes: 64 << 10, ..Setup::default() };
-    let mut world = Shards::new(setup).configured(|config| config.groups = 600);
-    world.nodes[0].may_end = true;
-    world.start(0);
-    assert!(world.nodes[0].ended.as_ref().is_some_and(|why| why.contains("`segment_mib` to 4")));
-}
-
 /// With a limit, proposals share slots up to it, and not one more.
 fn slots_hold_no_more_entries_than_they_may() {
     let mut world = Shards::new(Setup::default()).configured(|config| config.batch_entries_max = 7).led();
@@ -182,7 +174,6 @@ fn who_has_applied_something_else_than_most_ends() {
 
 /// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
-    groups_that_fill_each_segment_stop_the_node_with_the_remedy,
     the_cache_fills_only_for_readers_and_voters_that_lag,
     every_proposal_is_answered shows AnswersAreDropped,
     slots_hold_no_more_entries_than_they_may,

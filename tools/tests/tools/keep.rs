@@ -308,3 +308,40 @@ fn a_log_is_trimmed_in_small_steps() {
     assert!(first_index(&cluster, 1, 1) > 1);
     assert!(cluster.tail(1, 1, &["--from", "20001"]) == lines[20_000 * 1000..]);
 }
+
+#[test]
+fn a_group_that_leaves_a_full_node_frees_its_disk() {
+    let dir = temporary();
+    let Some(disk) = SmallDisk::mount_or_skip(dir.path().join("disk"), 48) else { return };
+    let mut cluster = TestCluster::start_with(4, 1, 1, |config| {
+        (config.keep, config.segment_mib) = (Keep::UntilTrimmed, 4);
+        if config.node == 1 {
+            config.dir = disk.path().join("data");
+        }
+    });
+    cluster.wait_whole();
+    cluster.run("group create --group 9 --nodes 2,3,1").success();
+    let few = input(1, 1000);
+    cluster.append_all(1, &few).success();
+    cluster.append_all(9, &numbered(0..50_000)).success();
+    cluster.wait_log(1, "no room for a further segment");
+    cluster.run("group place --group 9 --nodes 2,3,4").success();
+    wait_for("half of the disk", || (disk_bytes(disk.path()) <= 24 << 20).then_some(()));
+    cluster.kill(1);
+    cluster.serve(1);
+    cluster.wait_whole();
+    cluster.check_tails(1, &few);
+}
+
+#[test]
+fn summaries_may_be_larger_than_a_segment() {
+    let mut cluster = TestCluster::prepare(1, 16_000, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
+    let file = cluster.config_file(1);
+    let config = fs::read_to_string(&file).unwrap();
+    fs::write(&file, config.replace("wal_mib_max = 4096", "wal_mib_max = 20")).unwrap();
+    check_refused(&file, &["16000 `groups` per shard need a `wal_mib_max` of at least 25"]);
+    fs::write(&file, config).unwrap();
+    cluster.serve(1);
+    cluster.append_all(1, &numbered(0..4000)).success();
+    assert!(newest_segment(&cluster, 1) < 20, "{} segments", newest_segment(&cluster, 1));
+}

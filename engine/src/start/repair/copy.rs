@@ -1,8 +1,7 @@
 //! Writes the log of a repaired shard: what is chosen, as learned values under the groups' new uids, followed by each group's
 //! forced configuration and promise.
 //!
-//! Invariant: each segment but the first begins with a summary of every group written before it, as the log format requires,
-//! so that any prefix of segments can be trimmed.
+//! Later segments begin with a summary of every group written before them, so that earlier ones can be trimmed.
 
 use std::path::Path;
 
@@ -60,18 +59,12 @@ impl ShardWriter {
     /// Adds a record of the last group.
     pub(crate) fn push(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(), RepairError> {
         if !self.log.has_room(body.len()) {
-            self.log.flush().map_err(failed)?;
             // Summaries cover what is before this place in the log, so this record is not included.
-            while self.log.take_rolled() {
-                for group in &self.groups {
-                    let Written { uid, promised, state } = group;
-                    let (chosen, apply) = (state.slot, state.settled());
-                    let (header, body) =
-                        Summary { promised: *promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }
-                            .encode(*uid);
-                    self.log.push(&header, &body).map_err(failed)?;
-                }
-            }
+            let summary = |Written { uid, promised, state }: &Written| {
+                let (promised, chosen, apply) = (*promised, state.slot, state.settled());
+                Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
+            };
+            self.log.flush_and_summarize(self.groups.iter().map(summary)).map_err(failed)?;
         }
         self.log.push(header, body).map_err(failed)
     }

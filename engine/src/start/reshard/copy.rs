@@ -1,7 +1,7 @@
 //! Distributes the records of the old logs among the new ones.
 //!
 //! Invariant: the records of a group all go into one log, in order and unchanged. The only additions are summaries of what
-//! comes before them, at the beginning of each segment but the first, as the log format requires.
+//! comes before them, at the beginning of later segments, so that earlier ones can be trimmed.
 
 use std::collections::HashMap;
 
@@ -48,15 +48,9 @@ impl<'a> Copier<'a> {
         let Some(home) = self.home_of.get(&header.uid) else { return Ok(()) };
         let Target { log, uids } = &mut self.targets[self.shard_map.shard_of(*home)];
         if !log.has_room(body.len()) {
-            log.flush()?;
             // Summaries cover what is before this place in the log, so this record is not included.
-            while log.take_rolled() {
-                for uid in &*uids {
-                    let group = self.so_far.group(*uid).expect("it has records");
-                    let (header, body) = group.summary().encode(*uid);
-                    log.push(&header, &body)?;
-                }
-            }
+            let summary = |uid: &u128| self.so_far.group(*uid).expect("it has records").summary().encode(*uid);
+            log.flush_and_summarize(uids.iter().map(summary))?;
         }
         log.push(header, body)?;
         if self.so_far.group(header.uid).is_none() {

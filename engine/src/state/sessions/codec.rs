@@ -1,4 +1,4 @@
-//! The encoding of sessions: compact, since every segment of the log contains those of every group.
+//! The encoding of sessions: compact, since every summary of a group contains them.
 //!
 //! `[sessions u64][bytes u64]`, then the bytes, padded with zeros to whole words. A session is a run of numbers, 7 bits per
 //! byte, lowest first: its id minus the previous one; its last sequence number; the state's slot minus that of its last use;

@@ -1,0 +1,200 @@
+//! Logs and disks that are full, and logs that are mostly the state of their groups.
+
+use synod::{Config, GroupId, Keep, Outcome, Overload, ProposeError, Rejection};
+
+use super::{Schedule, schedules};
+use crate::shards::{MS, Setup, Shards, answer};
+
+const SEGMENT_BYTES: u64 = 64 << 10;
+const ENTRY: [u8; 10_000] = [7; 10_000];
+
+/// A single node whose groups all have a leader. Its log has 16 segments for each MiB.
+fn lone(configure: impl Fn(&mut Config)) -> Shards {
+    let setup = Setup { nodes: 1, segment_bytes: SEGMENT_BYTES, ..Setup::default() };
+    let mut world = Shards::new(setup).configured(configure);
+    let Config { groups, wal_mib_max, .. } = world.nodes[0].config;
+    // Or a log that writes without end would never finish its turn.
+    world.nodes[0].disk.limit_bytes((2 * wal_mib_max) << 20);
+    world.start(0);
+    world.run_until(5000, |world| (1..=groups).all(|group| world.leads_in(group, 0)));
+    world
+}
+
+fn append(world: &mut Shards, group: GroupId) -> Outcome {
+    let told = world.propose_in(group, 0, &ENTRY);
+    world.run(1);
+    world.run_until(5000, |_| told.lock().unwrap().is_some());
+    told.lock().unwrap().expect("a proposal is answered")
+}
+
+/// Appends with retries for a second, as a client does under backpressure.
+fn append_patiently(world: &mut Shards, group: GroupId) -> Outcome {
+    for _ in 0..50 {
+        match append(world, group) {
+            Ok(committed) => return Ok(committed),
+            Err(_) => world.run(20),
+        }
+    }
+    append(world, group)
+}
+
+/// Appends until the group is refused for lack of `what`, and returns how many entries it took.
+fn fill(world: &mut Shards, group: GroupId, what: Overload) -> u64 {
+    for entries in 0..2000 {
+        if let Err(error) = append_patiently(world, group) {
+            assert!(lacks(error, what), "{error}");
+            return entries;
+        }
+    }
+    panic!("group {group} is never refused");
+}
+
+fn lacks(error: ProposeError, room: Overload) -> bool {
+    matches!(error, ProposeError::Rejected(Rejection::Overloaded { what, .. }) if what == room)
+}
+
+fn check_stops_writing(world: &mut Shards) {
+    world.run(3000);
+    let written = world.nodes[0].written;
+    world.run(3000);
+    assert_eq!(world.nodes[0].written - written, 0, "bytes written without a client");
+}
+
+fn create(world: &mut Shards, group: GroupId) {
+    world.run(500);
+    let told = world.change_groups(0, group, true, 5000);
+    world.run_until(5000, |world| told.lock().unwrap().is_some() && world.leads_in(group, 0));
+    assert!(world.leads_in(group, 0));
+}
+
+fn summaries_larger_than_a_segment_take_a_bounded_share() {
+    // The first log is the smallest that the config allows for so many groups.
+    for (wal_mib_max, times_max) in [(1, 4), (8, 2)] {
+        let mut world = lone(|config| (config.groups, config.retain_mib, config.wal_mib_max) = (600, 0, wal_mib_max));
+        for _ in 0..2 {
+            check_stops_writing(&mut world);
+            let before = world.nodes[0].written;
+            (0..400).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
+            let written = world.nodes[0].written - before;
+            assert!(written < times_max * 400 * ENTRY.len() as u64, "{written} bytes for 400 entries");
+            world.kill(0);
+            world.start(0);
+        }
+    }
+}
+
+fn sessions_are_refused_before_they_fill_the_log() {
+    let mut world = lone(|config| (config.groups, config.retain_mib, config.wal_mib_max) = (40, 0, 1));
+    let open_in_all = |world: &mut Shards| {
+        let told = Vec::from_iter((1..=40).map(|group| {
+            let (told, tell) = answer();
+            world.shard(0).open_session(group, tell);
+            told
+        }));
+        world.run_until(5000, |_| told.iter().all(|told| told.lock().unwrap().is_some()));
+        told.iter().filter(|told| matches!(*told.lock().unwrap(), Some(Ok(_)))).count()
+    };
+    let (mut sessions, mut refused_ms) = (0, 0);
+    while refused_ms < 1000 && sessions < 20_000 {
+        let opened = open_in_all(&mut world);
+        sessions += opened;
+        refused_ms = if opened == 0 { refused_ms + 20 } else { 0 };
+        world.run(if opened == 0 { 20 } else { 0 });
+    }
+    assert!((15_000..20_000).contains(&sessions), "{sessions} sessions of 12 bytes in a fifth of a MiB");
+    (0..200).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
+    check_stops_writing(&mut world);
+    assert_eq!(open_in_all(&mut world), 0);
+}
+
+fn a_log_that_cannot_shrink_is_not_copied_again_and_again() {
+    let mut world = lone(|config| (config.retain_mib, config.wal_mib_max) = (0, 2));
+    append(&mut world, 1).unwrap();
+    world.shard(0).pin(1, "slow", Some((1, 3_600_000 * MS))).unwrap();
+    fill(&mut world, 1, Overload::Log);
+    check_stops_writing(&mut world);
+    world.shard(0).pin(1, "slow", None).unwrap();
+    append_patiently(&mut world, 1).unwrap();
+}
+
+fn a_full_group_leaves_room_for_a_window() {
+    // One that is created at run time has entries before its first summary.
+    for full in [2, 9] {
+        let mut world = lone(|config| {
+            (config.groups, config.keep, config.retain_mib, config.wal_mib_max) = (2, Keep::UntilTrimmed, 1, 4);
+        });
+        create(&mut world, 9);
+        world.shard(0).keep_log(1, Keep::Window);
+        let entries = fill(&mut world, full, Overload::Log);
+        assert!(entries > 50, "{entries}");
+        (0..600).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
+        let kept = world.shard(0).info(full).unwrap();
+        assert_eq!((kept.first_index, kept.next_index), (1, entries + 1));
+        check_stops_writing(&mut world);
+    }
+}
+
+fn a_window_as_large_as_the_log_allows_moves_on() {
+    let mut world = lone(|config| (config.retain_mib, config.wal_mib_max) = (3, 4));
+    (0..600).for_each(|_| assert_eq!(append_patiently(&mut world, 1).err(), None));
+    let kept = world.info(0);
+    assert!(kept.next_index - kept.first_index > 100, "{kept:?}");
+}
+
+/// Three nodes that keep all entries, with group 9. These nodes have a disk of 32 segments.
+fn with_small_disks(small: &[usize]) -> Shards {
+    let world = Shards::new(Setup { segment_bytes: SEGMENT_BYTES, ..Setup::default() });
+    let mut world = world.configured(|config| config.keep = Keep::UntilTrimmed).led();
+    small.iter().for_each(|at| world.nodes[*at].disk.limit_bytes(32 * SEGMENT_BYTES));
+    create(&mut world, 9);
+    world
+}
+
+fn drop_group_9(world: &mut Shards) {
+    let dropped = world.change_groups(0, 9, false, 5000);
+    world.run(6000);
+    assert!(matches!(*dropped.lock().unwrap(), Some(Ok(_))), "{dropped:?}");
+}
+
+fn a_full_follower_keeps_room_to_drop_a_group_and_to_start() {
+    let mut world = with_small_disks(&[2]);
+    for entry in 0..300 {
+        append(&mut world, if entry % 30 == 0 { 1 } else { 9 }).unwrap();
+    }
+    world.kill(2);
+    world.start(2);
+    drop_group_9(&mut world);
+    world.agree(&[0, 1, 2]);
+    assert_eq!(world.info(2).first_index, 1);
+    for at in 0..3 {
+        let bytes = world.nodes[at].disk.bytes();
+        assert!(bytes <= 16 * SEGMENT_BYTES, "node {} has {bytes} bytes for 10 entries", at + 1);
+    }
+}
+
+fn a_leader_refuses_what_full_voters_cannot_choose() {
+    for small in [&[1, 2][..], &[0, 1, 2]] {
+        let mut world = with_small_disks(small);
+        let is_refused = |_: &u32| {
+            // Time for a heartbeat: these segments hold only three entries.
+            world.run(60);
+            append(&mut world, 9).is_err_and(|error| lacks(error, Overload::Disk))
+        };
+        assert!((0..200).find(is_refused).is_some());
+        drop_group_9(&mut world);
+        let leader = (0..3).find(|at| world.leads(*at)).expect("group 1 has a leader");
+        let told = world.propose(leader);
+        world.run(100);
+        assert!(matches!(*told.lock().unwrap(), Some(Ok(_))), "{told:?}");
+    }
+}
+
+pub(super) const SCHEDULES: &[Schedule] = schedules![
+    summaries_larger_than_a_segment_take_a_bounded_share shows SummariesFillTheLog,
+    sessions_are_refused_before_they_fill_the_log,
+    a_log_that_cannot_shrink_is_not_copied_again_and_again,
+    a_full_group_leaves_room_for_a_window,
+    a_window_as_large_as_the_log_allows_moves_on,
+    a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
+    a_leader_refuses_what_full_voters_cannot_choose,
+];
