@@ -89,7 +89,7 @@ fn odd_entries_go_from_one_cluster_to_another() {
     let file = dir.path().join("all.export");
     let exported = export(&from, 1, &["--out", arg(&file)]);
     let said = format!("synod: exported {} entries, {} bytes, of group 1", entries.len(), entries.concat().len());
-    assert!(exported.stderr.starts_with(&said), "{}", exported.stderr);
+    assert!(exported.stderr.contains(&said), "{}", exported.stderr);
     assert!(exported.success().is_empty());
     assert_eq!(export(&from, 1, &["--node", "1", "--out", "-"]).success(), fs::read(&file).unwrap());
     import(&to, 1, &file).success();

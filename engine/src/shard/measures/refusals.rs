@@ -14,7 +14,6 @@ pub(super) struct Refusals(Cell<(u8, u64)>);
 
 impl Shard {
     /// For a heartbeat: the kinds of groups that this shard leads and has no room for.
-    #[allow(dead_code)]
     pub(in crate::shard) fn refusal_flags(&self) -> u8 {
         if self.full_for_ns() == 0 {
             return 0;
