@@ -53,10 +53,11 @@ impl World {
                 return self.step_stop(node);
             }
             // With a clock that jumps, the other shards have had no turn since.
-            Some(Stop::Leaving { since_ns, .. }) if self.plan.clock_ns + self.plan.pause_ns == 0 => {
-                if now_ns > since_ns + LEAVE_NS + 2 * self.plan.tick_ns {
-                    return Err(format!("node {} does not end its handover", node + 1));
-                }
+            Some(Stop::Leaving { since_ns, .. })
+                if self.plan.clock_ns + self.plan.pause_ns == 0
+                    && now_ns > since_ns + LEAVE_NS + 2 * self.plan.tick_ns =>
+            {
+                return Err(format!("node {} does not end its handover", node + 1));
             }
             Some(Stop::Redirecting { until_ns }) if now_ns >= *until_ns => {
                 process.stop = Some(Stop::Stopping { until_ns: now_ns + STOP_NS });
@@ -64,11 +65,11 @@ impl World {
                     self.with_shard(node, shard, SimShard::stop);
                 }
             }
-            Some(Stop::Stopping { until_ns }) => {
-                if now_ns >= *until_ns || process.shards.iter_mut().all(SimShard::may_end) {
-                    process.stop = None;
-                    return self.end_stop(node);
-                }
+            Some(Stop::Stopping { until_ns })
+                if now_ns >= *until_ns || process.shards.iter_mut().all(SimShard::may_end) =>
+            {
+                process.stop = None;
+                return self.end_stop(node);
             }
             _ => {}
         }
