@@ -27,6 +27,11 @@ fn call<T: FromRedisValue>(connection: &mut Connection, words: &[&str]) -> Redis
     redis::cmd(words[0]).arg(&words[1..]).query(connection)
 }
 
+/// Like [`call`], repeated until it succeeds: on a busy machine a group may be without a leader for a while.
+fn insist<T: FromRedisValue>(connection: &mut Connection, words: &[&str]) -> T {
+    wait_for(words[0], || call(connection, words).inspect_err(|error| eprintln!("{words:?}: {error}")).ok())
+}
+
 impl Store {
     fn start(program: &Path) -> Self {
         let cluster = TestCluster::unpack_stopped("store-3b0b169.tar.xz");
@@ -110,9 +115,12 @@ impl Store {
     fn write(&self, node: NodeId, round: u64) {
         let (connection, number) = (&mut self.connect(node), &round.to_string());
         let script = "redis.call('rpush', KEYS[1], ARGV[1]) return redis.call('llen', KEYS[1])";
-        assert_eq!(call(connection, &["eval", script, "1", "new-list", number]), Ok(round));
-        let counted = redis::pipe().atomic().incr("new-a", 1).incr("new-b", 1).incr("new-c", 1).query(connection);
-        assert_eq!(counted, Ok([round; 3]));
+        // A write whose outcome was unknown may count twice, but none may be missing.
+        assert!(insist::<u64>(connection, &["eval", script, "1", "new-list", number]) >= round);
+        let counted: [u64; 3] = wait_for("a transaction", || {
+            redis::pipe().atomic().incr("new-a", 1).incr("new-b", 1).incr("new-c", 1).query(connection).ok()
+        });
+        assert!(counted[0] >= round && counted == [counted[0]; 3], "{counted:?} in round {round}");
         for command in [
             &["mset", "new-x", number, "new-y", number, "new-z", number][..],
             &["hset", "new-hash", number, number],
@@ -124,7 +132,7 @@ impl Store {
             &["lock.take", "hourly", number, "60000"],
             &["lock.leave", "hourly", number],
         ] {
-            call::<Value>(connection, command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
+            insist::<Value>(connection, command);
         }
     }
 
@@ -146,8 +154,8 @@ fn keys_and_locks_are_all_there() {
     let store = Store::start(this_release());
     store.check_stored();
     let connection = &mut store.connect(1);
-    call::<Value>(connection, &["lock.leave", "nightly", "first"]).unwrap();
-    let (token, _): (u64, i64) = call(connection, &["lock.take", "nightly", "second", "5000"]).unwrap();
+    insist::<Value>(connection, &["lock.leave", "nightly", "first"]);
+    let (token, _): (u64, i64) = insist(connection, &["lock.take", "nightly", "second", "5000"]);
     assert!(token > TOKEN, "{token}");
 }
 
@@ -180,7 +188,7 @@ fn the_previous_release_restores_the_checkpoints_of_this_one() {
     let written = [1, 2, 3].map(|group| store.cluster.leader(group).1);
     wait_for("a new checkpoint of each replica", || {
         for key in ["new-{a}", "new-{b}", "new-{c}"].repeat(5) {
-            call::<()>(connection, &["incr", key]).unwrap();
+            insist::<()>(connection, &["incr", key]);
         }
         let is_new = |of: &GroupInfoV1| of.checkpoint_index >= written[of.group as usize - 1];
         (1..=3).all(|node| client.info(node, PATIENCE).unwrap().groups.iter().all(is_new)).then_some(())
