@@ -454,7 +454,8 @@ fn log_of(cluster: &TestCluster, group: GroupId) -> LogInfo {
 
 #[test]
 fn an_import_keeps_all_that_it_brings_or_fails_before_it_begins() {
-    let (from, to, dir) = (TestCluster::start(1, 1, 1), small_window(2), temporary());
+    let (from, dir) = (TestCluster::start(1, 1, 1), temporary());
+    let to = TestCluster::start_with(1, 2, 1, |config| (config.segment_mib, config.retain_mib) = (4, 4));
     let (lines, file) = (numbered(14_000), dir.path().join("all.export"));
     from.append_all(1, &lines).success();
     export(&from, 1, &["--out", arg(&file)]).success();

@@ -196,9 +196,13 @@ fn no_node_can_be_stopped_while_two_followers_do_not_hear_each_other() {
 fn fill(cluster: &TestCluster, node: NodeId) {
     let (mut client, entry) = (cluster.client(), Entries::one(&[7; 500_000]).unwrap());
     wait_for("a full log", || {
+        // Near the limit, a refusal may last only until the node next measures its log.
+        if let Some((_, seconds)) = client.log(node, 1, PATIENCE).ok()??.refuses {
+            return (seconds > 0).then_some(());
+        }
         let (leader, _) = client.leader(1).ok()?;
         client.call(leader, &Request::Append { group: 1, session: None, entries: entry.clone() }, PATIENCE).ok()?;
-        client.log(node, 1, PATIENCE).ok()??.refuses
+        None
     });
 }
 
