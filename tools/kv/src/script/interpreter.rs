@@ -216,9 +216,10 @@ fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     fn bits(number: f64) -> i32 {
         number.round_ties_even() as i64 as i32
     }
+    type Unary = fn(i32) -> i32;
     type Binary = fn(i32, i32) -> i32;
     let library = lua.create_table()?;
-    let unary: [(&str, fn(i32) -> i32); 3] = [("tobit", |of| of), ("bnot", |of| !of), ("bswap", i32::swap_bytes)];
+    let unary: [(&str, Unary); 3] = [("tobit", |of| of), ("bnot", |of| !of), ("bswap", i32::swap_bytes)];
     for (name, run) in unary {
         library.set(name, lua.create_function(move |_, number: f64| Ok(run(bits(number))))?)?;
     }

@@ -47,7 +47,7 @@ fn old_server(listener: TcpListener, offset: Arc<AtomicI64>) {
 fn lead(node: &Node, group: u64, all: &[&Node]) {
     let to = node.handle().node();
     wait_until("the transfer", || {
-        let _ = all.iter().map(|of| of.handle().transfer(group, to, Duration::from_secs(5)).wait()).count();
+        all.iter().for_each(|of| _ = of.handle().transfer(group, to, Duration::from_secs(5)).wait());
         node.handle().leader(group) == Some(to)
     });
 }
