@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,6 +25,12 @@ struct Args {
     /// How many seeds to run.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
+    /// Run seeds for this long instead.
+    #[arg(long, conflicts_with_all = ["seeds", "seed", "plan", "require_marks"])]
+    seconds: Option<u64>,
+    /// Append the plan of each failing seed to this file, in the form of `tests/seeds.txt`.
+    #[arg(long, value_name = "FILE")]
+    failures: Option<PathBuf>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
@@ -58,6 +65,20 @@ struct Args {
 }
 
 impl Args {
+    /// Whether a seed is beyond those that were asked for.
+    fn is_done(&self, seed: u64, began: Instant) -> bool {
+        self.seconds.map_or(seed >= self.from + self.seeds, |seconds| began.elapsed().as_secs() >= seconds)
+    }
+
+    /// Records a failure at once, so that an interrupted run loses none.
+    fn record(&self, lines: &str) {
+        let Some(path) = &self.failures else { return };
+        let file = std::fs::File::options().create(true).append(true).open(path);
+        if let Err(error) = file.and_then(|mut file| file.write_all(format!("{lines}\n").as_bytes())) {
+            eprintln!("{}: {error}\n{lines}", path.display());
+        }
+    }
+
     fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         for fault in &self.without {
@@ -118,11 +139,15 @@ fn main() -> ExitCode {
 fn placement(args: &Args) -> ExitCode {
     tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().init();
     let (mut sum, mut status) = (placed::Counts::new(), ExitCode::SUCCESS);
-    for seed in args.seed.map_or(args.from..args.from + args.seeds, |seed| seed..seed + 1) {
+    let began = Instant::now();
+    let is_wanted = |seed: &u64| args.seed.map_or(!args.is_done(*seed, began), |only| *seed == only);
+    for seed in (args.seed.unwrap_or(args.from)..).take_while(is_wanted) {
+        *sum.entry("seeds").or_default() += 1;
         match std::panic::catch_unwind(|| placed::run(seed)) {
             Ok(counts) => counts.into_iter().for_each(|(what, count)| *sum.entry(what).or_default() += count),
             Err(_) => {
                 println!("it fails: sim --placement --seed {seed}");
+                args.record(&format!("# sim --placement --seed {seed}"));
                 status = ExitCode::FAILURE;
             }
         }
@@ -161,11 +186,11 @@ fn many(args: &Args) -> ExitCode {
     }
     let (next, over, sum) = (AtomicU64::new(args.from), AtomicBool::new(false), Mutex::new(Sum::default()));
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(|| work(args, &next, &sum))).collect();
+        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(|| work(args, &next, &sum, began))).collect();
         scope.spawn(|| {
             while !over.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(500));
-                progress(&sum.lock().expect("no holder panics"), args.seeds, began);
+                progress(&sum.lock().expect("no holder panics"), args, began);
             }
         });
         workers.into_iter().for_each(|worker| worker.join().expect("a worker catches panics"));
@@ -176,10 +201,10 @@ fn many(args: &Args) -> ExitCode {
     if again.is_empty() { told } else { ExitCode::FAILURE }
 }
 
-fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>) {
+fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>, began: Instant) {
     loop {
         let seed = next.fetch_add(1, Ordering::Relaxed);
-        if seed >= args.from + args.seeds {
+        if args.is_done(seed, began) {
             let goes_on = args.require_marks && seed < args.from + args.seeds.saturating_mul(MARKS_WITHIN);
             if !goes_on || marks().iter().all(|(_, hits)| *hits > 0) {
                 return;
@@ -193,16 +218,20 @@ fn work(args: &Args, next: &AtomicU64, sum: &Mutex<Sum>) {
         {
             result = Err("it does not happen again event by event: something but the seed decides".into());
         }
+        if let Err(failure) = &result {
+            args.record(&format!("# {}\n{plan}", failure.replace('\n', " ")));
+        }
         sum.lock().expect("no holder panics").add(seed, result);
     }
 }
 
-fn progress(sum: &Sum, seeds: u64, began: Instant) {
+fn progress(sum: &Sum, args: &Args, began: Instant) {
     if !std::io::stderr().is_terminal() {
         return;
     }
+    let goal = args.seconds.map_or(format!("of {} seeds", args.seeds), |_| "seeds".into());
     eprint!(
-        "\r{} of {seeds} seeds, {:.0} a second, {:.2} simulated hours, {} failures ",
+        "\r{} {goal}, {:.0} a second, {:.2} simulated hours, {} failures ",
         sum.seeds,
         sum.seeds as f64 / began.elapsed().as_secs_f64(),
         sum.simulated_ns as f64 / (3600 * S) as f64,
