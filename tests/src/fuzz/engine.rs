@@ -262,7 +262,8 @@ fn messages(body: &[u8]) -> bool {
 
 fn acks(body: &[u8]) -> bool {
     if let Some(again) = settles(body, recode_heartbeat) {
-        assert_eq!(again, body);
+        // The second number is the condition, whose unknown bits are ignored: other releases set them.
+        assert_eq!((&again[..8], &again[16..]), (&body[..8], &body[16..]));
         return true;
     }
     let Some(again) = settles(body, recode_acks) else { return false };
