@@ -18,7 +18,7 @@ Nothing is changed, and the node may be running. Besides what the node's file sa
   era          how often the number of shards was changed
   log          each shard's log: its id and its place
   moved        groups that were moved between shards
-  uses         formats that earlier releases cannot read; without this line the node can be rolled back";
+  uses         formats that earlier releases cannot read, if any";
 
 /// Show which node a directory belongs to
 #[derive(clap::Args)]

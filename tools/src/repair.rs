@@ -51,7 +51,7 @@ DIR/repairs.jsonl records the repair, and the repaired node logs a warning at ev
 LOGS SET ASIDE BY A ROLLBACK
 Release bb8ef8d takes the logs of release 3b0b169 for damaged (\"the file was cut short\"), renames them to \
 shard-N.damaged-ID, and starts empty. Nothing is lost yet, and no new cluster is needed. Stop the nodes, and on each:
-     synod repair --config node-2.toml                 # says which logs can come back
+     synod repair --config node-2.toml               # lists those logs
      synod repair --config node-2.toml --bring-back
 Then start them with this release. Do not bring back a log for which the node gave any other reason.";
 
