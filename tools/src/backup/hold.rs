@@ -77,8 +77,9 @@ impl Hold {
     /// Why the log was trimmed in spite of the hold.
     pub(crate) fn why_lost(&self) -> String {
         let failures = self.shared.failures.lock().expect("no holder panics");
+        // A node can give a hold up and trim between two renewals, so that none is refused.
         if failures.is_empty() {
-            return "the export was paused, or the nodes needed the room: try again".into();
+            return "the export was paused, or a log or disk was nearly full: try again, or raise `wal_mib_max`".into();
         }
         format!("the export could not hold it: {}", failures.values().cloned().collect::<Vec<_>>().join("; "))
     }
