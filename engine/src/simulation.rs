@@ -384,6 +384,11 @@ impl SimShard {
         self.shard.on_disk(done).map_err(|error| error.to_string())
     }
 
+    /// The free space on the disk, in bytes.
+    pub fn on_free_space(&mut self, bytes: u64) {
+        self.shard.on_free_space(bytes);
+    }
+
     /// A connection to the same shard of a node with as many is up.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
         let ShardOf { shard, shards } = self.shard.own_shard();

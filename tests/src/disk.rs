@@ -253,6 +253,11 @@ impl SimDisk {
         self.bytes_max = bytes_max;
     }
 
+    /// How many more bytes the limit allows.
+    pub fn free_bytes(&self) -> u64 {
+        self.bytes_max.saturating_sub(self.bytes())
+    }
+
     /// The total size of all files.
     pub fn bytes(&self) -> u64 {
         self.directory.bytes()

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use crate::disk::{CrashChoice, Dice, OpId, SimDisk};
+use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::files::SimFiles;
 use crate::sim::machine::{Held, Kind, Machine};
 use synod::client::protocol::GroupInfoV1;
@@ -14,7 +14,7 @@ use synod::{
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
 };
 use synod_transport::frame::{Decoder, Frame};
-use synod_wal::ops::DiskOp;
+use synod_wal::ops::{DiskDone, DiskOp};
 use synod_wal::record::Records;
 
 mod datagrams;
@@ -82,6 +82,8 @@ pub struct Node {
     pub stalled: bool,
     /// How long each operation of the disk takes, in milliseconds.
     pub sync_ms: u64,
+    /// How much longer the preparation of a segment takes.
+    pub prepare_ms: u64,
     /// When the operations in progress end.
     disk_due_ns: BTreeMap<OpId, u64>,
     files: SimFiles,
@@ -127,6 +129,7 @@ impl Node {
             disk: SimDisk::new(setup.segment_bytes),
             stalled: false,
             sync_ms: 0,
+            prepare_ms: 0,
             disk_due_ns: BTreeMap::new(),
             files: SimFiles::default(),
             config,
@@ -490,14 +493,20 @@ impl Shards {
         if !node.stalled {
             loop {
                 let ready = node.disk.pending().into_iter().filter(|op| op.ready);
-                let due = |op: &OpId| *node.disk_due_ns.entry(*op).or_insert(now_ns + node.sync_ms * MS) <= now_ns;
-                let Some(&op) = ready.map(|op| op.id).filter(due).collect::<Vec<_>>().first() else { break };
+                let is_due = |op: &Pending| {
+                    let ms = node.sync_ms + if matches!(op.kind, OpKind::Prepare { .. }) { node.prepare_ms } else { 0 };
+                    *node.disk_due_ns.entry(op.id).or_insert(now_ns + ms * MS) <= now_ns
+                };
+                let Some(&op) = ready.filter(is_due).map(|op| op.id).collect::<Vec<_>>().first() else { break };
                 node.disk_due_ns.remove(&op);
                 dones.extend(node.disk.finish(op, crate::disk::Outcome::Done));
             }
         }
         // A write that ends later than it began gets a turn of its own.
-        let asked = asked || node.sync_ms > 0 && !dones.is_empty();
+        let asked = asked || node.sync_ms + node.prepare_ms > 0 && !dones.is_empty();
+        if dones.iter().any(|done| matches!(done, DiskDone::Prepared { .. })) {
+            shard.on_free_space(node.disk.free_bytes());
+        }
         dones.into_iter().for_each(|done| shard.on_disk(done).unwrap());
         for done in store.carry_out(store_ops) {
             shard.on_store(done);

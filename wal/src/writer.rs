@@ -258,6 +258,11 @@ impl Writer {
         self.config.segment_bytes - (self.frame_bytes_max() + PAGE_BYTES) as u64
     }
 
+    /// The size of a new segment's file, in bytes.
+    pub fn segment_bytes(&self) -> u64 {
+        self.config.segment_bytes
+    }
+
     /// How many segments fit into the configuration's `bytes_max`.
     pub fn segments_max(&self) -> u64 {
         self.config.bytes_max / self.config.segment_bytes

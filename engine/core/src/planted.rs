@@ -236,6 +236,8 @@ bugs! {
     SummariesFillTheLog,
     /// A follower with a full disk accepts values until nothing more can be written.
     FollowersTakeTheReserve,
+    /// A follower keeps a reserve only once the disk has refused a segment.
+    FreeSpaceIsIgnored,
 }
 
 #[cfg(feature = "planted")]

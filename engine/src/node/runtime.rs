@@ -23,7 +23,7 @@ use synod_transport::net::glommio::Connection;
 use synod_transport::net::reactor::{Event, Reactor};
 use synod_transport::tls::{Access, Proof, Tls};
 use synod_wal::disk::{Disk, UringDisk};
-use synod_wal::ops::DiskOp;
+use synod_wal::ops::{DiskDone, DiskOp};
 
 use crate::api::groups::{GroupChange, GroupOutcome};
 use crate::api::outcome::{NodeId, Outcome};
@@ -101,6 +101,16 @@ pub(crate) struct Setup {
     pub(crate) pins: Arc<Pins>,
     /// Receives a message once the shard's log is open, or the reason why it cannot be.
     pub(crate) ready: mpsc::Sender<Result<(), String>>,
+}
+
+/// Passes a completion of the disk to the shard; after a new segment, also the space that is left.
+fn on_disk(shard: &mut Shard, done: DiskDone) -> Result<(), String> {
+    if matches!(done, DiskDone::Prepared { .. })
+        && let Ok(disk) = rustix::fs::statvfs(&shard.made.maker.config.dir)
+    {
+        shard.on_free_space(disk.f_bavail.saturating_mul(disk.f_frsize));
+    }
+    shard.on_disk(done).map_err(|error| error.to_string())
 }
 
 /// Keeps this thread on a core. glommio would first ask for the machine's topology, which is often not available in
@@ -424,7 +434,7 @@ impl Driver {
             }
             shard.now_ns = now_ns();
             for done in done.drain(..) {
-                shard.on_disk(done).map_err(|error| error.to_string())?;
+                on_disk(&mut shard, done)?;
             }
         }
         shard.checkpoints.ops.drain(..).for_each(|op| self.helper.submit(op));
@@ -522,9 +532,9 @@ impl Driver {
         loop {
             poll_fn(|context| event.poll(context)).await;
             self.disk().poll(&mut done);
-            let failed = self.event(|shard| done.drain(..).find_map(|done| shard.on_disk(done).err()));
+            let failed = self.event(|shard| done.drain(..).find_map(|done| on_disk(shard, done).err()));
             if let Some(error) = failed {
-                return self.finish(Err(error.to_string()));
+                return self.finish(Err(error));
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::state::payload::Payload;
 const WAL_STUCK_NS: u64 = 500_000_000;
 /// How often a full disk is checked for room.
 const RETRY_PREPARE_NS: u64 = 1_000_000_000;
-/// How long a disk that was full keeps its reserve. A replica that catches up would use it before the next segment is refused.
+/// How long a disk that was full keeps its reserve, whatever its free space: that does not show a quota.
 const WARY_NS: u64 = 60_000_000_000;
 /// After a restart, one segment is added to the stock this often.
 pub(super) const SPARE_EVERY_NS: u64 = 1_000_000_000;
@@ -31,6 +31,8 @@ pub(super) struct Stock {
     closed_since_ns: Option<u64>,
     /// Until then the disk counts as nearly full.
     wary_until_ns: u64,
+    /// Whether the frames that memory can hold might not fit on the disk.
+    is_low_on_space: bool,
     /// Whether any peer's disk was full at the last tick.
     any_peer_full: bool,
 }
@@ -42,6 +44,14 @@ impl Shard {
         (self.stock.wanted, self.stock.asked) = (wanted, asked);
         self.writer.start(&mut self.disk_ops);
         self.writer.prepare_ahead(asked, &mut self.disk_ops);
+    }
+
+    /// The free space on the disk, measured after a segment was prepared. A follower can fill its spare segments in less time than
+    /// the disk takes to refuse the next one, so it must keep its reserve before that refusal.
+    pub(crate) fn on_free_space(&mut self, bytes: u64) {
+        let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
+        let of_all_shards = segments * self.writer.segment_bytes() * self.shard.1 as u64;
+        self.stock.is_low_on_space = bytes < of_all_shards && !is_any(AnyBug::FreeSpaceIsIgnored);
     }
 
     /// Looks for room if the disk was full.
@@ -84,7 +94,8 @@ impl Shard {
     /// Whether the disk has room for the value that a message brings; if not, the sender sends it again. A full disk's last
     /// segment is reserved for what frees space: the directory's orders, changes of voters, summaries, and the next start.
     pub(super) fn has_disk_for(&self, at: u32, message: &Message<Payload>) -> bool {
-        let is_wary = self.writer.starved().is_some() || self.now_ns < self.stock.wary_until_ns;
+        // Otherwise values queue for the next segment, which costs less than to have them sent again.
+        let is_wary = self.stock.is_low_on_space || self.now_ns < self.stock.wary_until_ns;
         if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
             return true;
         }
@@ -121,7 +132,7 @@ impl Shard {
     pub(super) fn note_starved(&mut self, before: bool) {
         match self.writer.starved() {
             Some(cause) if !before => {
-                self.stock.retry_ns = self.now_ns + RETRY_PREPARE_NS;
+                (self.stock.retry_ns, self.stock.wary_until_ns) = (self.now_ns + RETRY_PREPARE_NS, u64::MAX);
                 let (largest, bytes) = self.largest().unwrap_or_default();
                 tracing::error!(
                     %cause,

@@ -172,6 +172,18 @@ fn a_full_follower_keeps_room_to_drop_a_group_and_to_start() {
     }
 }
 
+fn a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment() {
+    let mut world = with_small_disks(&[2]);
+    world.nodes[2].prepare_ms = 30;
+    for _ in 0..300 {
+        append(&mut world, 9).unwrap();
+    }
+    world.run(3000);
+    drop_group_9(&mut world);
+    let bytes = world.nodes[2].disk.bytes();
+    assert!(bytes <= 16 * SEGMENT_BYTES, "node 3 has {bytes} bytes for no entries");
+}
+
 fn a_leader_refuses_what_full_voters_cannot_choose() {
     for small in [&[1, 2][..], &[0, 1, 2]] {
         let mut world = with_small_disks(small);
@@ -196,5 +208,6 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_full_group_leaves_room_for_a_window,
     a_window_as_large_as_the_log_allows_moves_on,
     a_full_follower_keeps_room_to_drop_a_group_and_to_start shows FollowersTakeTheReserve,
+    a_follower_keeps_its_reserve_while_the_disk_is_slow_to_refuse_a_segment shows FreeSpaceIsIgnored,
     a_leader_refuses_what_full_voters_cannot_choose,
 ];
