@@ -664,7 +664,9 @@ impl Shard {
             let member = self.address(at, peer);
             match incoming {
                 _ if !self.is_counterpart(at, &self.peers[peer]) => {}
-                Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {}
+                Incoming::Message(message) if !votes && !matches!(message, Message::LearnRequest { .. }) => {
+                    self.defer_announcement(header.uid, peer, message);
+                }
                 Incoming::Vote(..) | Incoming::Hint(_) if !votes => {}
                 Incoming::Hint(hint) => self.act(at, &[], |r, out| r.receive_hint(member, hint, out)),
                 Incoming::Message(message) if self.withholds_message(at, peer, &message) => {}
@@ -731,6 +733,7 @@ impl Shard {
         }
         self.stock_up();
         self.find_silent_peers();
+        self.take_announcements();
         self.fire_timers();
         self.send_heartbeats();
         if self.now_ns >= self.beat_due_ns {

@@ -118,6 +118,11 @@ pub fn member(node: u64) -> Member {
     Member { node, address: ([127, 0, 0, 1], 1000 + node as u16).into() }
 }
 
+/// The replica that a node is until its directory is replaced.
+fn first_replica(config: &Config, node: u64) -> u128 {
+    synod_core::ReplicaId(node.into()).of_kind(config.witnesses.contains(&node)).0
+}
+
 impl Node {
     /// A node that has never run, with these members in its configuration.
     fn new(setup: &Setup, node: u64, members: Vec<Member>) -> Self {
@@ -210,7 +215,10 @@ impl Shards {
 
     /// Changes the configurations, before the nodes are started.
     pub fn configured(mut self, configure: impl Fn(&mut Config)) -> Self {
-        self.nodes.iter_mut().for_each(|node| configure(&mut node.config));
+        for node in &mut self.nodes {
+            configure(&mut node.config);
+            node.replica = first_replica(&node.config, node.config.node);
+        }
         self
     }
 
@@ -267,12 +275,12 @@ impl Shards {
         let founders = setup.nodes as u64;
         let node = &mut self.nodes[at];
         node.boot += 1;
-        let founds = node.replica == at as u128 + 1 && at < setup.nodes;
+        let founds = node.replica == first_replica(&node.config, at as u64 + 1) && at < setup.nodes;
         let place = SimPlace {
             shard: 0,
             replica: node.replica,
             founders: founds
-                .then(|| (0, (1..=founders).map(|node| (node, u128::from(node))).collect()))
+                .then(|| (0, (1..=founders).map(|of| (of, first_replica(&node.config, of))).collect()))
                 .into_iter()
                 .collect(),
             moves: SimMoves::new(&node.config),

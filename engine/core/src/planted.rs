@@ -238,6 +238,8 @@ bugs! {
     FollowersTakeTheReserve,
     /// A follower keeps a reserve only once the disk has refused a segment.
     FreeSpaceIsIgnored,
+    /// A witness drops the announcements that come before it may vote.
+    WitnessesMissTheirLeader,
 }
 
 #[cfg(feature = "planted")]

@@ -1,8 +1,12 @@
 //! Whether this shard's own log can be trusted: a peer may know of votes that it has lost.
 
-use synod_core::planted::{Bug, is};
+use std::collections::BTreeMap;
+
+use synod_core::Message;
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Shard;
+use crate::state::payload::Payload;
 
 /// After a start no vote leaves for this long, unless all peers were met before then.
 pub(super) const VOTE_WAIT_NS: u64 = 1_000_000_000;
@@ -20,11 +24,13 @@ pub(crate) struct OwnLog {
     pub(super) votes_from_ns: Option<u64>,
     /// When the last frame was started, and whether it was a mark.
     pub(super) quiet_since: (u64, bool),
+    /// The last announcement of each group that came before votes could leave, by uid, with its connection.
+    deferred: BTreeMap<u128, (u64, Message<Payload>)>,
 }
 
 impl OwnLog {
     pub(super) fn ending_at(recovered_end: u64) -> Self {
-        Self { suspect: false, recovered_end, votes_from_ns: None, quiet_since: (0, true) }
+        Self { suspect: false, recovered_end, votes_from_ns: None, quiet_since: (0, true), deferred: BTreeMap::new() }
     }
 }
 
@@ -37,6 +43,29 @@ impl Shard {
             self.own_log.votes_from_ns = None;
         }
         self.own_log.votes_from_ns.is_none()
+    }
+
+    /// A message came before votes could leave. An idle group's leader announces itself once per connection: another voter would
+    /// find the leader by campaigning, but a witness never does that.
+    pub(super) fn defer_announcement(&mut self, uid: u128, peer: usize, message: Message<Payload>) {
+        let is_needed = self.is_witness() && !is_any(AnyBug::WitnessesMissTheirLeader);
+        if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, self.peers[peer].connection) {
+            self.own_log.deferred.insert(uid, (connection, message));
+        }
+    }
+
+    /// Passes the deferred announcements on, once votes may leave.
+    pub(super) fn take_announcements(&mut self) {
+        if self.own_log.deferred.is_empty() || !self.may_vote() {
+            return;
+        }
+        for (uid, (connection, message)) in std::mem::take(&mut self.own_log.deferred) {
+            let peer = self.peers.iter().position(|peer| peer.connection == Some(connection));
+            if let Some((at, peer)) = self.find_uid(uid, None).zip(peer) {
+                let member = self.address(at, peer);
+                self.act(at, &[], |r, out| r.receive(member, message, out));
+            }
+        }
     }
 
     pub(super) fn wait_before_voting(&mut self) {

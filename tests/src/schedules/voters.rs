@@ -117,10 +117,22 @@ fn a_node_that_stops_writes_what_it_has_learned() {
     assert!(world.info(2).next_index >= 6, "{:?}", world.info(2));
 }
 
+/// Node 2 is down, so the witness may not vote yet when the leader announces itself.
+fn a_restarted_witness_knows_the_leader_of_an_idle_group() {
+    let mut world = Shards::new(Setup::default()).configured(|config| config.witnesses = vec![3]).led();
+    world.run(2000);
+    world.kill(1);
+    world.kill(2);
+    world.start(2);
+    world.run(2000);
+    assert_eq!(world.info(2).leader, 1);
+}
+
 /// All of them.
 pub(super) const SCHEDULES: &[Schedule] = schedules! {
     a_node_that_stops_writes_what_it_has_learned shows StopsWriteNothing,
     a_change_of_voters_waits_for_what_was_proposed_before_it shows ConfigurationOvertakes,
     one_who_knows_older_voters_is_promised_nothing shows OldConfigurationsVote,
     a_change_of_voters_that_is_lost_with_its_leader_is_answered,
+    a_restarted_witness_knows_the_leader_of_an_idle_group shows WitnessesMissTheirLeader,
 };

@@ -151,8 +151,7 @@ fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId
     if health.voters_available < health.voters {
         return Err(Obstacle::Unheard { node, group, available: health.voters_available, voters: health.voters });
     }
-    // A witness never campaigns, so after a restart it may not hear of an idle group's leader. It votes all the same.
-    if info.leader == 0 && !info.witness {
+    if info.leader == 0 {
         return Err(Obstacle::KnowsNoLeader(node, group));
     }
     Ok(())

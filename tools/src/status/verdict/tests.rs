@@ -67,8 +67,6 @@ fn every_voter_of_every_group_and_directory_must_be_able_to_take_over() {
     for group in [2, DIRECTORY] {
         assert_eq!(after(|look| all(look, group, |info| info.epoch = 0)), Err(NoLeader(group)));
         assert_eq!(after(|look| replica(look, 3, group).leader = 0), Err(KnowsNoLeader(3, group)));
-        let witness = |info: &mut GroupInfoV1| (info.leader, info.witness) = (0, true);
-        assert_eq!(after(|look| witness(replica(look, 3, group))), Ok(Vec::new()));
         assert_eq!(after(|look| health(look, 3, group).stopping = true), Err(Stopping(3)));
         assert_eq!(after(|look| health(look, 3, group).catching_up = true), Err(CatchingUp(3, group)));
         assert_eq!(after(|look| replica(look, 2, group).applied_slot = 15), Err(Lags { node: 2, group, slots: 2 }));
