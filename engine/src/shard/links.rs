@@ -62,6 +62,8 @@ pub(crate) struct Peer {
     pub(crate) stays: FxHashMap<u128, u64>,
     /// What it said on its last connection, if its release can place groups.
     pub(crate) profile: Option<Profile>,
+    /// When it was asked for that.
+    pub(crate) greeted_ns: u64,
     /// Whether this shard has a use for a connection, and whether the peer has.
     pub(crate) needed: bool,
     pub(crate) needs: bool,
@@ -140,6 +142,7 @@ impl Peer {
             names: Names::all(0),
             stays: FxHashMap::default(),
             profile: None,
+            greeted_ns: 0,
             needed: true,
             needs: true,
             needed_ns: 0,

@@ -153,7 +153,7 @@ impl Shard {
     /// The first things to send over a new connection.
     pub(super) fn greet(&mut self, peer: usize) {
         let now_us = self.now_us();
-        self.peers[peer].profile = None;
+        (self.peers[peer].profile, self.peers[peer].greeted_ns) = (None, self.now_ns);
         self.peers[peer].stays.clear();
         self.peers[peer].push_control(append_greeting, now_us);
         let stays = self.groups.iter().filter(|group| group.stay > 0).map(|group| (group.names.uid, group.stay));

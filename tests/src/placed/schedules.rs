@@ -2,11 +2,11 @@
 
 use synod::placement::{Order, Replicas};
 
-use super::World;
 use super::admin::{
     a_fenced_node_gets_no_vote, a_forgotten_node_stays_so_after_power_cuts, drains_in_one_turn_take_turns,
     one_of_two_creates_wins_whenever_the_leader_dies,
 };
+use super::{DIRECTORIES, World};
 use crate::disk::Dice;
 use crate::schedules::{Schedule, schedules};
 use crate::shards::MS;
@@ -26,6 +26,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_fenced_node_gets_no_vote shows FencedNodesGetVotes,
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
+    a_node_that_has_just_connected_is_not_taken_for_an_older_release,
     a_larger_node_gets_more_new_groups,
     a_node_gets_no_more_groups_than_its_segments_hold,
     what_cannot_be_placed_is_refused_with_what_can,
@@ -177,6 +178,15 @@ fn a_move_survives_a_power_cut_at_any_step() {
         }
         commit(&mut world);
     }
+}
+
+fn a_node_that_has_just_connected_is_not_taken_for_an_older_release() {
+    let mut world = World::new(3, 1, false, |_| {});
+    world.wait("a leader of the directory", |world| world.leader(DIRECTORIES).is_some());
+    let follower = (world.leader(DIRECTORIES).unwrap() + 1) % 3;
+    world.shards.kill(follower);
+    world.shards.start(follower);
+    world.order(Order::Create { group: GROUP, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
 }
 
 fn a_larger_node_gets_more_new_groups() {

@@ -14,6 +14,7 @@ use crate::api::placement::{Move, NodeLayout, Order, PlacementError, PlacementOu
 use crate::api::shard_map::ShardMap;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::Shard;
+use crate::shard::links::Peer;
 use crate::shard::request::Callback;
 use crate::state::directory::{self, GroupDirectory};
 use crate::state::placements::{Command, Stage};
@@ -22,6 +23,8 @@ use crate::state::placements::{Command, Stage};
 const MOVES_BYTES_MAX: usize = 176 << 10;
 /// How long an order that came from a group's leader keeps others for that group out.
 const HEARD_NS: u64 = 5_000_000_000;
+/// A peer that does not answer the greeting within this time runs a release that ignores it.
+const GREETING_NS: u64 = 1_000_000_000;
 
 /// A command that is proposed.
 struct Pending {
@@ -170,6 +173,13 @@ impl Shard {
 
     fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(u32, Command), PlacementError> {
         let place = self.leading(order.key())?;
+        let is_awaited =
+            |peer: &Peer| peer.is_up() && peer.profile.is_none() && self.now_ns < peer.greeted_ns + GREETING_NS;
+        if self.groups[place as usize].apply.directory.placements().is_none()
+            && self.counterparts(place).any(is_awaited)
+        {
+            return Err(Overload::Wait.rejection().into());
+        }
         self.take_census(place);
         let mut nodes = self.node_layouts(place);
         self.mark_crowded(place, &mut nodes);
