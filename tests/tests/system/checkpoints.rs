@@ -160,10 +160,15 @@ fn what_a_reader_has_pinned_outlives_a_restart_under_load() {
     let mut c = Summing::start();
     c.write(10);
     c.cluster.node(1).pin(1, "a reader", 5, Duration::from_secs(600)).expect("it is there");
-    c.write(100);
-    c.stop_node(1);
-    c.start_node(1);
-    c.write(200);
+    // The pin keeps only this node's log. If the node lagged until the others had trimmed theirs, it would need a checkpoint.
+    for round in 0..30 {
+        if round == 10 {
+            c.stop_node(1);
+            c.start_node(1);
+        }
+        c.write(10);
+        c.converge(&[1]);
+    }
     let handle = c.cluster.node(1);
     let info = handle.info(1).expect("the group is there");
     assert!(info.first_index <= 5 && info.pins == 1 && info.pinned_index == 5, "{info:?}");
