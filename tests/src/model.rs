@@ -18,6 +18,10 @@ mod state;
 mod turn;
 mod voter;
 
+mod search;
+
+pub use search::{Found, Search};
+
 use stateright::{Model, Property};
 
 use memo::Memo;

@@ -1,0 +1,59 @@
+//! Runs the checker. Its generic code is instantiated here, where the gate optimises it, and not in a test program.
+
+use std::collections::BTreeMap;
+
+use stateright::{Checker, Expectation, HasDiscoveries, Model};
+
+use super::{Check, Scope};
+
+/// How the states of a scope are searched, and what ends that early.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Search {
+    /// Breadth first, until a property fails.
+    Wide,
+    /// Depth first, until a property fails.
+    Deep,
+    /// Breadth first, until each situation that the check is about has occurred.
+    ForSituations,
+}
+
+/// What a search has seen.
+#[derive(Debug)]
+pub struct Found {
+    /// How many distinct states.
+    pub states: usize,
+    /// The length of the longest schedule.
+    pub depth: usize,
+    /// The properties that do not hold, each with a schedule that shows it.
+    pub violations: BTreeMap<&'static str, String>,
+    /// The situations that have not occurred.
+    pub missing: Vec<&'static str>,
+}
+
+impl Search {
+    /// Visits about so many states, counting a state again for each way to it; with 0, all.
+    pub fn run(self, scope: Scope, states: usize) -> Found {
+        let named = |expectation: Expectation| {
+            let properties = Check::new(scope.clone()).properties().into_iter();
+            properties.filter(move |property| property.expectation == expectation).map(|property| property.name)
+        };
+        let end = match self {
+            Self::Wide | Self::Deep => HasDiscoveries::AnyFailures,
+            Self::ForSituations => HasDiscoveries::AllOf(named(Expectation::Sometimes).collect()),
+        };
+        let check = Check::new(scope.clone()).checker().threads(2).target_state_count(states).finish_when(end);
+        let (states, depth, mut paths) = match self {
+            Self::Deep => results(check.spawn_dfs()),
+            Self::Wide | Self::ForSituations => results(check.spawn_bfs()),
+        };
+        let violations = named(Expectation::Always).filter_map(|name| paths.remove_entry(name)).collect();
+        let missing = named(Expectation::Sometimes).filter(|name| !paths.contains_key(name)).collect();
+        Found { states, depth, violations, missing }
+    }
+}
+
+fn results(checker: impl Checker<Check>) -> (usize, usize, BTreeMap<&'static str, String>) {
+    let checker = checker.join();
+    let paths = checker.discoveries().into_iter().map(|(name, path)| (name, path.to_string()));
+    (checker.unique_state_count(), checker.max_depth(), paths.collect())
+}
