@@ -13,3 +13,4 @@ pub mod placement;
 pub(crate) mod reads;
 pub(crate) mod router;
 pub(crate) mod shard_map;
+pub(crate) mod submit;

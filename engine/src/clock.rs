@@ -17,6 +17,11 @@ pub fn now_ns() -> u64 {
     boot_time_ns() - start + 1
 }
 
+/// A monotonic time in nanoseconds that costs almost nothing to read, and advances only every few milliseconds.
+pub(crate) fn coarse_ns() -> u64 {
+    nanoseconds(ClockId::MonotonicCoarse)
+}
+
 fn boot_time_ns() -> u64 {
     nanoseconds(ClockId::Boottime)
 }

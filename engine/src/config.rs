@@ -26,6 +26,9 @@ pub use cluster_file::ClusterConfig;
 pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
 
+/// A leader must not count as lost while its support, and so its leases, may last.
+pub(crate) const LEADER_TIMEOUT_MS_MIN: u64 = 600;
+const LEADER_TIMEOUT_MS_MAX: u64 = 60_000;
 /// An hour: the longest that `queue_ms_max` may let a proposal wait.
 const QUEUE_MS_MAX: u64 = 3_600_000;
 /// The most shards that a node can have.
@@ -240,6 +243,10 @@ pub struct Config {
     /// How long a proposal may wait for its slot, in milliseconds, before it is refused as overloaded.
     #[serde(default = "defaults::queue_ms_max")]
     pub queue_ms_max: u64,
+    /// Milliseconds without a heartbeat after which a node counts as lost, and its groups elect other leaders. The timeouts of
+    /// elections grow with it. Nodes may differ in it.
+    #[serde(default = "defaults::leader_timeout_ms", skip_serializing_if = "defaults::is_leader_timeout_ms")]
+    pub leader_timeout_ms: u64,
     /// Client sessions kept per group, at most 1024. When one more is opened, the least recently used one ends.
     #[serde(default = "defaults::sessions_max")]
     pub sessions_max: usize,
@@ -348,6 +355,13 @@ mod defaults {
     pub(super) fn batch_entries_max() -> usize {
         crate::api::limits::BATCH_ENTRIES_MAX
     }
+    pub(super) fn leader_timeout_ms() -> u64 {
+        super::LEADER_TIMEOUT_MS_MIN
+    }
+    /// Earlier releases refuse a file with this key.
+    pub(super) fn is_leader_timeout_ms(ms: &u64) -> bool {
+        *ms == leader_timeout_ms()
+    }
     pub(super) fn queue_ms_max() -> u64 {
         2000
     }
@@ -431,6 +445,7 @@ impl Config {
             index_mib: defaults::index_mib(),
             batch_entries_max: defaults::batch_entries_max(),
             queue_ms_max: defaults::queue_ms_max(),
+            leader_timeout_ms: defaults::leader_timeout_ms(),
             sessions_max: defaults::sessions_max(),
             session_idle_seconds: defaults::session_idle_seconds(),
             clock_drift_percent: defaults::clock_drift_percent(),
@@ -531,6 +546,10 @@ impl Config {
         self.zone.as_deref().map_or(Ok(()), check_zone).map_err(ConfigError::Invalid)?;
         check(self.balance_seconds <= 86_400, "`balance_seconds` must be at most 86400, a day; 0: never")?;
         check(self.spin_us <= 100_000, "`spin_us` must be at most 100000, a tenth of a second")?;
+        check(
+            (LEADER_TIMEOUT_MS_MIN..=LEADER_TIMEOUT_MS_MAX).contains(&self.leader_timeout_ms),
+            "`leader_timeout_ms` must be between 600 and 60000",
+        )?;
         check(self.spare_segments <= 1024, "`spare_segments` must be at most 1024")?;
         if let Some(tls) = &self.tls {
             tls.principals()?;

@@ -18,6 +18,7 @@ use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
 use crate::checkpoint::format::{Decoder, Encoder, Head};
 use crate::checkpoint::packs;
 use crate::codec::persist::{Summary, record_header};
+use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers};
 use crate::codec::wire::{
     Ack, Heartbeat, Incoming, append_applied, append_message, append_named, append_state, append_vote,
 };
@@ -66,6 +67,32 @@ pub fn recode_acks(body: &[u8]) -> Option<Vec<u8>> {
 /// The body of a heartbeat or its answer.
 pub fn recode_heartbeat(body: &[u8]) -> Option<Vec<u8>> {
     Heartbeat::decode(body).ok().map(|heartbeat| heartbeat.encode().to_vec())
+}
+
+/// The body of a peer's frame about submitted entries.
+pub fn recode_forwarding(body: &[u8]) -> Option<Vec<u8>> {
+    let (mut out, (group, message, tail)) = (Vec::new(), ForwardMessage::decode(body).ok()?);
+    message.append(group, &tail, &mut out);
+    Some(out)
+}
+
+/// Valid messages about submitted entries.
+pub fn forwarding_specimens() -> Vec<Vec<u8>> {
+    let body = |(message, tail): (ForwardMessage, Entries)| {
+        let mut out = Vec::new();
+        message.append(9, &tail, &mut out);
+        out
+    };
+    let verdict = Verdict::Rejected(Obstacle::Refused(vec![0, 7]));
+    let attempt = Attempt { number: 1, epoch: 2, session: 3, sequence: 4 };
+    let applied = ForwardMessage::Applied { session: 3, sequence: 4, position: (5, 6) };
+    [
+        (ForwardMessage::Propose(attempt), Entries::one(b"entry").expect("it is small")),
+        (ForwardMessage::Outcome { attempt: 1, verdict }, Entries::new()),
+        (applied, pack_answers(&[None, Some(b"answer".into())])),
+    ]
+    .map(body)
+    .into()
 }
 
 /// The body of a peer's frame of introductions.

@@ -9,23 +9,26 @@
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::time::Duration;
 //! use synod::{Config, Node, Options};
 //! let config = Config::read("node-1.toml".as_ref())?;
 //! let node = Node::start(config, Options::default())?;
-//! let committed = node.handle().propose(1, b"hello").wait()?;
+//! let committed = node.handle().submit(1, b"hello", Duration::from_secs(10)).wait()?.committed; // or .await
 //! println!("slot {}, index {}", committed.slot, committed.first_index);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! Committed entries are delivered in order to a [`StateMachine`] on the group's shard, to a [`Subscription`] on any thread,
-//! or through [`Handle::read`]. A [`Producer`] is the fast way to propose from the shard's own thread. [`client`] talks to a
-//! node in another process.
+//! [`Handle::submit`] works at any node, and waits for a leader. At the leader, [`Handle::propose`] is faster, and a
+//! [`Producer`] on the shard's own thread is fastest. [`client`] talks to a node in another process.
+//!
+//! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
+//! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
 //!
 //! # What an outcome means
 //! `Ok`: the entry is durable on a quorum and applied here; every replica's log will have it at this index. Of the errors,
 //! [`ProposeError::Rejected`] and [`ProposeError::Superseded`] mean that it never takes effect, and [`ProposeError::Unknown`]
-//! that it may. In a [`Session`] an unknown proposal can safely be repeated: it takes effect once.
+//! that it may. In a [`Session`] an unknown proposal can safely be repeated: it takes effect once. `submit` does that for you.
 //!
 //! # Parts
 //! `ARCHITECTURE.md` has the map of the folders, and the order in which they may know each other.
@@ -79,6 +82,7 @@ pub use api::outcome::{
 };
 pub use api::reads::{Consistency, ReadPoint};
 pub use api::router::Router;
+pub use api::submit::SubmitError;
 pub use clock::{now_ns, time_text};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 pub use config::{

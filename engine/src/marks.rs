@@ -177,5 +177,17 @@ synod_core::marks!(
         TrimOrdered,
         /// Values that are accepted but not chosen are appended again.
         UnchosenRewritten,
+        /// A batch finds no room in the queue of a state machine on an apply thread.
+        ApplyQueueFull,
+        /// A proposal waits until its state machine is back from an apply thread.
+        ProposalDeferred,
+        /// A follower at which somebody waits is told of a commit.
+        HintAwaited,
+        /// A submitted batch is sent again.
+        SubmissionRepeated,
+        /// A submitted batch gives up its sequence numbers.
+        SubmissionRejected,
+        /// A replica keeps its answers for a submitter.
+        SubmissionWatched,
     }
 );

@@ -83,6 +83,8 @@ pub struct ShardMetrics {
     pub failed: BTreeMap<&'static str, u64>,
     /// How often one of its groups got a leader.
     pub leader_changes: u64,
+    /// How often a state machine has held up its thread for 100 ms or more.
+    pub slow_applies: u64,
     /// How many groups are in each state.
     pub states: BTreeMap<GroupState, u64>,
     /// How many groups each node leads.

@@ -43,6 +43,7 @@ use crate::start::repair;
 use crate::start::reshard::{self, RehomeError};
 use crate::state::large::LargeBudget;
 
+mod apply_threads;
 mod balancer;
 mod certificates;
 mod checkpoint_thread;
@@ -65,7 +66,9 @@ pub(crate) mod shard_stream;
 mod telling;
 mod yielding;
 
+use apply_threads::{APPLY_THREADS_MAX, ApplyThreads};
 use fatal::Fatal;
+use handle::Pending;
 use handover::Handover;
 use introductions::members;
 use pairs::Pair;
@@ -126,6 +129,10 @@ pub type OnFatal = Arc<dyn Fn(&str) + Send + std::marker::Sync>;
 pub struct Options {
     /// Makes the groups' state machines; without it there are none, and the log can only be read.
     pub machines: Option<MachineFactory>,
+    /// How many threads run the state machines' `apply`, `checkpoint` and queries, each group in order. There they may block,
+    /// while commits and elections go on. A blocked machine occupies a thread, so give as many as groups may block at a time, at
+    /// most 1024. With 0 the machines run on their shards, which is faster for those that never block.
+    pub apply_threads: usize,
     /// Called when a shard cannot go on, or the node's directory is gone.
     pub on_fatal: Option<OnFatal>,
     /// Called with what happens to the groups: who leads, who votes.
@@ -146,6 +153,7 @@ pub struct Node {
     listener: Option<ServingListener>,
     threads: Vec<JoinHandle<()>>,
     shards: Vec<JoinHandle<()>>,
+    apply_threads: Option<ApplyThreads>,
     dialers: Arc<Dialers>,
     introducer: Introducer,
     /// When this is dropped, the directory is no longer watched.
@@ -275,6 +283,9 @@ impl Node {
     /// Whatever prevents the start, and what to do about it.
     pub fn start(mut config: Config, options: Options) -> Result<Self, StartError> {
         config.validate()?;
+        if options.apply_threads > APPLY_THREADS_MAX {
+            return Err(ConfigError::Invalid(format!("`apply_threads` must be at most {APPLY_THREADS_MAX}")).into());
+        }
         if config.udp_lane && options.transport.is_some() {
             return Err(ConfigError::Invalid(
                 "`udp_lane` goes with the system's TCP only, and this node has a transport of its own: leave it out"
@@ -369,6 +380,7 @@ impl Node {
                 large.clone(),
                 Arc::clone(&shared.pins),
             ),
+            apply_threads: (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &posts)),
             posts,
             listener: None,
             threads: Vec::new(),
@@ -453,6 +465,7 @@ impl Node {
                 peers: Box::new(move |node, news| dialers.tell(node, news)),
                 introducer: self.introducer.clone(),
                 pins: Arc::clone(&self.shared.pins),
+                jobs: self.apply_threads.as_ref().map(ApplyThreads::sender),
                 ready: tell,
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
@@ -537,8 +550,19 @@ impl Node {
 
     /// Stops the node. First it [hands its groups over](Node::prepare_shutdown). Then it refuses proposals, waits at most a
     /// second for those in flight and for the log to be written, gives up any remaining leadership, and closes everything.
+    /// State machines that are at work on apply threads get 10 s to return.
     pub fn shutdown(mut self) {
         self.stop();
+    }
+
+    /// [`Node::shutdown`] for async callers: the node stops on a thread of its own, also if the future is dropped.
+    pub fn shutdown_async(self) -> Pending<()> {
+        let (completer, pending) = handle::pending::pending(());
+        spawn("synod-stop", move || {
+            self.shutdown();
+            completer.complete(());
+        });
+        pending
     }
 
     fn stop(&mut self) {
@@ -552,6 +576,7 @@ impl Node {
         self.shared.pins.stop();
         self.posts.iter().for_each(|post| post.send_wait(Mail::Stop));
         self.shards.drain(..).for_each(|thread| drop(thread.join()));
+        self.apply_threads.take().into_iter().for_each(ApplyThreads::stop);
         // The shards' threads are looked after until the end.
         self.shared.ended.store(true, Ordering::Relaxed);
         self.introducer.stop();

@@ -49,12 +49,16 @@ pub(crate) mod checkpoints;
 mod cleaning;
 pub(crate) mod clients;
 mod counterparts;
+mod deferred;
 pub(crate) mod elections;
 pub(crate) mod events;
+pub(crate) mod feeding;
 pub(crate) mod formats;
+pub(crate) mod forwarding;
 pub(crate) mod frames;
 pub(crate) mod group;
 mod identity;
+mod interest;
 pub(crate) mod introductions;
 pub(crate) mod lane;
 pub(crate) mod large;
@@ -78,15 +82,18 @@ mod proposals;
 mod pulse;
 pub(crate) mod reads;
 pub(crate) mod recovery;
+mod refill;
 pub(crate) mod request;
 mod requests;
 mod rounds;
 pub(crate) mod serve;
 pub(crate) mod sessions;
+mod sleepers;
 mod space;
 mod stock;
 mod summaries;
 pub(crate) mod support;
+mod timeouts;
 pub(crate) mod transfer;
 mod trim;
 pub(crate) mod trim_orders;
@@ -97,11 +104,15 @@ use checkpoints::{CheckpointPolicy, Checkpoints};
 use cleaning::Cleaning;
 use clients::Clients;
 use counterparts::Nodes;
+use deferred::Deferred;
 use elections::Elections;
 use events::OnEvent;
+use feeding::Feeding;
 use formats::FormatGuard;
+use forwarding::Forwarding;
 use frames::{Flying, Frames, Held};
 use group::{Group, GroupKind};
+use interest::Interest;
 use introductions::Introduced;
 use lane::{Lanes, Way};
 use large::Large;
@@ -119,10 +130,12 @@ use proposals::Proposals;
 use pulse::BEAT_NS;
 use reads::Reads;
 use sessions::Expiry;
+use sleepers::Sleepers;
 use space::Space;
 use stock::Stock;
 use summaries::SummaryQueue;
 use support::{Drift, Granted};
+use timeouts::Timeouts;
 use transfer::Transfers;
 use trim::Retention;
 use trim_orders::TrimOrder;
@@ -202,6 +215,11 @@ pub(crate) struct Shard {
     actions: Vec<Action<Payload>>,
     pub(crate) elections: Elections,
     proposals: Proposals,
+    deferred: Deferred,
+    forwarding: Forwarding,
+    interest: Interest,
+    sleepers: Sleepers,
+    pub(crate) feeding: Feeding,
     /// Groups in which something is chosen and not applied.
     chosen: Vec<u32>,
     /// Groups that are not [settled](announcements): those that every beat looks at, and those that wait until a time.
@@ -250,6 +268,7 @@ pub(crate) struct Shard {
     transfers: Transfers,
     trim_orders: Vec<TrimOrder>,
     drift: Drift,
+    timeouts: Timeouts,
     /// Before this time no promise leaves: this voter may have been bound to a leader when the process last ended.
     promises_from_ns: u64,
 }
@@ -271,6 +290,7 @@ impl Shard {
         let frame_bytes_max = parts.writer.frame_bytes_max();
         let own_log = OwnLog::ending_at(parts.writer.durable_through());
         let mut shard = Self {
+            timeouts: Timeouts::new(parts.maker.config.leader_timeout_ms),
             peers: Vec::new(),
             nodes: Nodes::default(),
             lanes: Lanes::default(),
@@ -295,6 +315,11 @@ impl Shard {
             actions: Vec::new(),
             elections: Elections::default(),
             proposals: Proposals::default(),
+            deferred: Deferred::default(),
+            forwarding: Forwarding::default(),
+            interest: Interest::default(),
+            sleepers: Sleepers::default(),
+            feeding: Feeding::default(),
             chosen: Vec::new(),
             beating: Vec::new(),
             lingering: VecDeque::new(),
@@ -632,6 +657,7 @@ impl Shard {
             wire::points::ROUND..=wire::points::POINTS_ANSWER => self.on_list(at, kind, body),
             wire::introductions::INTRODUCTIONS => self.on_introductions(body),
             wire::placement::PLACEMENT => self.on_placement(at, body),
+            wire::forwarding::FORWARDING => self.on_forwarding(at, connection, body),
             _ => Err(wire::Malformed("the kind of frame")),
         };
         if let Err(malformed) = handled {
@@ -680,6 +706,7 @@ impl Shard {
                         self.note_order(at, &message);
                         self.act(at, body, |r, out| r.receive(member, message, out));
                         self.note_progress(at, member, progress);
+                        self.show_interest(at);
                     } else {
                         mark(Mark::MemoryFull);
                     }
@@ -727,6 +754,8 @@ impl Shard {
 
     /// Time has passed.
     pub(crate) fn tick(&mut self) {
+        self.forwarding.tick();
+        self.sleepers.wake(self.now_ns);
         self.retry_prepare();
         if !self.started {
             return;
@@ -742,6 +771,7 @@ impl Shard {
         }
         self.expire_queues();
         self.expire_reads();
+        self.interest.expire(self.now_ns);
         self.expire_uploads();
         self.follow_changes();
         self.end_groups();
@@ -858,6 +888,7 @@ impl Shard {
             self.act(at, &[], |r, out| r.quorum_lost(out));
             self.wake_readers(at);
         }
+        self.forwarding.fail_all();
         self.fail_points();
         self.fail_transfers();
         self.fail_trims();
@@ -868,6 +899,9 @@ impl Shard {
         self.proposals.completions.clear();
         self.reads.under_way.clear();
         self.large.abandon();
+        self.feeding.abandon();
+        (self.deferred, self.sleepers) = Default::default();
+        self.forwarding.fail_all();
         self.placing = Placing::default();
         self.groups.clear();
     }
@@ -891,6 +925,7 @@ impl Shard {
     /// # Errors
     /// The reason why this shard must stop: a state machine has failed.
     pub(crate) fn complete(&mut self) -> Result<(), String> {
+        self.resume_deferred();
         self.apply_chosen();
         self.step_gathers();
         self.release_held();
@@ -901,9 +936,16 @@ impl Shard {
             return Err(fatal.clone());
         }
         self.deliver_completions();
+        self.proposals.refill.expire(self.now_ns);
+        self.step_submitters();
         self.answer_placement_orders();
         self.serve_points();
+        self.lend_machines();
         self.step_transfers();
+        if !self.proposals.completions.is_empty() {
+            // A node that stops has refused proposals for which no quorum will remain.
+            self.deliver_completions();
+        }
         Ok(())
     }
 
@@ -915,7 +957,7 @@ impl Shard {
     /// Whether another turn has something to do even if no event arrives: the last turn left work over so as not to hold up
     /// others.
     pub(crate) fn wants_turn(&self) -> bool {
-        self.large.goes_on()
+        self.large.goes_on() || self.forwarding.wants_turn() && self.proposals.refill.wait(self.now_ns).is_none()
     }
 
     /// The second half of a turn: closes batches, starts frames, fills outboxes. The driver has read its clock again by now.

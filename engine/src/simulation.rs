@@ -3,6 +3,9 @@
 //! The simulator plays the driver's part (see the runtime): it feeds in events, each with the shard's clock, lets a turn run
 //! after them, and carries out what the turn asks for, using its own disk, network and clock.
 
+mod embedding;
+
+pub use self::embedding::SimJob;
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::census::Bound;
 use std::convert::Infallible;
@@ -478,8 +481,7 @@ impl SimShard {
         wait_ns: u64,
         look: impl FnOnce(Option<&dyn StateMachine>) + Send + 'static,
     ) {
-        let reply = PointReply::Callback(Box::new(|answer| look(answer.ok().and_then(|(_, machine)| machine))));
-        self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
+        self.query_point(group, consistency, wait_ns, |answer| look(answer.ok().and_then(|(_, machine)| machine)));
     }
 
     /// Opens a session; the slot in a successful answer is its id.
@@ -510,7 +512,7 @@ impl SimShard {
         wait_ns: u64,
         reply: impl FnOnce(Result<ReadPoint, ReadError>) + Send + 'static,
     ) {
-        let reply = PointReply::Callback(Box::new(|answer| reply(answer.map(|(point, _)| point))));
+        let reply = PointReply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
     }
 
@@ -814,7 +816,7 @@ impl SimShard {
     }
 
     /// How full its queues are, after a turn.
-    pub fn census(&self) -> [Bound; 25] {
+    pub fn census(&self) -> [Bound; 26] {
         self.shard.census()
     }
 

@@ -60,7 +60,7 @@ pub struct Target {
 }
 
 /// Every decoder.
-pub const TARGETS: [Target; 20] = [
+pub const TARGETS: [Target; 21] = [
     transport::WIRE_FRAMES,
     transport::HELLO,
     transport::HELLO_REPLY,
@@ -68,6 +68,7 @@ pub const TARGETS: [Target; 20] = [
     engine::MESSAGES,
     engine::ACKS,
     engine::INTRODUCTIONS,
+    engine::FORWARDING,
     engine::REQUEST,
     engine::REPLY,
     engine::BATCH,

@@ -225,7 +225,8 @@ impl Cluster {
         heard
     }
 
-    fn start_with(&mut self, node: u64, options: Options) {
+    /// Starts a stopped node with these options.
+    pub fn start_with(&mut self, node: u64, options: Options) {
         let started = Node::start(self.configs[node as usize - 1].clone(), options);
         self.nodes[node as usize - 1] = Some(started.unwrap_or_else(|error| panic!("node {node}: {error}")));
     }

@@ -7,6 +7,7 @@ use synod_core::planted::AnyBug;
 
 mod ballots;
 mod checkpoints;
+pub(crate) mod embedding;
 mod epochs;
 mod frames;
 mod growth;
@@ -47,7 +48,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
     parts
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
-        .chain([slow_disks::SCHEDULES, space::SCHEDULES, stops::SCHEDULES])
+        .chain([embedding::SCHEDULES, slow_disks::SCHEDULES, space::SCHEDULES, stops::SCHEDULES])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
         .flatten()
 }

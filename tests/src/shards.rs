@@ -8,7 +8,7 @@ use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
 use crate::sim::files::SimFiles;
 use crate::sim::machine::{Held, Kind, Machine};
 use synod::client::protocol::GroupInfoV1;
-use synod::simulation::{Introductions, NoShard, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
+use synod::simulation::{Introductions, NoShard, SimJob, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
 use synod::{
     Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
@@ -55,6 +55,8 @@ pub struct Setup {
     pub pull_bytes: u32,
     /// Whether their shards are [crowded](SimShard::crowd).
     pub crowded: bool,
+    /// Whether the state machines run on apply threads.
+    pub apply_threads: bool,
 }
 
 impl Default for Setup {
@@ -67,6 +69,7 @@ impl Default for Setup {
             part_bytes: 0,
             pull_bytes: 1 << 20,
             crowded: false,
+            apply_threads: false,
         }
     }
 }
@@ -84,6 +87,9 @@ pub struct Node {
     pub sync_ms: u64,
     /// How much longer the preparation of a segment takes.
     pub prepare_ms: u64,
+    /// The groups whose state machines block their apply threads.
+    pub blocked: Vec<GroupId>,
+    jobs: Vec<SimJob>,
     /// When the operations in progress end.
     disk_due_ns: BTreeMap<OpId, u64>,
     files: SimFiles,
@@ -135,6 +141,8 @@ impl Node {
             stalled: false,
             sync_ms: 0,
             prepare_ms: 0,
+            blocked: Vec::new(),
+            jobs: Vec::new(),
             disk_due_ns: BTreeMap::new(),
             files: SimFiles::default(),
             config,
@@ -313,6 +321,10 @@ impl Shards {
         if setup.crowded {
             shard.crowd();
         }
+        if setup.apply_threads {
+            shard.use_apply_threads(synod::limits::APPLY_QUEUE_BYTES_MAX);
+        }
+        node.jobs.clear();
         shard.set_now(now_ns);
         shard.introduce(&node.known);
         shard.start(2);
@@ -519,6 +531,10 @@ impl Shards {
         for done in store.carry_out(store_ops) {
             shard.on_store(done);
         }
+        node.jobs.extend(shard.take_jobs());
+        let jobs = Vec::from_iter(node.jobs.extract_if(.., |job| !node.blocked.contains(&job.group())));
+        let asked = asked || !jobs.is_empty();
+        jobs.into_iter().for_each(|job| shard.run_job(job));
         let (closed, heard) = (shard.take_closed(), shard.take_heard());
         for other in (0..self.nodes.len()).filter(|other| closed.contains(&Self::conn(at, *other))) {
             self.closed(at, other);

@@ -14,6 +14,7 @@ mod faults;
 pub(crate) mod files;
 mod groups;
 mod growth;
+mod jobs;
 mod kept;
 mod links;
 pub mod load;

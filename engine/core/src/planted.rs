@@ -240,6 +240,14 @@ bugs! {
     FreeSpaceIsIgnored,
     /// A witness drops the announcements that come before it may vote.
     WitnessesMissTheirLeader,
+    /// A proposer is answered while an apply thread has yet to apply its entry.
+    AnswersOutrunApplyThreads,
+    /// A read counts entries as applied that still wait for an apply thread.
+    ReadsOutrunApplyThreads,
+    /// The log counts entries as durable in a state machine once an apply thread has them.
+    TrimsOutrunApplyThreads,
+    /// Entries that were forwarded to one leader are forwarded to the next under new numbers.
+    ForwardedEntriesRepeat,
 }
 
 #[cfg(feature = "planted")]

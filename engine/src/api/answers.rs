@@ -5,6 +5,8 @@
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::api::outcome::Committed;
+
 /// The answers of one group, by index. Behind a lock, since a machine may apply a batch on several threads.
 #[derive(Debug, Default)]
 pub(crate) struct Answers(Mutex<VecDeque<Awaited>>);
@@ -26,7 +28,7 @@ fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
 
 impl Answers {
     /// Someone waits for the answer to the entry at this index. Calls come in ascending order of index.
-    pub(crate) fn expect(&mut self, index: u64) {
+    pub(crate) fn expect(&self, index: u64) {
         self.lock().push_back(Awaited { index, answer: None });
     }
 
@@ -44,10 +46,17 @@ impl Answers {
     }
 
     /// Ends the wait for the entry at this index and returns its answer, if there is one.
-    pub(crate) fn take(&mut self, index: u64) -> Option<Vec<u8>> {
+    pub(crate) fn take(&self, index: u64) -> Option<Vec<u8>> {
         let mut all = self.lock();
         let at = find(&all, index)?;
         all.remove(at)?.answer
+    }
+
+    /// The same for all entries of a run.
+    pub(crate) fn take_all(&self, committed: Committed) -> Vec<Option<Vec<u8>>> {
+        let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
+        let mut all = self.lock();
+        indexes.map(|index| find(&all, index).and_then(|at| all.remove(at)?.answer)).collect()
     }
 
     /// Each change is a single step, so a thread that panics leaves the answers consistent.

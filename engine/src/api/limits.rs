@@ -50,6 +50,10 @@ pub const SHARD_WINDOW_BYTES: usize = 32 << 20;
 pub const UNAPPLIED_BYTES_MAX: usize = 128 << 20;
 /// Memory beyond that for values that replace others, or are known to be chosen.
 pub const REPLACED_BYTES_MAX: usize = 64 << 20;
+/// Bytes of batches that wait for one state machine on an apply thread. It reads later ones from the log.
+pub const APPLY_QUEUE_BYTES_MAX: usize = 4 << 20;
+/// Bytes of batches that wait for all state machines of a shard, or are being applied.
+pub const APPLY_QUEUES_BYTES_MAX: usize = 128 << 20;
 /// Bytes that may wait on one peer's connection.
 pub const PEER_OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// Bytes that may wait on one client's connection.

@@ -58,9 +58,13 @@ impl<'a> CommittedBatch<'a> {
 
 /// A state machine: it gets every committed entry of its group, in order, and each once per start of the node.
 ///
-/// It runs on the thread of the group's shard, so `apply` and `checkpoint` must not block. A machine in memory returns 0 as
-/// its durable index and takes checkpoints. A machine on disk stores the index of the last applied entry in the same
-/// transaction as its data, and takes checkpoints for replicas that lag so far that the log no longer has what they need.
+/// By default it runs on the thread of the group's shard, and must not block. With
+/// [`Options::apply_threads`](crate::Options::apply_threads), `apply`, `checkpoint` and queries run on other threads, one at a
+/// time for each group, and may block; the shard calls the other methods in between.
+///
+/// A machine in memory returns 0 as its durable index and takes checkpoints. A machine on disk stores the index of the last
+/// applied entry in the same transaction as its data, and takes checkpoints for replicas that lag so far that the log no longer
+/// has what they need.
 pub trait StateMachine: std::any::Any + Send {
     /// The last index whose effect this machine holds durably: the entries after it are handed over again after a restart,
     /// and the log up to it may be trimmed. A machine in memory returns 0. The index may be past the end of the log, when a
@@ -75,6 +79,15 @@ pub trait StateMachine: std::any::Any + Send {
     /// one only when something is wrong with this node. An invalid entry is invalid on all nodes, and comes again at each
     /// start: let it have no effect. [`StateMachine::before_propose`] can also refuse it before it is proposed.
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError>;
+
+    /// Applies all batches that are ready, in order: at least one, and a few MiB at most unless one is a large entry. Only apply
+    /// threads call it. A machine on disk overrides it to commit them in one transaction.
+    ///
+    /// # Errors
+    /// As for [`StateMachine::apply`].
+    fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
+        batches.iter().try_for_each(|batch| self.apply(batch))
+    }
 
     /// Whether [`StateMachine::before_propose`] is called before entries are proposed. Asked once, when the group is created
     /// or recovered.

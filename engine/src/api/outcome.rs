@@ -79,7 +79,7 @@ pub enum Overload {
     Wait,
     /// The session has as many unsettled batches as it may.
     Session,
-    /// The state machine: it prepares proposals, and is being restored.
+    /// The state machine: it is 16 MiB behind on an apply thread, or it prepares proposals and is being restored.
     Machine,
     /// The shard or the node has as many large entries waiting to be proposed as it may.
     Large,
@@ -131,7 +131,7 @@ impl std::fmt::Display for Overload {
             Self::Disk => "the disk is full, here or at too many voters",
             Self::Wait => "it has waited longer than queue_ms_max",
             Self::Session => "the session has too many unsettled batches",
-            Self::Machine => "the state machine prepares proposals, and is being restored",
+            Self::Machine => "the state machine is far behind, or is being restored",
             Self::Large => "too many entries of more than 1 MiB wait to be proposed",
         })
     }

@@ -18,6 +18,7 @@ use crate::state::payload::{
 };
 
 pub(crate) mod condition;
+pub(crate) mod forwarding;
 pub(crate) mod introductions;
 pub(crate) mod placement;
 pub(crate) mod points;

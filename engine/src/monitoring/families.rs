@@ -211,7 +211,7 @@ impl Metrics {
     }
 
     /// By shard, so that no counter falls while one shard does not answer.
-    fn shard_families(&self) -> [Family; 10] {
+    fn shard_families(&self) -> [Family; 11] {
         let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
             let samples = self.shards.iter().flat_map(|of| {
                 samples(of)
@@ -238,6 +238,9 @@ impl Metrics {
             }),
             one("synod_proposals_total", "Proposed entries that have their outcome.", |of| counter(of.proposals)),
             one("synod_leader_changes_total", "How often a group got a leader.", |of| counter(of.leader_changes)),
+            one("synod_slow_applies_total", "How often a state machine held up the shard.", |of| {
+                counter(of.slow_applies)
+            }),
             one("synod_disk_slow", "Whether the disk is far slower than those of the peers.", |of| {
                 gauge(of.slow_disk.is_some())
             }),

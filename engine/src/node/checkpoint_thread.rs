@@ -34,7 +34,10 @@ impl Helper {
             };
             // The store is not used after a panic.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(carry_out)) {
-                post.send_wait(Mail::StorePanicked(panic_text(&*panic)));
+                let text = panic_text(&*panic);
+                post.send_wait(Mail::Failed(format!(
+                    "a panic while a checkpoint was written, fetched or restored: {text}"
+                )));
             }
         };
         let thread = super::spawn(&format!("synod-ckpt-{shard}"), run);
@@ -112,12 +115,12 @@ mod tests {
             let end = Instant::now() + Duration::from_secs(60);
             let told = loop {
                 match mailbox.take() {
-                    Some(Mail::StorePanicked(text)) => break text,
+                    Some(Mail::Failed(text)) => break text,
                     _ => assert!(Instant::now() < end, "nobody is told"),
                 }
                 std::thread::sleep(Duration::from_millis(1));
             };
-            assert_eq!(told, said);
+            assert!(told.ends_with(said), "{told}");
             helper.stop();
         }
     }

@@ -1,15 +1,17 @@
 //! Using a node from any thread: proposing, reading, asking.
 
+mod leaders;
+pub(super) mod pending;
 mod placement;
 mod session;
+mod submit;
+mod subscription;
 
 use std::future::Future;
 use std::net::TcpStream;
-use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
-use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, MadeGroup};
@@ -23,7 +25,6 @@ use crate::api::outcome::{
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::{Placement, Target};
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
-use crate::client::protocol::{GroupInfoV1, ReplyV1};
 use crate::clock::now_ns;
 use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
@@ -39,13 +40,15 @@ use crate::shard::reads::Asker;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::sessions::Ask;
 use crate::state::large::LargeBudget;
-use crate::state::sessions::command::is_session;
 
+pub use pending::Pending;
+use pending::{answered, pending};
 pub use session::Session;
+pub use subscription::Subscription;
 
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
-/// How long a subscriber waits before it asks again, while its group is being moved to another shard.
-const MOVING_PAUSE: Duration = Duration::from_millis(5);
+/// How long a caller waits before it asks again: for a leader, or for a group that is being moved to another shard.
+const POLL_PAUSE: Duration = Duration::from_millis(5);
 const NOT_TAKEN: &str = "the node is stopping, or too much is asked of it at once";
 
 /// A node, for use from any thread or async task. Cheap to clone.
@@ -57,106 +60,6 @@ pub struct Handle {
     placement: Arc<Placement>,
     pins: Arc<Pins>,
     pub(super) reports: Arc<Reports>,
-}
-
-/// An answer for an async caller, as a future or by a blocking wait.
-pub struct Pending<T> {
-    slot: Arc<Mutex<Answer<T>>>,
-}
-
-enum Answer<T> {
-    Waiting(Option<Waker>),
-    There(Option<T>),
-}
-
-/// Answers a [`Pending`], once; if it is dropped without an answer, it gives `lost`.
-struct Completer<T> {
-    slot: Arc<Mutex<Answer<T>>>,
-    lost: Option<T>,
-}
-
-impl<T> Completer<T> {
-    fn complete(mut self, value: T) {
-        self.lost = Some(value);
-    }
-}
-
-impl<T> Drop for Completer<T> {
-    fn drop(&mut self) {
-        let mut slot = self.slot.lock().expect("no holder panics");
-        let waker = match &mut *slot {
-            Answer::Waiting(waker) => waker.take(),
-            Answer::There(_) => return,
-        };
-        *slot = Answer::There(self.lost.take());
-        drop(slot);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
-fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
-    let slot = Arc::new(Mutex::new(Answer::Waiting(None)));
-    (Completer { slot: Arc::clone(&slot), lost: Some(lost) }, Pending { slot })
-}
-
-fn unparks_this_thread() -> Waker {
-    struct Unpark(std::thread::Thread);
-    impl std::task::Wake for Unpark {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    Waker::from(Arc::new(Unpark(std::thread::current())))
-}
-
-impl<T> Future for Pending<T> {
-    type Output = T;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let mut slot = self.slot.lock().expect("no holder panics");
-        match &mut *slot {
-            Answer::Waiting(waker) => {
-                *waker = Some(context.waker().clone());
-                Poll::Pending
-            }
-            Answer::There(value) => Poll::Ready(value.take().expect("a future is not polled after its end")),
-        }
-    }
-}
-
-impl<T> Pending<T> {
-    /// Blocks this thread until the answer is there.
-    pub fn wait(mut self) -> T {
-        let waker = unparks_this_thread();
-        loop {
-            match Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
-                Poll::Ready(value) => return value,
-                Poll::Pending => std::thread::park(),
-            }
-        }
-    }
-
-    /// Blocks this thread for at most `timeout`. A timeout cancels nothing: it says nothing about the outcome of a proposal.
-    ///
-    /// # Errors
-    /// The future itself, when there is no answer yet: you can wait for it again.
-    pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, Self> {
-        let waker = unparks_this_thread();
-        let begin = Instant::now();
-        loop {
-            if let Poll::Ready(value) = Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
-                return Ok(value);
-            }
-            // A timeout may be longer than a clock can represent.
-            let left = timeout.saturating_sub(begin.elapsed());
-            if left.is_zero() {
-                return Err(self);
-            }
-            std::thread::park_timeout(left);
-        }
-    }
 }
 
 /// A duration in nanoseconds; one too long to count means for ever.
@@ -211,12 +114,9 @@ impl Handle {
         request: impl FnOnce(Callback<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
         let (completer, pending) = pending(lost);
-        self.send(target, request(Box::new(|answer| completer.complete(answer))))?;
-        Ok(pending)
-    }
-
-    fn send(&self, target: Target, request: ShardRequest) -> Result<(), Rejection> {
-        self.posts[self.placement.shard_for(target)].deliver(Mail::Ask(target, request))
+        let post = &self.posts[self.placement.shard_for(target)];
+        post.deliver(Mail::Ask(target, request(Box::new(|answer| completer.complete(answer)))))?;
+        Ok(pending.answered_by(post.shard()))
     }
 
     /// Like [`Self::ask`], but a request that the shard does not take is answered with the rejection.
@@ -255,10 +155,8 @@ impl Handle {
     /// Proposes entries in a session opened earlier ([`Handle::open_session`], [`Session::id`]), for callers who number their
     /// entries themselves: `sequence` is the number of the first entry, counted from 1. A batch that the session has already
     /// committed is answered with its position, however often it is repeated; so it is safe to repeat a proposal whose
-    /// outcome is unknown.
-    ///
-    /// # Panics
-    /// When `session` is not a session's id, or `sequence` is 0.
+    /// outcome is unknown. A number that is no session's id gives [`ProposeError::SessionExpired`], and the sequence 0
+    /// [`ProposeError::OutOfSession`].
     pub fn propose_in_session(
         &self,
         group: GroupId,
@@ -266,7 +164,9 @@ impl Handle {
         sequence: u64,
         entries: Entries,
     ) -> Pending<Outcome> {
-        assert!(is_session(session) && sequence > 0, "a session's id is a slot, and sequences count from 1");
+        if let Err(error) = session::check_numbers(session, sequence) {
+            return answered(Err(error));
+        }
         self.propose_with(group, entries, Some((session, sequence)), None, Reply::Callback).unwrap_or_else(refused)
     }
 
@@ -295,8 +195,7 @@ impl Handle {
     /// Proposes one entry, of at most 64 MiB, and returns what the group's state machine on this node answered to it
     /// ([`CommittedBatch::answer`](crate::CommittedBatch::answer)), as soon as it is committed and applied here.
     ///
-    /// An answer is given only once. If you repeat entries whose outcome is unknown ([`Handle::open_session`]), let the
-    /// machine store their results, and fetch those with [`Handle::query`].
+    /// The outcome may be unknown if the leader changes; [`Handle::submit`] finds it out.
     pub fn execute(&self, group: GroupId, entry: &[u8]) -> Pending<Result<Executed, ProposeError>> {
         let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge);
         let sent = entries.and_then(|entries| self.propose_with(group, entries, None, None, Reply::Executed));
@@ -320,37 +219,6 @@ impl Handle {
         let epoch = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
         let number = NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed);
         Ok(Proposer { handle: self.clone(), group, epoch, number, closed: false })
-    }
-
-    /// The node that leads a group, as this node knows it.
-    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
-        self.info(group).map(|info| info.leader).filter(|leader| *leader > 0)
-    }
-
-    /// Waits until this node leads the group and takes proposals for it, or knows that another node leads it. Returns the
-    /// leader.
-    pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
-        let begin = Instant::now();
-        loop {
-            // An elected leader takes proposals only after the first slot of its own is chosen.
-            let takes_proposals = |info: &GroupInfoV1| info.leader != self.node || info.epoch > 0;
-            let leader = self.info(group).filter(takes_proposals).map_or(0, |info| info.leader);
-            if leader > 0 || begin.elapsed() >= timeout {
-                return (leader > 0).then_some(leader);
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-    }
-
-    /// What this node knows of a group, or of a directory ([`directory_group`](crate::directory_group)); `None` when it has no
-    /// such group or is stopping.
-    pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
-        let lost = ReplyV1::Failed { text: String::new() };
-        let asked = self.ask(Target::Group(group), lost, |reply| ShardRequest::Info { after: 0, reply: reply.into() });
-        match asked.ok()?.wait() {
-            ReplyV1::Info { groups, .. } => groups.into_iter().next(),
-            _ => None,
-        }
     }
 
     /// Who votes in a group, or in a directory ([`directory_group`](crate::directory_group)), as this node knows it; `None`
@@ -404,10 +272,7 @@ impl Handle {
     /// The nodes that were introduced, by number, as this node knows them; `None` when it is stopping. If the config
     /// names a node as well, it takes precedence over this list.
     pub fn introductions(&self) -> Option<Vec<Introduction>> {
-        let (completer, pending) = pending(None);
-        let reply: Callback<_> = Box::new(|list| completer.complete(Some(list)));
-        self.send(Target::Shard(0), ShardRequest::Introductions { reply: reply.into() }).ok()?;
-        pending.wait()
+        self.ask(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() }).ok()?.wait()
     }
 
     /// Creates a group with this number, which must be above those of the config, with a replica on every node. Ask
@@ -461,10 +326,8 @@ impl Handle {
     pub fn made_groups(&self) -> Result<Vec<MadeGroup>, Rejection> {
         let mut groups = Vec::new();
         for shard in 0..self.posts.len() {
-            let (completer, pending) = pending(None);
-            let reply: Callback<_> = Box::new(|groups| completer.complete(Some(groups)));
-            self.send(Target::Shard(shard), ShardRequest::Groups { after: None, reply: reply.into() })?;
-            groups.extend(pending.wait().ok_or(Rejection::Stopping)?);
+            let request = |reply| ShardRequest::Groups { after: None, reply: some(reply).into() };
+            groups.extend(self.ask(Target::Shard(shard), None, request)?.wait().ok_or(Rejection::Stopping)?);
         }
         groups.sort_unstable_by_key(|made: &MadeGroup| made.group);
         Ok(groups)
@@ -497,11 +360,12 @@ impl Handle {
         consistency: Consistency,
         timeout: Duration,
     ) -> Pending<Result<ReadPoint, ReadError>> {
-        self.read_point(group, consistency, timeout, |answer| answer.map(|(point, _)| point))
+        self.read_point(group, consistency, timeout, PointReply::Callback)
     }
 
-    /// Runs a closure on the group's state machine on this node, on its shard's thread, as soon as everything that the
-    /// consistency requires is applied. The closure must not block.
+    /// Runs a closure on the group's state machine on this node, as soon as everything that the consistency requires is
+    /// applied. It runs where `apply` does, between two applies: on the shard's thread it must not block, on an
+    /// [apply thread](crate::Options::apply_threads) it may.
     pub fn query<M: StateMachine, T: Send + 'static>(
         &self,
         group: GroupId,
@@ -509,10 +373,11 @@ impl Handle {
         timeout: Duration,
         query: impl FnOnce(&M) -> T + Send + 'static,
     ) -> Pending<Result<T, ReadError>> {
-        self.read_point(group, consistency, timeout, move |answer| {
+        let read = move |answer: AtPoint<'_>| {
             let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
             machine.map(query).ok_or(ReadError::NoMachine)
-        })
+        };
+        self.read_point(group, consistency, timeout, |reply| PointReply::Query(Box::new(|answer| reply(read(answer)))))
     }
 
     /// Hands a group that this node leads over to another node. Once that node has nearly caught up, proposals wait, for at
@@ -538,19 +403,21 @@ impl Handle {
         group: GroupId,
         consistency: Consistency,
         timeout: Duration,
-        read: impl FnOnce(AtPoint<'_>) -> Result<T, ReadError> + Send + 'static,
+        reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> PointReply,
     ) -> Pending<Result<T, ReadError>> {
         let (wait_ns, asker) = (nanoseconds(timeout), Asker::default());
-        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| {
-            let reply = PointReply::Callback(Box::new(|answer| reply(read(answer))));
-            ShardRequest::ReadPoint { consistency, wait_ns, asker, reply }
+        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
+            consistency,
+            wait_ns,
+            asker,
+            reply: reply_by(reply),
         });
         asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
     }
 
-    /// Every committed entry of a group from `from_index` on, in order and without end: how a database tails its log.
-    pub fn subscribe(&self, group: GroupId, from_index: u64) -> Subscription {
-        Subscription { handle: self.clone(), group, next_index: from_index.max(1) }
+    /// Waits a moment on the clock of a group's shard. Gives false if the shard cannot.
+    fn pause(&self, group: GroupId) -> Pending<bool> {
+        self.ask_or(group, false, |reply| ShardRequest::Sleep { wait_ns: nanoseconds(POLL_PAUSE), reply })
     }
 
     /// Makes the group's state machine take a checkpoint now. Once the newest checkpoint is durable, gives the index it
@@ -719,19 +586,16 @@ impl Handle {
         group: GroupId,
         run: impl FnOnce(&mut LocalShard<'_>) -> T + Send + 'static,
     ) -> Result<T, Rejection> {
-        let (tell, told) = mpsc::channel();
-        let mail = Mail::Run(Box::new(move |shard| {
-            let _ = tell.send(run(shard));
-        }));
-        self.post(group).deliver(mail)?;
-        told.recv().map_err(|_| Rejection::Stopping)
+        let (post, (completer, pending)) = (self.post(group), pending(None));
+        post.deliver(Mail::Run(Box::new(move |shard| completer.complete(Some(run(shard))))))?;
+        pending.answered_by(post.shard()).wait().ok_or(Rejection::Stopping)
     }
 
     /// Serves a connection of your own on a shard's thread. `shard` counts modulo [`Handle::shards`], so a counter spreads
     /// connections over all of them. Requests for that shard's groups then wake no other thread.
     ///
     /// The task may await anything, such as a [`Pending`]. It must not block: to wait for the node by [`Pending::wait`], or by
-    /// a call such as [`Handle::info`], stops the shard for ever. It is dropped when the node stops; a panic ends only the task.
+    /// a call such as [`Handle::info`], panics. It is dropped when the node stops; a panic ends only the task.
     ///
     /// # Errors
     /// When the shard's mailbox is full or the node is stopping. The connection is closed then.
@@ -751,14 +615,13 @@ impl Handle {
     }
 }
 
-fn refused(rejection: Rejection) -> Pending<Outcome> {
-    answered(Err(ProposeError::Rejected(rejection)))
+/// For a request whose answer is `None` if it is lost.
+fn some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
+    Box::new(|answer| reply(Some(answer)))
 }
 
-fn answered<T>(answer: T) -> Pending<T> {
-    let (completer, pending) = pending(answer);
-    drop(completer);
-    pending
+fn refused(rejection: Rejection) -> Pending<Outcome> {
+    answered(Err(ProposeError::Rejected(rejection)))
 }
 
 /// Proposes in order or not at all; see [`Handle::proposer`].
@@ -786,37 +649,6 @@ impl Proposer {
             self.handle.propose_with(self.group, entries, None, Some((self.number, self.epoch)), Reply::Callback);
         self.closed = proposed.is_err();
         proposed.unwrap_or_else(refused)
-    }
-}
-
-/// A cursor over a group's committed entries; see [`Handle::subscribe`].
-pub struct Subscription {
-    handle: Handle,
-    group: GroupId,
-    next_index: u64,
-}
-
-impl Subscription {
-    /// The next entries. Waits for them for at most `timeout`, and returns none when the time is up.
-    ///
-    /// # Errors
-    /// When the log was trimmed past this cursor, or the node is stopping.
-    pub fn next(&mut self, timeout: Duration) -> Result<CommittedEntries, ReadError> {
-        let begin = Instant::now();
-        let entries = loop {
-            let left = timeout.saturating_sub(begin.elapsed());
-            match self.handle.read(self.group, self.next_index, left).wait() {
-                Err(ReadError::Moving) if !left.is_zero() => std::thread::sleep(MOVING_PAUSE.min(left)),
-                answer => break answer?,
-            }
-        };
-        self.next_index += entries.entries.len() as u64;
-        Ok(entries)
-    }
-
-    /// The index of the entry that comes next.
-    pub fn next_index(&self) -> u64 {
-        self.next_index
     }
 }
 

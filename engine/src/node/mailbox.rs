@@ -5,9 +5,10 @@
 //! Invariant: a thread that posts while the shard sleeps, or is about to, raises the signal; no other post costs a system call.
 //! The executor's wakers are not used, except for a shard that seems stuck: see [`Post::rescue`].
 
+use std::cell::Cell;
 use std::net::TcpStream;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use crate::client::protocol::ReplyV1;
 use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
+use crate::shard::feeding::job::ApplyDone;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
 use crate::shard::producers::LocalShard;
@@ -38,8 +40,10 @@ pub(crate) enum Mail {
     Introduced(Vec<Introduction>),
     /// The store of the shard's checkpoints has answered.
     Store(StoreDone),
-    /// The store has panicked with this message, and no longer answers.
-    StorePanicked(String),
+    /// An apply thread has finished a job.
+    Applied(Box<ApplyDone>),
+    /// A thread that works for the shard has panicked: the shard must stop for this reason.
+    Failed(String),
     /// Run on the shard's thread.
     Run(Box<dyn FnOnce(&mut LocalShard<'_>) + Send>),
     /// A handshake has ended: a peer's connection.
@@ -72,15 +76,24 @@ impl Mail {
 
     /// The lightest sleep that it ends.
     fn wakes_from(&self) -> u8 {
-        if matches!(self, Self::Ask(_, ShardRequest::Propose { .. }) | Self::Wake) { ASLEEP } else { DELAYS }
+        match self {
+            Self::Ask(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
+            // It may be for another node's round.
+            Self::Ask(_, ShardRequest::Submit(_)) => DELAYS,
+            _ => COUNTS,
+        }
     }
 }
 
 /// What both ends of a mailbox share.
 struct Shared {
+    /// Read by the shard; once it has ended, by whoever finds mail left.
+    mail: Receiver<Mail>,
     signal: Signal,
     /// What the signal must be raised for.
     sleep: AtomicU8,
+    /// While the shard [counts](COUNTS): the proposals that have yet to come.
+    awaited: AtomicU32,
     /// Wakes the shard's task in the executor, without the signal.
     waker: Mutex<Option<Waker>>,
     closed: AtomicBool,
@@ -92,19 +105,69 @@ struct Shared {
 
 /// The shard looks for mail by itself.
 const AWAKE: u8 = 0;
+/// It sleeps, or is about to, until a number of proposals and submissions has come.
+const COUNTS: u8 = 1;
 /// It sleeps, or is about to, and has better things to wait for than proposals.
-const DELAYS: u8 = 1;
+const DELAYS: u8 = 2;
 /// It sleeps, or is about to.
-const ASLEEP: u8 = 2;
+const ASLEEP: u8 = 3;
 
 impl Shared {
+    fn take(&self) -> Option<Mail> {
+        let mail = self.mail.try_recv().ok()?;
+        match mail.weight() {
+            0 => {}
+            weight => drop(self.bytes.fetch_sub(weight, Ordering::Relaxed)),
+        }
+        Some(mail)
+    }
+
+    /// The shard has ended. Proposals that it has not taken are refused; the senders of other mail learn that it is lost.
+    fn refuse_all(&self) {
+        while let Some(mail) = self.take() {
+            match mail {
+                Mail::Ask(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
+                    reply.refuse(Rejection::Stopping);
+                }
+                Mail::Ask(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
+                _ => {}
+            }
+        }
+    }
+
     /// Something was posted that wakes a shard from this sleep, and from any deeper one.
     fn wake(&self, from: u8) {
         // Pairs with the fence in `Mailbox::may_sleep`: at least one of the two sees what the other has written.
         fence(Ordering::SeqCst);
-        if from <= self.sleep.load(Ordering::Relaxed) && self.sleep.swap(AWAKE, Ordering::SeqCst) != AWAKE {
+        let sleep = self.sleep.load(Ordering::Acquire);
+        let is_due = from <= sleep || sleep == COUNTS && self.awaited.fetch_sub(1, Ordering::Relaxed) == 1;
+        if is_due && self.sleep.swap(AWAKE, Ordering::SeqCst) != AWAKE {
             self.signal.raise();
         }
+    }
+}
+
+/// Tells a shard from all others in the process, also from those of other nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ShardId(usize);
+
+thread_local! {
+    /// The shard that this thread runs.
+    static RUNS: Cell<Option<ShardId>> = const { Cell::new(None) };
+}
+
+impl ShardId {
+    pub(crate) fn claim_this_thread(self) {
+        RUNS.set(Some(self));
+    }
+
+    /// # Panics
+    /// On the shard's own thread.
+    pub(crate) fn forbid_waiting(self) {
+        assert!(
+            RUNS.get() != Some(self),
+            "a blocking call on a shard's thread waits for that same shard: await it, or call it from another thread"
+        );
     }
 }
 
@@ -116,6 +179,10 @@ pub(crate) struct Post {
 }
 
 impl Post {
+    pub(crate) fn shard(&self) -> ShardId {
+        ShardId(Arc::as_ptr(&self.shared).addr())
+    }
+
     /// Posts mail; if the mailbox is full or gone, the mail is returned.
     pub(crate) fn send(&self, mail: Mail) -> Result<(), Box<Mail>> {
         if self.is_closed() {
@@ -133,6 +200,10 @@ impl Post {
             }
         });
         self.shared.wake(wakes_from);
+        if self.is_closed() {
+            // The shard may have looked for the last time before this mail came.
+            self.shared.refuse_all();
+        }
         sent
     }
 
@@ -151,7 +222,7 @@ impl Post {
 
     /// Wakes the shard's thread if it sleeps: one of its tasks is ready.
     pub(crate) fn rouse(&self) {
-        self.shared.wake(DELAYS);
+        self.shared.wake(COUNTS);
     }
 
     /// Wakes the shard's task if other tasks of its thread had their turn at the last call already. Returns the turn's number,
@@ -191,41 +262,39 @@ impl Post {
 
 /// The receiving end, on the shard's thread.
 pub(crate) struct Mailbox {
-    mail: Receiver<Mail>,
     shared: Arc<Shared>,
 }
 
 impl Mailbox {
     /// Takes one message, if there is any.
     pub(crate) fn take(&self) -> Option<Mail> {
-        let mail = self.mail.try_recv().ok()?;
-        match mail.weight() {
-            0 => {}
-            weight => drop(self.shared.bytes.fetch_sub(weight, Ordering::Relaxed)),
-        }
-        Some(mail)
+        self.shared.take()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.mail.is_empty()
+        self.shared.mail.is_empty()
     }
 
-    /// Takes no more mail, answers none, and drops all waiting requests.
+    /// Takes no more mail, and refuses or drops all waiting requests.
     pub(crate) fn close(&self) {
         self.shared.closed.store(true, Ordering::SeqCst);
         // A waker of this executor's task must be dropped on the executor's thread.
         drop(self.shared.waker.lock().expect("no holder panics").take());
-        // Waiting mail is dropped, and its senders learn that it is lost.
-        while self.take().is_some() {}
+        // Pairs with the fence in `Shared::wake`.
+        fence(Ordering::SeqCst);
+        self.shared.refuse_all();
     }
 
-    /// Whether there is no mail; if so, [`Mailbox::signal`] will be raised when some comes, though not for proposals if the
-    /// shard `delays` them. Only one task of the shard may call this.
-    pub(crate) fn may_sleep(&self, delays: bool) -> bool {
-        self.shared.sleep.store(if delays { DELAYS } else { ASLEEP }, Ordering::SeqCst);
+    /// Whether there is no mail; if so, [`Mailbox::signal`] will be raised when some comes, though not for proposals while the
+    /// shard `delays` them: until so many have come or, with 0, for as long as it sleeps. Only one task of the shard may call this.
+    pub(crate) fn may_sleep(&self, delays: Option<u32>) -> bool {
+        self.shared.awaited.store(delays.unwrap_or(0), Ordering::Relaxed);
+        self.shared
+            .sleep
+            .store(delays.map_or(ASLEEP, |awaited| if awaited > 0 { COUNTS } else { DELAYS }), Ordering::SeqCst);
         // Mail may have come before senders could see that no one is looking.
         fence(Ordering::SeqCst);
-        let empty = self.mail.is_empty();
+        let empty = self.shared.mail.is_empty();
         if !empty {
             self.shared.sleep.store(AWAKE, Ordering::Relaxed);
         }
@@ -268,14 +337,16 @@ impl Drop for Mailbox {
 pub(crate) fn mailbox() -> std::io::Result<(Post, Mailbox)> {
     let (sender, receiver) = bounded(MAILBOX_MAX);
     let shared = Arc::new(Shared {
+        mail: receiver,
         signal: Signal::new()?,
         sleep: AtomicU8::new(AWAKE),
+        awaited: AtomicU32::default(),
         waker: Mutex::default(),
         closed: AtomicBool::default(),
         bytes: AtomicUsize::default(),
         lent: AtomicU64::default(),
     });
-    Ok((Post { mail: sender, shared: Arc::clone(&shared) }, Mailbox { mail: receiver, shared }))
+    Ok((Post { mail: sender, shared: Arc::clone(&shared) }, Mailbox { shared }))
 }
 
 #[cfg(test)]
@@ -331,7 +402,7 @@ mod tests {
         let last = handle.propose(1, b"entry");
         drop(mailbox);
         for pending in rest.into_iter().chain([last]) {
-            assert_eq!(pending.wait(), Err(ProposeError::Unknown));
+            assert_eq!(pending.wait(), Err(Rejection::Stopping.into()));
         }
         // When told that a node is overloaded, callers try again: that would be pointless with one that has ended.
         assert_eq!(handle.propose(1, b"entry").wait(), Err(Rejection::Stopping.into()));
@@ -378,20 +449,25 @@ mod tests {
             rustix::event::poll(&mut fds, Some(&rustix::event::Timespec::default())).unwrap() == 1
         };
         post.send(Mail::Wake).ok().unwrap();
-        assert!(!raised() && !mailbox.may_sleep(false), "it looks for mail by itself");
+        assert!(!raised() && !mailbox.may_sleep(None), "it looks for mail by itself");
         post.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "it was told that there is some");
         while mailbox.take().is_some() {}
-        assert!(mailbox.may_sleep(true));
+        assert!(mailbox.may_sleep(Some(0)));
         post.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "proposals would only wait");
         post.send(Mail::Stop).ok().unwrap();
         assert!(raised());
         while mailbox.take().is_some() {}
         rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
-        assert!(mailbox.may_sleep(false));
+        assert!(mailbox.may_sleep(None));
         post.send(Mail::Wake).ok().unwrap();
         assert!(raised());
+        while mailbox.take().is_some() {}
+        rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
+        assert!(mailbox.may_sleep(Some(3)));
+        let handle = handle(post);
+        assert_eq!([(); 3].map(|()| (handle.propose(1, b"entry"), raised()).1), [false, false, true]);
     }
 
     #[test]

@@ -33,8 +33,9 @@ use crate::checkpoint::store::Store;
 use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::placement;
 use crate::client::protocol::{Request, rejected};
-use crate::clock::now_ns;
+use crate::clock::{coarse_ns, now_ns};
 use crate::data_dir::pins::{Pins, Placing};
+use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::Helper;
 use crate::node::dialers::News;
 use crate::node::handover::Handover;
@@ -45,6 +46,8 @@ use crate::node::shard_stream;
 use crate::node::yielding::yield_now;
 use crate::random::random_u128;
 use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
+use crate::shard::feeding::Feeding;
+use crate::shard::feeding::stalls::Stalls;
 use crate::shard::group::Reply;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
@@ -99,6 +102,8 @@ pub(crate) struct Setup {
     pub(crate) introducer: Introducer,
     /// Receives the places of readers.
     pub(crate) pins: Arc<Pins>,
+    /// Takes the jobs of state machines, if the node has apply threads.
+    pub(crate) jobs: Option<JobSender>,
     /// Receives a message once the shard's log is open, or the reason why it cannot be.
     pub(crate) ready: mpsc::Sender<Result<(), String>>,
 }
@@ -136,7 +141,8 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
     };
     executor.run(async move {
         let Some(setup) = setup.take() else { return Ok(()) };
-        let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, ready } = setup;
+        let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, jobs, ready } =
+            setup;
         let (mut shard, disk, spares, store) = match build() {
             Ok(built) => built,
             Err(error) => {
@@ -161,18 +167,22 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
         if let Some(lane) = &lane {
             shard.lanes.open(lane.port(), Box::new(random_u128));
         }
+        shard.feeding =
+            if jobs.is_some() { Feeding::on_threads() } else { Feeding::on_shard(Stalls::measured_by(coarse_ns)) };
         let number = shard.shard_number();
+        posts[number].shard().claim_this_thread();
         let helper = Helper::start(number, store, posts[number].clone());
         let driver = Rc::new(Driver {
             shard: RefCell::new(shard),
             disk: RefCell::new(Some(disk)),
             helper,
+            jobs: RefCell::new(jobs),
             opened: Cell::new(Some(opened)),
             suspect,
             turn: Signal::default(),
             spawner: Spawner::default(),
             ticks: RefCell::new(Ticks::new()),
-            delays: Cell::new(false),
+            delays: Cell::new(None),
             may_have_guests: Cell::new(false),
             streams: Cell::new(0),
             end: RefCell::new(None),
@@ -219,6 +229,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
         mailbox.close();
         driver.close();
         driver.helper.stop();
+        driver.jobs.take();
         drop(tasks);
         driver.spawner.clear();
         Reactor::uninstall();
@@ -309,13 +320,15 @@ struct Driver {
     /// `None` once the shard is closed: the owner may then start the next node on the same files.
     disk: RefCell<Option<Box<dyn Disk>>>,
     helper: Helper,
+    /// `None` without apply threads, and once the shard is closed: the threads end with their last sender.
+    jobs: RefCell<Option<JobSender>>,
     opened: Cell<Option<NoteOpened>>,
     suspect: NoteSuspect,
     turn: Signal,
     spawner: Spawner,
     ticks: RefCell<Ticks>,
-    /// New proposals would only wait: they need not wake the shard.
-    delays: Cell<bool>,
+    /// New proposals would only wait: they need not wake the shard, unless so many come.
+    delays: Cell<Option<u32>>,
     /// An embedder's code has run on this thread, and may have left tasks with its executor.
     may_have_guests: Cell<bool>,
     /// How many connections an embedder serves on this thread.
@@ -413,6 +426,7 @@ impl Driver {
                 self.note_suspect(&shard, &reason);
                 return Err(reason);
             }
+            self.send_jobs(&mut shard);
             shard.flush(now_ns());
             if shard.started
                 && let Some(opened) = self.opened.take()
@@ -468,6 +482,15 @@ impl Driver {
         asked.into_iter().for_each(|(connection, request, asked)| self.ask_of_log(connection, request, asked));
         self.send_passes();
         Ok(())
+    }
+
+    /// Before the second half of a turn, which may block on a write.
+    fn send_jobs(&self, shard: &mut Shard) {
+        if let Some(jobs) = &*self.jobs.borrow() {
+            let number = shard.shard_number();
+            // The threads outlive the shards.
+            shard.feeding.take_jobs().for_each(|job| drop(jobs.send((number, job))));
+        }
     }
 
     /// Posts the messages to other shards about moving groups, as far as their mailboxes have room: none is lost, and their
@@ -548,12 +571,18 @@ impl Driver {
                 shard.tick();
             });
         }
-        let (delay, is_any, due_ns) = {
+        let (delay, awaited, is_any, due_ns) = {
             let shard = self.shard.borrow();
-            (shard.delays_proposals(now_ns), shard.has_open_batches(), shard.producers.due_ns())
+            (
+                shard.delays_proposals(now_ns),
+                shard.awaited_proposals(now_ns),
+                shard.has_open_batches(),
+                shard.producers.due_ns(),
+            )
         };
         // A delay that ends because its time is over ends without an event.
-        if self.delays.replace(delay.is_some()) && delay.is_none() && is_any {
+        let before = self.delays.replace(delay.map(|_| awaited));
+        if is_any && before.is_some_and(|before| delay.is_none() || before > 0 && awaited == 0) {
             self.turn.set();
         }
         if delay.is_none() && due_ns <= now_ns {

@@ -35,7 +35,7 @@ impl Admission {
         self.slot_ns = self.slot_ns - self.slot_ns / 8 + took_ns / 8;
     }
 
-    fn is_late(&self, since_ns: u64, now_ns: u64) -> bool {
+    pub(super) fn is_late(&self, since_ns: u64, now_ns: u64) -> bool {
         now_ns.saturating_sub(since_ns) > self.queue_ns_max
     }
 }
@@ -78,6 +78,8 @@ impl Shard {
             Some(Overload::Group)
         } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || self.memory_full() {
             Some(Overload::Memory)
+        } else if self.groups[at as usize].queue.as_ref().is_some_and(|queue| queue.is_backlogged()) {
+            Some(Overload::Machine)
         } else {
             self.lack_of_room(at).or_else(|| self.voters_are_full(at).then_some(Overload::Disk))
         }
@@ -101,7 +103,7 @@ impl Shard {
     /// A refusal with a hint: for queues, the time that a slot currently takes; otherwise, how often the shard checks for room.
     pub(super) fn overloaded(&self, what: Overload) -> Rejection {
         let retry_after_ms = match what {
-            Overload::Group | Overload::Memory | Overload::Wait => {
+            Overload::Group | Overload::Memory | Overload::Wait | Overload::Machine => {
                 self.admission.slot_ns.div_ceil(1_000_000).clamp(1, RETRY_MS_MAX) as u32
             }
             other => other.retry_after_ms(),

@@ -41,6 +41,7 @@ impl Shard {
                 }
             }
             self.wake_readers(at);
+            self.hint_interested(at);
         }
     }
 
@@ -77,15 +78,20 @@ impl Shard {
             let header = payload.header();
             group.indexes.push(slot, header.slots(), first_index);
             group.expect_answers(slot, value.origin, first_index);
+            let committed = Committed { slot: slot.0, first_index, count: header.entries };
+            let watcher = if header.client == 0 { None } else { self.watch_batch(at, header, committed) };
             if header.part.is_some() {
-                if group.machine_next == first_index {
+                if self.groups[at as usize].machine_next == first_index {
                     self.feed_machine(at);
                 }
-            } else if let Err(reason) = payload.with_body(|body| group.feed_machine(slot, first_index, body)) {
-                self.fatal = Some(reason);
-                return;
+            } else if self.may_hand_over(at) {
+                payload.with_body(|body| self.hand_over(at, slot, first_index, body));
+                if self.fatal.is_some() {
+                    return;
+                }
             }
             self.note_applied(at, u64::from(header.entries), u64::from(header.bytes));
+            watcher.into_iter().for_each(|run| self.note_outcome(at, run, Ok(committed)));
         } else if let (Effect::Part, Body::Batch(payload)) = (effect, &value.body) {
             self.note_applied(at, 0, u64::from(payload.header().bytes));
         }
@@ -97,6 +103,7 @@ impl Shard {
             let queue = &mut self.groups[at as usize].pending;
             let pending = queue.pop_front().expect("it is the front");
             rewind(queue);
+            self.note_unanswered(at, &pending);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
             pending.times.record(&mut self.phases, now_ns, u64::from(pending.entries));
@@ -128,17 +135,25 @@ impl Shard {
 
     /// Answers proposers; producers on the shard refill at once.
     pub(super) fn deliver_completions(&mut self) {
+        let (mut callers, mut took_ns) = (0, 0);
         while !self.proposals.completions.is_empty() {
             let mut completions = std::mem::take(&mut self.proposals.completions);
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
             for (run, at, outcome) in completions {
-                self.measures.count(run.count, outcome.err());
-                if outcome.is_ok() {
-                    self.proposals.completed += u64::from(run.count);
+                self.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
+                // The leader counts submitted entries.
+                let is_counted = !matches!(run.reply, Reply::Watched(_));
+                if is_counted {
+                    self.measures.count(run.count, outcome.err());
+                }
+                if is_counted && outcome.is_ok() {
                     let total = self.now_ns.saturating_sub(run.submitted_ns);
                     self.phases.total.record_weighted(total, u64::from(run.count));
+                }
+                if outcome.is_ok() && matches!(run.reply, Reply::Callback(_) | Reply::Executed(_)) {
+                    (callers, took_ns) = (callers + 1, self.now_ns.saturating_sub(run.submitted_ns));
                 }
                 match run.reply {
                     Reply::Local(producer) => self.complete_producer(producer, at, run.tag, run.count, outcome),
@@ -148,14 +163,18 @@ impl Shard {
                         let answer = self.groups[at as usize].answers.take(committed.first_index);
                         Executed { committed, answer }
                     })),
-                    Reply::ExecutedBatch(reply) => reply(outcome.map(|committed| {
-                        let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
-                        let answers = &mut self.groups[at as usize].answers;
-                        ExecutedBatch { committed, answers: indexes.map(|index| answers.take(index)).collect() }
+                    Reply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
+                        committed,
+                        answers: self.groups[at as usize].answers.take_all(committed),
                     })),
+                    Reply::Forwarded(forwarded) => self.judge_attempt(*forwarded, outcome),
+                    Reply::Watched(watched) => outcome.into_iter().for_each(|of| self.report_answers(at, &watched, of)),
                 }
             }
         }
+        let (submitters, submitted_ns) = self.forwarding.take_answered();
+        let took_ns = if submitters > 0 { self.now_ns.saturating_sub(submitted_ns) } else { took_ns };
+        self.proposals.refill.note_answered(callers + submitters, took_ns, self.now_ns);
         self.wake_producers();
     }
 }

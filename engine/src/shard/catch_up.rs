@@ -382,13 +382,17 @@ impl Shard {
     /// Hands a machine to the store for restoring, once the record that must come first is durable.
     pub(super) fn restore_machines(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
-        let of = &mut group.checkpoints;
-        let durable = of.restore.is_some_and(|seq| group.durable >= seq || is(Bug::CheckpointsAreInstalledEarly));
-        if durable && let Some(machine) = group.machine.take() {
+        let is_durable = |seq| group.durable >= seq || is(Bug::CheckpointsAreInstalledEarly);
+        if group.checkpoints.restore.is_some_and(is_durable)
+            && !group.is_machine_busy()
+            && let Some(machine) = group.machine.take()
+        {
+            let of = &mut group.checkpoints;
             of.restore = None;
             of.away = true;
             let (uid, slot) = (group.names.uid, of.slot().0);
             self.checkpoints.ops.push(StoreOp::Restore { group: at, uid, slot, machine });
+            self.cancel_queued_checkpoint(at);
         }
     }
 
@@ -399,11 +403,12 @@ impl Shard {
         match result {
             Ok(index) => {
                 mark(Mark::MachineRestored);
-                group.machine_next = index + 1;
+                (group.machine_next, group.fed_from) = (index + 1, index + 1);
                 group.checkpoints.lacks = false;
                 tracing::info!(group = group.names.id, index, "the state machine is restored from a checkpoint");
                 let group = group.names.id;
                 self.require_formats_of_state(at);
+                self.note_machine_progress(at);
                 self.tell_event(Event::CheckpointInstalled { group, index });
                 self.feed_machine(at);
             }

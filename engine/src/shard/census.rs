@@ -24,7 +24,7 @@ pub struct Bound {
 
 impl Shard {
     /// The census, after a turn.
-    pub(crate) fn census(&self) -> [Bound; 25] {
+    pub(crate) fn census(&self) -> [Bound; 26] {
         let bound = |name, value: usize, max: usize| Bound { name, value: value as u64, max: max as u64 };
         let most = |of: &dyn Fn(&super::Group) -> usize| self.groups.iter().map(of).max().unwrap_or(0);
         let unchosen = |group: &super::Group| {
@@ -47,6 +47,7 @@ impl Shard {
             bound("slots in flight", most(&|group| group.pending.len()), WINDOW_SLOTS as usize),
             bound("open batch bytes", most(&|group| group.open_bytes), GROUP_QUEUE_BYTES_MAX),
             bound("open batch bytes of all groups", self.proposals.dirty_bytes, SHARD_QUEUE_BYTES_MAX),
+            bound("submitted bytes", self.forwarding.bytes(), SHARD_QUEUE_BYTES_MAX),
             bound("large entries that wait", self.large.waiting(), LARGE_ENTRIES_MAX),
             bound("entries being put together", self.large.gathers(), self.groups.len() + LARGE_READS_MAX),
             bound("timers", self.elections.timers(), self.groups.len()),

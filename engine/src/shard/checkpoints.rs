@@ -1,6 +1,6 @@
 //! When a group's state machine takes a checkpoint, and what becomes of it.
 //!
-//! Invariants: a checkpoint is taken only while the machine has applied exactly what the group's apply state has; a shard
+//! Invariants: a checkpoint is taken only while the machine has applied exactly what the apply state beside it has; a shard
 //! writes a few at a time, and fewer large ones; a group keeps two, and older ones that a peer is still reading.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -12,6 +12,7 @@ use super::Shard;
 use super::catch_up::Fetch;
 use super::catch_up_limit::Rate;
 use super::events::Event;
+use super::feeding::job::{View, freeze};
 use super::pins::Pin;
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
@@ -19,6 +20,7 @@ use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
+use crate::state::apply::ApplyState;
 
 /// Checkpoints that may be written at a time, small ones aside: each is a frozen view that takes memory.
 const LARGE_WRITES_MAX: usize = 2;
@@ -349,37 +351,62 @@ impl Shard {
     }
 
     fn take_checkpoint(&mut self, at: u32) {
-        self.require_formats_of_state(at);
-        if self.formats.has_failed() {
-            return;
-        }
         let group = &mut self.groups[at as usize];
-        let ready = group.machine_next == group.apply.next_index && !group.still;
+        let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
-        let Some(machine) = group.machine.as_mut().filter(|_| ready && of.restore.is_none()) else {
+        // On an apply thread the machine is frozen when it gets here, however far behind it is.
+        let gets_here = self.feeding.has_threads() && group.machine_next < group.apply.next_index && !of.lacks;
+        let is_ready = group.machine_next == group.apply.next_index || gets_here;
+        if !has_machine || !is_ready || group.still || of.away || of.restore.is_some() {
             // It has yet to catch up with the log, or is about to be restored: try another time.
             mark(Mark::CheckpointPutOff);
             return;
-        };
-        let slot = group.apply.settled_slot();
-        if of.slot() >= slot {
+        }
+        if of.slot() >= group.apply.settled_slot() {
             let index = of.index();
             of.waiters.drain(..).for_each(|reply| reply(Ok(index)));
             return;
         }
-        match machine.checkpoint() {
-            Ok(view) => {
-                of.writing = true;
-                of.asked_before = of.waiters.len();
-                let large = of.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes) > SMALL_BYTES;
-                self.checkpoints.writing.insert(at, large);
-                (of.entries, of.bytes, of.taken_ns) = (0, 0, self.now_ns);
-                let (uid, state) = (group.names.uid, group.apply.settled());
-                self.checkpoints.ops.push(StoreOp::Write { group: at, uid, state, view });
-                tracing::debug!(group = group.names.id, %slot, "a checkpoint is taken");
+        of.writing = true;
+        of.asked_before = of.waiters.len();
+        let large = of.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes) > SMALL_BYTES;
+        self.checkpoints.writing.insert(at, large);
+        let state = group.apply.settled();
+        match group.machine.as_deref_mut().filter(|_| !self.feeding.has_threads()) {
+            Some(machine) => {
+                let view = freeze(machine);
+                self.write_view(at, state, view);
             }
-            Err(error) => self.checkpoint_failed(at, &error.to_string()),
+            None => self.queue_checkpoint(at, state),
         }
+    }
+
+    /// A machine was frozen in this state.
+    pub(super) fn write_view(&mut self, at: u32, state: ApplyState, view: View) {
+        let (view, formats) = match view {
+            Ok(frozen) => frozen,
+            Err(reason) => {
+                self.end_checkpoint(at);
+                return self.checkpoint_failed(at, &reason);
+            }
+        };
+        formats.into_iter().for_each(|format| self.require_format(format));
+        if self.formats.has_failed() {
+            return;
+        }
+        let group = &mut self.groups[at as usize];
+        let of = &mut group.checkpoints;
+        // Entries after the state stay counted.
+        of.entries = group.apply.next_index - state.next_index;
+        (of.bytes, of.taken_ns) = (0, self.now_ns);
+        tracing::debug!(group = group.names.id, slot = %state.slot, "a checkpoint is taken");
+        self.checkpoints.ops.push(StoreOp::Write { group: at, uid: group.names.uid, state, view });
+    }
+
+    /// A group's checkpoint is written, or will not be.
+    pub(super) fn end_checkpoint(&mut self, at: u32) {
+        self.checkpoints.writing.remove(&at);
+        self.groups[at as usize].checkpoints.writing = false;
     }
 
     fn checkpoint_failed(&mut self, at: u32, reason: &str) {
@@ -410,8 +437,7 @@ impl Shard {
         }
         match done {
             StoreDone::Written { group, result } => {
-                self.checkpoints.writing.remove(&group);
-                self.groups[group as usize].checkpoints.writing = false;
+                self.end_checkpoint(group);
                 match result {
                     Ok(kept) => {
                         mark(Mark::CheckpointWritten);

@@ -111,8 +111,7 @@ impl Caller {
         if self.back.is_none() {
             return PointReply::Client(self.connection, self.request);
         }
-        let reply = self.callback::<Result<ReadPoint, ReadError>>();
-        PointReply::Callback(Box::new(|answer| reply(answer.map(|(point, _)| point))))
+        PointReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
     }
 
     fn callback<T: 'static>(self) -> Callback<T>

@@ -132,16 +132,17 @@ impl Shard {
                     Election::None | Election::Due if new => ELECTION_FIRST_NS,
                     Election::None | Election::Due => ELECTION_NS,
                 };
+                let range = self.timeouts.scaled(range.start)..self.timeouts.scaled(range.end);
                 // No replica campaigns before it may promise.
                 let from = self.now_ns.max(self.promises_from(at));
                 // A try that starts over before the disks have answered would never end.
                 let sync_ns = if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(at) };
                 Some(from + self.draw(range.start + sync_ns..range.end + 2 * sync_ns))
             }
-            Timer::Progress => Some(self.now_ns + PROGRESS_NS),
+            Timer::Progress => Some(self.now_ns + self.timeouts.scaled(PROGRESS_NS)),
             Timer::Learn if !self.learn_waits(at) && self.asks_in_vain(at) => Some(self.now_ns + LEARN_ELSEWHERE_NS),
             Timer::Learn if self.asks_rarely(at) => Some(self.now_ns + LEARN_RARELY_NS),
-            Timer::Learn => Some(self.now_ns + LEARN_NS),
+            Timer::Learn => Some(self.now_ns + self.timeouts.scaled(LEARN_NS)),
         };
         self.groups[at as usize].timer = (wanted, deadline);
         self.queue_timer(at);
@@ -291,7 +292,8 @@ impl Shard {
     /// Steps down where a phase-2 quorum is silent, or where the log does not advance.
     pub(super) fn leave_lost_groups(&mut self) {
         let all_gone = self.wal_stuck();
-        let silent = |peer: &Peer| peer.needed && self.now_ns >= peer.answered_ns + QUORUM_LOST_NS;
+        let silent =
+            |peer: &Peer| peer.needed && self.now_ns >= peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
         let silent: Vec<usize> = (0..self.peers.len()).filter(|at| silent(&self.peers[*at])).collect();
         // A peer that stays away need not be handled again at every beat.
         let noticed = silent == self.elections.silent_peers.0 && self.now_ns < self.elections.silent_peers.1;

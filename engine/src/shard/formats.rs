@@ -57,7 +57,7 @@ impl Shard {
         }
     }
 
-    /// Records the formats of a group's state machine as it is now: before a checkpoint, and after a restore.
+    /// Records the formats of a group's state machine as it is after a restore.
     pub(crate) fn require_formats_of_state(&mut self, at: u32) {
         let formats = self.groups[at as usize].machine.as_ref().map(|machine| machine.formats_of_state());
         formats.into_iter().flatten().for_each(|format| self.require_format(format));

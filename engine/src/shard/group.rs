@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
@@ -12,6 +13,8 @@ use super::agreement::Agreement;
 use super::catch_up_limit::Asking;
 use super::checkpoints::GroupCheckpoints;
 use super::elections::Election;
+use super::feeding::queue::ApplyQueue;
+use super::forwarding::serving::{Forwarded, Watched};
 use super::frames::Tracked;
 use super::large::LargeEntry;
 use super::membership::PendingChange;
@@ -22,9 +25,9 @@ use super::support::{Binding, Tenure};
 use super::transfer::Transfer;
 use super::trim::Unread;
 use crate::api::answers::Answers;
-use crate::api::batch::{Batch, Entries};
+use crate::api::batch::Entries;
 use crate::api::formats::Formats;
-use crate::api::machine::{CommittedBatch, StateMachine};
+use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
@@ -45,6 +48,10 @@ pub(crate) enum Reply {
     Executed(Box<dyn FnOnce(Result<Executed, ProposeError>) + Send>),
     /// Like that, for several entries.
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
+    /// A submitter, on this node or another, that has had this leader propose.
+    Forwarded(Box<Forwarded>),
+    /// A submitter that waits for this replica's answers.
+    Watched(Box<Watched>),
 }
 
 impl Reply {
@@ -54,7 +61,9 @@ impl Reply {
             Self::Callback(reply) => reply(Err(rejection.into())),
             Self::Executed(reply) => reply(Err(rejection.into())),
             Self::ExecutedBatch(reply) => reply(Err(rejection.into())),
-            Self::Local(_) | Self::Client(..) => unreachable!("they are told in their own ways"),
+            Self::Local(_) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
+                unreachable!("they are told in their own ways")
+            }
         }
     }
 }
@@ -228,6 +237,10 @@ pub(crate) struct Group {
     pub(crate) machine: Option<Box<dyn StateMachine>>,
     /// The index that the machine gets next.
     pub(crate) machine_next: u64,
+    /// The machine's work for apply threads, once it has had any.
+    pub(crate) queue: Option<Box<ApplyQueue>>,
+    /// The machine's answers for proposers that wait for them.
+    pub(crate) answers: Arc<Answers>,
     /// The machine's formats that no entry has needed since the start.
     pub(crate) unused_formats: Formats,
     /// The first slot of a large entry that is being put together for it.
@@ -241,10 +254,10 @@ pub(crate) struct Group {
     pub(crate) checkpoints: GroupCheckpoints,
 
     // Seldom used.
+    /// The machine got the entries before this index from its own data or from a checkpoint, and gave no answers to them.
+    pub(crate) fed_from: u64,
     /// Entries that others have trimmed and that this replica lacks.
     pub(crate) lacking: Lacking,
-    /// The machine's answers for proposers that wait for them.
-    pub(crate) answers: Answers,
     /// How its replica asks for what it lacks.
     pub(crate) asking: Asking,
     /// A change of its voters under way.
@@ -325,6 +338,7 @@ impl Group {
             chosen,
             feeding,
             checkpoints,
+            queue,
             // Finished together with feeding the machine.
             gathers_from: _,
             answers: _,
@@ -345,6 +359,7 @@ impl Group {
             apply: _,
             machine: _,
             machine_next: _,
+            fed_from: _,
             lacking: _,
             last_recorded: _,
             recorded_again: _,
@@ -386,7 +401,11 @@ impl Group {
             proposals: !open.is_empty() || !pending.is_empty() || !held.is_empty(),
             reads: !waiters.is_empty() || !points.is_empty(),
             orders: change.is_some() || transfer.is_some(),
-            state: durable != appended || *chosen || *feeding || checkpoints.is_under_way(),
+            state: durable != appended
+                || *chosen
+                || *feeding
+                || checkpoints.is_under_way()
+                || queue.as_deref().is_some_and(ApplyQueue::is_busy),
         }
     }
 
@@ -411,11 +430,13 @@ impl Group {
             prepares: machine.as_ref().is_some_and(|machine| machine.prepares_proposals()),
             has_unused_formats: !unused_formats.is_empty(),
             unused_formats,
+            fed_from: if machine.is_some() { machine_next } else { 0 },
             machine,
             machine_next,
             feeding: false,
             gathers_from: None,
-            answers: Answers::default(),
+            answers: Arc::default(),
+            queue: None,
             held: VecDeque::new(),
             last_recorded,
             recorded_again: None,
@@ -508,14 +529,15 @@ impl Group {
 
     /// The last index that a restart finds without the log: in the machine, or in a checkpoint.
     pub(crate) fn restored_index(&self) -> u64 {
-        self.machine.as_ref().map_or(0, |machine| machine.durable_index()).max(self.checkpoints.index())
+        let lent = || self.queue.as_deref().map_or(0, ApplyQueue::durable_index);
+        self.machine.as_ref().map_or_else(lent, |machine| machine.durable_index()).max(self.checkpoints.index())
     }
 
     /// The last slot whose entries the local consumers no longer need.
     pub(crate) fn consumed(&self) -> Slot {
-        match &self.machine {
-            None if !self.checkpoints.away => self.apply.slot,
-            _ => {
+        match self.has_machine() {
+            false => self.apply.slot,
+            true => {
                 let mut next = self.restored_index() + 1;
                 if self.machine_next >= self.first_index() {
                     // What the machine is being fed from the log is needed until it has it, whatever a restart would restore.
@@ -550,51 +572,6 @@ impl Group {
             }
             index += u64::from(run.count);
         }
-    }
-
-    /// Hands the machine a large entry whose last part is in `slot`, if it is the next one.
-    ///
-    /// # Errors
-    /// Why the machine cannot go on.
-    pub(crate) fn feed_large(&mut self, slot: Slot, index: u64, entry: &[u8]) -> Result<(), String> {
-        let Some(machine) = &mut self.machine else { return Ok(()) };
-        if self.machine_next == index {
-            let end = (entry.len() as u32).to_le_bytes();
-            let batch = CommittedBatch::new(slot.0, index, Batch::of_one(&end, entry));
-            machine.apply(&batch.with_answers(&self.answers)).map_err(|error| {
-                format!("the state machine of group {} failed at slot {slot}: {error}", self.names.id)
-            })?;
-            self.machine_next = index + 1;
-        }
-        Ok(())
-    }
-
-    /// Hands the machine the batch in `slot`, whose entries have the indexes from `first` on, if it is the next one.
-    ///
-    /// # Errors
-    /// Why the machine cannot go on.
-    pub(crate) fn feed_machine(&mut self, slot: Slot, first: u64, body: &[u8]) -> Result<(), String> {
-        let Some(machine) = &mut self.machine else { return Ok(()) };
-        let entries = Batch::decode(body).expect("a batch is checked when it comes in");
-        let next = first + entries.len() as u64;
-        let failed = |why: &dyn std::fmt::Display| {
-            format!("the state machine of group {} failed at slot {slot}: {why}", self.names.id)
-        };
-        let within = (first + 1..next).contains(&self.machine_next);
-        if within && !machine.skips_what_it_holds() {
-            return Err(failed(&format_args!("it holds index {}, within a batch", self.machine_next - 1)));
-        }
-        // A machine that keeps its own data may be ahead of the log after a power cut has shortened it: what others' votes have
-        // chosen may be applied before it is durable here.
-        if self.machine_next == first
-            || within
-            || synod_core::planted::is(synod_core::planted::Bug::MachinesAreFedAgain)
-        {
-            let batch = CommittedBatch::new(slot.0, first, entries);
-            machine.apply(&batch.with_answers(&self.answers)).map_err(|error| failed(&error))?;
-            self.machine_next = next;
-        }
-        Ok(())
     }
 
     /// The batch that can take `entries` more entries of `bytes` in total, in a session or not; a new one if the last has no

@@ -171,15 +171,19 @@ impl Shard {
     /// Takes over the effects of slots that were trimmed elsewhere and are missing here.
     pub(super) fn install(&mut self, at: u32, peer: usize, state: ApplyState) {
         let sharers = self.sharers(at);
+        // A machine that is behind still needs this log. The replica asks again.
+        let is_behind =
+            self.is_applying(at) && self.groups[at as usize].machine_next < self.groups[at as usize].apply.next_index;
         let group = &mut self.groups[at as usize];
-        if !group.replica.can_install(state.slot) || group.checkpoints.away || group.checkpoints.restore.is_some() {
+        let is_restored = group.checkpoints.away || group.checkpoints.restore.is_some();
+        if !group.replica.can_install(state.slot) || is_restored || is_behind {
             return;
         }
         // Where this replica begins to lack entries. A peer whose own log begins later does not have them; another may.
-        let begins = if group.machine.is_some() { group.machine_next } else { group.apply.next_index };
+        let begins = if group.has_machine() { group.machine_next } else { group.apply.next_index };
         if begins < state.next_index && !group.replica.is_witness() {
             let now_ns = self.now_ns;
-            let lacking = &mut group.lacking;
+            let (has_machine, lacking) = (group.has_machine(), &mut group.lacking);
             if lacking.from != begins {
                 *lacking = Lacking { from: begins, since_ns: now_ns, without: Default::default(), nearest: u64::MAX };
             }
@@ -188,7 +192,7 @@ impl Shard {
             let is_nearest = lacking.nearest == state.next_index;
             let (without, since_ns) = (&lacking.without, lacking.since_ns);
             let is_without = |at: usize| without.contains(&at);
-            if group.machine.is_some() {
+            if has_machine {
                 if !sharers.into_iter().all(is_without) {
                     return;
                 }
@@ -234,11 +238,12 @@ impl Shard {
 
     /// Like [`Shard::install`], for a replica whose state machine needs nothing more, or will be given it.
     pub(super) fn install_state(&mut self, at: u32, mut state: ApplyState) {
+        self.cancel_queued_checkpoint(at);
         let group = &mut self.groups[at as usize];
         // A checkpoint does not contain it, nor does the state of a peer with an older release.
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
-        if group.machine.is_none() && !group.checkpoints.away {
+        if !group.has_machine() {
             group.machine_next = state.next_index;
         }
         group.apply = state;

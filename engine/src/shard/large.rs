@@ -16,7 +16,7 @@ use synod_core::{Ballot, Body, Slot};
 use synod_wal::ops::{DiskError, RecordPlace};
 use synod_wal::record::body_crc;
 
-use super::group::{OpenBatch, Pending, Run};
+use super::group::{OpenBatch, Pending, Reply, Run};
 use super::reads::{Purpose, ReadRequest};
 use super::{Shard, read_back};
 use crate::api::batch::Entries;
@@ -152,6 +152,11 @@ impl Large {
         self.goes_on
     }
 
+    /// Groups with outcomes that wait for their machines.
+    pub(super) fn holding(&self) -> usize {
+        self.holding.len()
+    }
+
     /// Large entries that are not completely proposed yet.
     pub(super) fn waiting(&self) -> usize {
         Rc::strong_count(&self.counted) - 1
@@ -167,7 +172,7 @@ impl Shard {
         at: u32,
         mut entries: Entries,
         session: Option<(u64, u64)>,
-        run: Run,
+        mut run: Run,
         permit: Option<LargePermit>,
     ) -> Result<(), (Run, Rejection)> {
         if self.groups[at as usize].prepares && !self.is_repeated(at, session, entries.len()) {
@@ -177,7 +182,12 @@ impl Shard {
             match self.prepare(at, &entries) {
                 Ok(Some(prepared)) => entries = prepared,
                 Ok(None) => {}
-                Err(rejection) => return Err((run, rejection)),
+                Err(rejection) => {
+                    if let (Reply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
+                        forwarded.refused = self.refused_positions(at, &entries);
+                    }
+                    return Err((run, rejection));
+                }
             }
         }
         if self.large.cutting.cuts(&entries) {
@@ -312,9 +322,10 @@ impl Shard {
     /// Notes the outcome of a run, to be reported in this turn. If the group's machine has yet to be fed up to that run, the
     /// outcome waits until it has been.
     pub(super) fn note_outcome(&mut self, at: u32, run: Run, outcome: Outcome) {
+        let index = self.groups[at as usize].apply.next_index - 1;
+        let awaits = self.awaits_machine(at, index);
         let group = &mut self.groups[at as usize];
-        let index = group.apply.next_index - 1;
-        if group.held.is_empty() && !(group.feeding && group.machine_next <= index) {
+        if group.held.is_empty() && !awaits {
             self.proposals.completions.push((run, at, outcome));
             return;
         }
@@ -341,14 +352,11 @@ impl Shard {
     pub(super) fn release_held(&mut self) {
         let mut holding = std::mem::take(&mut self.large.holding);
         holding.retain(|at| {
-            let group = &mut self.groups[*at as usize];
-            while let Some((index, ..)) = group.held.front()
-                && (*index < group.machine_next || !group.feeding)
-            {
-                let (_, run, outcome) = group.held.pop_front().expect("it is the front");
-                self.proposals.completions.push((run, *at, outcome));
-            }
-            !group.held.is_empty()
+            let held = &self.groups[*at as usize].held;
+            let count = held.partition_point(|(index, ..)| !self.awaits_machine(*at, *index));
+            let held = &mut self.groups[*at as usize].held;
+            self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *at, outcome)));
+            !held.is_empty()
         });
         holding.append(&mut self.large.holding);
         self.large.holding = holding;
@@ -481,10 +489,7 @@ impl Shard {
             Goal::Machine => {
                 mark(Mark::LargeHandedOver);
                 (group.feeding, group.gathers_from) = (false, None);
-                if let Err(reason) = group.feed_large(last, index, &bytes) {
-                    self.fatal = Some(reason);
-                    return;
-                }
+                self.hand_over_large(at, last, index, bytes);
                 self.feed_machine(at);
             }
             Goal::Reader(request) => {

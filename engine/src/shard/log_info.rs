@@ -73,7 +73,7 @@ impl Shard {
             next_index: group.apply.next_index,
             bytes: group.kept_bytes(),
             refuses: self.lack_of_room(at).map(|why| (why, self.full_for_ns() / 1_000_000_000)),
-            has_machine: Some(group.machine.is_some() || group.checkpoints.away),
+            has_machine: Some(group.has_machine()),
             room_bytes: (!group.checkpoints.taken).then_some(room_bytes),
             health: Some(self.replica_health(at)),
         }

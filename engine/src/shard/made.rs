@@ -349,10 +349,15 @@ impl Shard {
             .map(|(slot, made)| (slot, made.clone()))
             .collect();
         // A group on its way is dealt with when it has arrived, and a new one waits while its number is still in use elsewhere.
-        let busy = |id: GroupId| self.moves.is_moving(id) || self.placement.away(id).is_some();
+        let is_lent = |at: u32| self.groups[at as usize].is_machine_lent();
+        let busy = |id: GroupId| {
+            self.moves.is_moving(id) || self.placement.away(id).is_some() || self.group_at(id).is_some_and(is_lent)
+        };
         let all = gone.len() + new.len();
-        let gone: Vec<u32> =
-            gone.into_iter().filter(|at| !self.moves.is_moving(self.groups[*at as usize].names.id)).collect();
+        let gone: Vec<u32> = gone
+            .into_iter()
+            .filter(|at| !self.moves.is_moving(self.groups[*at as usize].names.id) && !is_lent(*at))
+            .collect();
         let new: Vec<(Slot, Made)> = new.into_iter().filter(|(_, made)| !busy(made.id)).collect();
         if gone.len() + new.len() < all {
             self.made.unfinished.insert(number);
@@ -473,6 +478,7 @@ impl Shard {
         };
         match fate {
             _ if self.moves.is_moving(id) => {}
+            Fate::Gone if self.groups[at as usize].is_machine_lent() => {}
             Fate::Ends => self.end_group(at),
             Fate::Gone => {
                 // As for a group at home, this comes before the node forgets the group.
@@ -502,6 +508,7 @@ impl Shard {
         self.forget_placement(at);
         self.fail_in_flight(at);
         self.forget_large(at, read);
+        self.forget_queue(at);
         let waiters = self.take_waiters(at);
         let group = &mut self.groups[at as usize];
         let pending = group.change.take();

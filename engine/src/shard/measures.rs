@@ -73,6 +73,7 @@ impl Shard {
             proposals: self.measures.proposals,
             failed: self.measures.failed.clone(),
             leader_changes: self.measures.leader_changes,
+            slow_applies: self.feeding.stalls(),
             states: GroupState::ALL.iter().map(|state| (*state, 0)).collect(),
             leaders: BTreeMap::new(),
             groups: Vec::new(),

@@ -207,7 +207,7 @@ impl Shard {
     /// How many voters of a group's configuration have answered recently, including this one.
     pub(super) fn reachable(&self, at: u32, configuration: &Configuration) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
-            let lately = |peer: &Peer| self.now_ns < peer.answered_ns + QUORUM_LOST_NS;
+            let lately = |peer: &Peer| self.now_ns < peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
             node == self.node || self.peers_on(node).any(|peer| self.replica_on(at, peer) == replica && lately(peer))
         };
         configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()

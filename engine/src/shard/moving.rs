@@ -34,6 +34,7 @@ use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{Configuration, ReplicaId, Slot};
 use synod_wal::record::RecordHeader;
 
+use super::forwarding::submitter::Submitter;
 use super::group::GroupKind;
 use super::links::Peer;
 use super::pins::Pin;
@@ -96,6 +97,7 @@ impl std::fmt::Debug for Pass {
             Passing::GivenUp { .. } => "given up",
             Passing::Fate { .. } => "fate",
             Passing::Ended { .. } => "ended",
+            Passing::Submitter(_) => "submitter",
         };
         write!(f, "move {} of group {}: {what}", self.number, self.group)
     }
@@ -123,6 +125,8 @@ pub(crate) enum Passing {
     Fate { made: Slot, fate: Fate },
     /// To the shard of the directory: the last slot of such a guest is chosen.
     Ended { made: Slot },
+    /// To the shard that has the group now: entries that were submitted to it before.
+    Submitter(Box<Submitter>),
 }
 
 /// What becomes of a group that was made at run time.
@@ -387,6 +391,11 @@ impl Shard {
         }
     }
 
+    /// Submissions follow their group to its shard.
+    pub(super) fn pass_submitter(&mut self, group: GroupId, to: usize, submitter: Submitter) {
+        self.send_pass(to, self.pass(group, 0, Passing::Submitter(Box::new(submitter))));
+    }
+
     /// A message from a shard of this node about a group that moves.
     pub(crate) fn on_pass(&mut self, pass: Pass) {
         let Pass { group, number, from, what } = pass;
@@ -401,6 +410,7 @@ impl Shard {
             Passing::GivenUp { reason } => self.stay(group, number, &reason),
             Passing::Fate { made, fate } => self.heed(group, made, fate),
             Passing::Ended { made } => self.forget_group(group, made),
+            Passing::Submitter(submitter) => self.forwarding.adopt(group, *submitter),
         }
     }
 

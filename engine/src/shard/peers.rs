@@ -8,7 +8,9 @@ use super::links::PeerHello;
 use super::{Notice, Shard};
 use crate::marks::{Mark, mark};
 
-/// Durations of the failure detector, in nanoseconds. A peer that was silent this long counts as gone.
+/// Durations of the failure detector, in nanoseconds, before they are [scaled](super::timeouts).
+///
+/// A peer that was silent this long counts as gone.
 pub(super) const PEER_LOST_NS: u64 = 600_000_000;
 /// A connection on which nothing arrived for this long, not even a heartbeat, is half open: it is closed and dialled again.
 pub(super) const PEER_SILENT_NS: u64 = 3_000_000_000;
@@ -32,6 +34,7 @@ impl Shard {
         self.check_own_log(node, seen, !self.peers[at].met);
         self.check_past_log(node, lost);
         let peer = &mut self.peers[at];
+        peer.connection.into_iter().for_each(|replaced| self.forwarding.forget_connection(replaced));
         peer.disconnect();
         peer.connection = Some(connection);
         peer.boot = boot;
@@ -78,8 +81,10 @@ impl Shard {
         }
         let Some(at) = self.peers.iter().position(|p| p.connection == Some(connection)) else { return };
         self.peers[at].disconnect();
-        let beat_ns = &mut self.peers[at].beat_ns;
-        *beat_ns = (*beat_ns).min((self.now_ns + PEER_BROKEN_NS).saturating_sub(PEER_LOST_NS));
+        self.forwarding.forget_connection(connection);
+        let (beat_ns, [broken_ns, lost_ns]) =
+            (&mut self.peers[at].beat_ns, [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.timeouts.scaled(ns)));
+        *beat_ns = (*beat_ns).min((self.now_ns + broken_ns).saturating_sub(lost_ns));
         self.pause_peer(at);
     }
 
@@ -133,11 +138,11 @@ impl Shard {
     /// Finds peers that have been silent for too long.
     pub(super) fn find_silent_peers(&mut self) {
         for at in 0..self.peers.len() {
-            if !self.peers[at].lost && self.now_ns > self.peers[at].beat_ns + PEER_LOST_NS {
+            if !self.peers[at].lost && self.now_ns > self.peers[at].beat_ns + self.timeouts.scaled(PEER_LOST_NS) {
                 self.lose_peer(at);
             }
             if let Some(connection) = self.peers[at].connection
-                && self.now_ns > self.peers[at].heard_ns + PEER_SILENT_NS
+                && self.now_ns > self.peers[at].heard_ns + self.timeouts.scaled(PEER_SILENT_NS)
             {
                 mark(Mark::PeerSilent);
                 self.peers[at].fault = Some("it is silent, though connected");

@@ -5,12 +5,12 @@
 //! with one message per peer and turn. A follower asks its leader for the point, and waits until it has applied that far.
 //!
 //! Invariants: reads are looked at after all inputs of a turn, on a clock that was read after the last of them; a leader
-//! answers only once its epoch start is chosen and everything that it knows as chosen is applied; an answer counts only for
+//! vouches only once its epoch start is chosen, and for everything that it knows as chosen; an answer counts only for
 //! reads that arrived before its question was asked.
 
 use crate::api::reads::{Consistency, ReadPoint};
 use synod_core::Ballot;
-use synod_core::planted::{Bug, is};
+use synod_core::planted::{AnyBug, Bug, is, is_any};
 
 use super::Shard;
 use super::reads::Asker;
@@ -37,8 +37,10 @@ pub(crate) enum PointReply {
     Client(u64, u64),
     /// A follower: its connection, and the number of its question.
     Peer(u64, u64),
-    /// Anyone else.
-    Callback(Box<dyn FnOnce(AtPoint<'_>) + Send>),
+    /// Anyone else who needs only the point.
+    Callback(Box<dyn FnOnce(Result<ReadPoint, ReadError>) + Send>),
+    /// A closure that reads the state machine.
+    Query(Box<dyn FnOnce(AtPoint<'_>) + Send>),
 }
 
 /// Whom a read has asked so far.
@@ -56,7 +58,7 @@ pub(crate) struct PointRead {
     consistency: Consistency,
     until_ns: u64,
     asked: Asked,
-    /// What the leader has answered.
+    /// The index that the read must see, and the leader that vouches for it.
     target: Option<(u64, Ballot)>,
     asker: Asker,
     reply: PointReply,
@@ -119,6 +121,7 @@ impl Shard {
         }
         reads.push(read);
         self.points.waiting += 1;
+        self.show_interest(at);
     }
 
     /// Answers what can be answered, after all inputs of the turn and everything that they caused to be chosen.
@@ -131,57 +134,70 @@ impl Shard {
         }
     }
 
+    /// Gives the reads that a leader can vouch for their target. Returns whether any relies on the lease.
+    fn set_targets(&self, at: u32, reads: &mut [PointRead]) -> bool {
+        let group = &self.groups[at as usize];
+        let Some(ballot) = group.replica.epoch().filter(|_| group.apply.slot == group.replica.log().chosen()) else {
+            return false;
+        };
+        let (leased, confirmed, mut by_lease) = (self.holds_lease(at), self.confirmed_round(at), false);
+        for read in reads.iter_mut().filter(|read| read.target.is_none()) {
+            match (read.consistency, read.asked) {
+                (Consistency::Stale | Consistency::AtLeast(_), _) => continue,
+                (Consistency::Linearizable, _) if leased => {
+                    mark(Mark::LeaseRead);
+                    by_lease = true;
+                }
+                (_, Asked::Voters(at_ballot, round, _))
+                    if at_ballot == ballot && (round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0) =>
+                {
+                    mark(Mark::QuorumRead);
+                }
+                _ => continue,
+            }
+            read.target = Some((group.apply.next_index - 1, ballot));
+        }
+        by_lease
+    }
+
     fn serve_points_of(&mut self, at: u32) {
         let now_ns = self.now_ns;
+        let mut reads = std::mem::take(&mut self.groups[at as usize].points);
+        let by_lease = self.set_targets(at, &mut reads);
         let group = &self.groups[at as usize];
         let applied = group.apply.next_index - 1;
-        // Entries that the state machine has yet to get do not count as applied either.
-        let fed = group.machine.is_some() || group.checkpoints.away;
-        let ready = if fed { applied.min(group.machine_next - 1) } else { applied };
-        let leads = group.replica.epoch();
-        let all_applied = ready == applied && group.apply.slot == group.replica.log().chosen();
-        let leased = self.holds_lease(at);
-        let confirmed = self.confirmed_round(at);
+        // Entries that the state machine has yet to apply do not count as applied either.
+        let machine_next =
+            if is_any(AnyBug::ReadsOutrunApplyThreads) { group.machine_next } else { group.applied_next() };
+        let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
+        // A group that stands still must not lend its machine.
+        let holds_queries = group.is_machine_lent() || group.still && self.feeding.has_threads();
         let away = group.checkpoints.away;
-        let vouched = |read: &PointRead| match (read.consistency, read.asked, leads) {
+        let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
+        let vouched = |read: &PointRead| match (&read.reply, read.consistency) {
+            // A follower waits for its own machine.
+            (PointReply::Peer(..), _) => read.target.map(|(index, ballot)| point(index, Some(ballot))),
             // The state machine's data is being replaced: nobody can read it, neither here nor wherever else the machine keeps
             // it.
             _ if away => None,
-            (Consistency::Stale, ..) => Some(None),
-            (Consistency::AtLeast(index), ..) => (index <= ready).then_some(None),
-            _ if let Some((index, ballot)) = read.target => (index <= ready).then_some(Some(ballot)),
-            (Consistency::Linearizable, _, Some(ballot)) if leased && all_applied => {
-                mark(Mark::LeaseRead);
-                Some(Some(ballot))
-            }
-            (_, Asked::Voters(at_ballot, round, _), Some(ballot)) if at_ballot == ballot && all_applied => {
-                let confirmed = round <= confirmed || is(Bug::OlderRoundsConfirm) && confirmed > 0;
-                if confirmed {
-                    mark(Mark::QuorumRead);
-                }
-                confirmed.then_some(Some(ballot))
-            }
-            _ => None,
+            (PointReply::Query(_), _) if holds_queries => None,
+            (_, Consistency::Stale) => Some(point(ready, None)),
+            (_, Consistency::AtLeast(index)) => (index <= ready).then(|| point(ready, None)),
+            _ => read.target.filter(|(index, _)| *index <= ready).map(|(_, ballot)| point(ready, Some(ballot))),
         };
         let mut answered = Vec::new();
         let mut expired = Vec::new();
-        let mut by_lease = false;
-        let mut reads = std::mem::take(&mut self.groups[at as usize].points);
         let is_over = |read: &PointRead| read.until_ns <= now_ns || read.asker.is_gone();
         for read in reads.extract_if(.., |read| vouched(read).is_some() || is_over(read)) {
             match vouched(&read) {
-                Some(ballot) => {
-                    by_lease |= leased && read.consistency == Consistency::Linearizable;
-                    answered.push((read.reply, ballot));
-                }
+                Some(point) => answered.push((read.reply, point)),
                 None => expired.push(read),
             }
         }
         self.points.waiting -= answered.len() + expired.len();
         self.ask_point(at, &mut reads, by_lease);
         self.groups[at as usize].points = reads;
-        for (reply, ballot) in answered {
-            let point = ReadPoint { index: ready, epoch: ballot.map(Epoch) };
+        for (reply, point) in answered {
             self.answer_point(Some(at), reply, Ok(point));
         }
         for read in expired {
@@ -398,10 +414,14 @@ impl Shard {
 
     fn answer_point(&mut self, at: Option<u32>, reply: PointReply, answer: Result<ReadPoint, ReadError>) {
         match reply {
-            PointReply::Callback(reply) => {
-                let machine = at.and_then(|at| self.groups[at as usize].machine.as_deref());
-                reply(answer.map(|point| (point, machine)));
-            }
+            PointReply::Callback(reply) => reply(answer),
+            PointReply::Query(query) => match (at.filter(|at| self.groups[*at as usize].machine.is_some()), answer) {
+                (Some(at), Ok(point)) if self.feeding.has_threads() => self.queue_query(at, (point, query)),
+                (at, answer) => {
+                    let machine = at.and_then(|at| self.groups[at as usize].machine.as_deref());
+                    query(answer.map(|point| (point, machine)));
+                }
+            },
             PointReply::Client(connection, request) => {
                 self.reply(connection, request, &answer.into());
             }
@@ -412,6 +432,8 @@ impl Shard {
                     let header = ListHeader { number, ..ListHeader::default() };
                     let entry = ListEntry { uid: self.groups[at as usize].names.uid, ballot, number: index };
                     self.push_list(peer, points::POINTS_ANSWER, &header, &[entry]);
+                    // The follower may not know yet that the point is chosen.
+                    self.hint_now(at, peer);
                 }
             }
         }

@@ -15,7 +15,7 @@ impl Shard {
             return Ok(Cow::Borrowed(entry));
         }
         let Some(machine) = &mut group.machine else {
-            // It is being restored from a checkpoint.
+            // It is being restored from a checkpoint, or is on an apply thread.
             return Err(Overload::Machine.rejection());
         };
         match machine.before_propose(entry) {
@@ -30,6 +30,14 @@ impl Shard {
                 Err(Rejection::Refused)
             }
         }
+    }
+
+    /// Which entries of a refused run are at fault. A submitter's batch has the entries of many callers.
+    pub(super) fn refused_positions(&mut self, at: u32, entries: &Entries) -> Vec<u32> {
+        if entries.len() == 1 {
+            return vec![0];
+        }
+        (0..).zip(entries.iter()).filter(|(_, entry)| self.prepare_one(at, entry).is_err()).map(|(at, _)| at).collect()
     }
 
     /// Like `prepare_one`, for a run of entries that are proposed together or not at all. Returns what is proposed instead, or

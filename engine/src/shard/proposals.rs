@@ -13,6 +13,7 @@ use super::admission::frees_space;
 use super::frames::{Flying, Held};
 use super::group::{OpenBatch, Pending, Reply, Run};
 use super::prefetch::Work;
+use super::refill::Refill;
 use super::rounds::Rounds;
 use super::transfer::Transfer;
 use crate::api::batch::Entries;
@@ -23,9 +24,12 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::state::anchors::padding;
 use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::sessions::command::is_session;
 
 /// With thousands of busy groups, followers work on one frame while the leader fills the next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
+/// Slots of one group in a frame, where sessions keep its batches apart.
+const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
 /// How many refused handles a shard remembers.
 pub(super) const CLOSED_HANDLES_MAX: usize = 4096;
 
@@ -41,6 +45,7 @@ pub(crate) struct Proposals {
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
     pub(super) rounds: Rounds,
+    pub(super) refill: Refill,
     /// Answers that are not delivered yet.
     pub(super) completions: Vec<(Run, u32, Outcome)>,
     /// Entries whose proposers got their answer in this turn.
@@ -158,17 +163,23 @@ impl Shard {
 
     /// Whether no proposal is in flight.
     pub(super) fn is_idle(&self) -> bool {
-        !self.groups.iter().any(|group| group.under_way().proposals)
+        !self.forwarding.is_busy() && !self.groups.iter().any(|group| group.under_way().proposals)
     }
 
-    /// Whether proposals wait for a frame.
+    /// Whether proposals wait for a frame, or submissions to be sent.
     pub(crate) fn has_open_batches(&self) -> bool {
-        !self.proposals.dirty.is_empty()
+        !self.proposals.dirty.is_empty() || self.forwarding.wants_turn()
     }
 
     /// Until when new proposals would only wait, should nothing happen before that.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
-        self.proposals.rounds.delay(self.proposals.dirty_bytes, now_ns)
+        let refill = self.proposals.refill.wait(now_ns).map(|(until_ns, _)| until_ns);
+        refill.or_else(|| self.proposals.rounds.delay(self.proposals.dirty_bytes, now_ns))
+    }
+
+    /// How many more proposals and submissions would end that delay; 0 if no number would.
+    pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
+        self.proposals.refill.wait(now_ns).map_or(0, |(_, missing)| missing)
     }
 
     /// Closes open batches into slots and starts frames, as far as the log allows. This sets the pace: one slot per group and
@@ -286,7 +297,9 @@ impl Shard {
                 self.close_part(*at);
             } else {
                 let batch = group.open.pop_front().expect("it is the front");
+                let session = batch.session;
                 self.close_batch(*at, batch);
+                self.close_neighbours(*at, session);
             }
             let group = &mut self.groups[*at as usize];
             group.dirty = !group.open.is_empty();
@@ -300,6 +313,26 @@ impl Shard {
         dirty.append(&mut again);
         dirty.append(&mut self.proposals.dirty);
         self.proposals.dirty = dirty;
+    }
+
+    /// The batch of a session shares its slot with no other entries. So that the sessions of a group do not take a frame each,
+    /// the batches next to one get their slots in the same frame.
+    fn close_neighbours(&mut self, at: u32, mut previous: Option<(u64, u64)>) {
+        let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| is_session(id));
+        for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
+            let group = &mut self.groups[at as usize];
+            let Some(next) = group.open.front().filter(|next| is_users(previous) || is_users(next.session)) else {
+                return;
+            };
+            let bytes = next.next_bytes();
+            let fits = self.frames.fits(bytes) && self.proposals.slot_bytes + bytes <= self.memory.window_bytes;
+            if next.large.is_some() || !fits || !group.replica.can_propose() {
+                return;
+            }
+            let batch = group.open.pop_front().expect("it is the front");
+            previous = batch.session;
+            self.close_batch(at, batch);
+        }
     }
 
     fn close_batch(&mut self, at: u32, batch: OpenBatch) {

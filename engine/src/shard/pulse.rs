@@ -91,7 +91,7 @@ impl Shard {
             return 0;
         }
         let peers = self.peers.iter().flat_map(|peer| {
-            let lost = (!peer.lost).then_some(peer.beat_ns + super::peers::PEER_LOST_NS);
+            let lost = (!peer.lost).then_some(peer.beat_ns + self.timeouts.scaled(super::peers::PEER_LOST_NS));
             lost.into_iter().chain(peer.connection.map(|_| peer.heartbeat_due_ns))
         });
         let lingering = self.lingering.front().map(|(due_ns, _)| self.beat_due_ns.max(*due_ns));
@@ -102,7 +102,7 @@ impl Shard {
         let groups = !self.proposals.dirty.is_empty() || !self.beating.is_empty() || self.elections.is_any_due();
         let waits = self.proposals.slots > 0
             || self.points.waiting() > 0
-            || self.large.waiting() + self.large.gathers() > 0
+            || self.large.waiting() + self.large.gathers() + self.large.holding() > 0
             || [&self.changing, &self.reads.waiting].iter().any(|list| !list.is_empty());
         let log = self.writer.open_generation().is_none()
             || self.writer.starved().is_some()
@@ -119,6 +119,10 @@ impl Shard {
             || orders
             || votes
             || self.producers.are_any()
+            || self.feeding.is_busy()
+            || self.deferred.is_any()
+            || self.sleepers.is_any()
+            || self.forwarding.is_busy()
             || self.moves.is_any()
             || self.placing.is_any()
             || self.cleaning.is_any()

@@ -17,6 +17,7 @@ use crate::config::Member;
 use crate::config::introductions::{IntroduceOutcome, Introduction};
 use crate::monitoring::ShardMetrics;
 use crate::shard::checkpoints::CheckpointReply;
+use crate::shard::forwarding::submitter::Submission;
 use crate::shard::group::Reply;
 use crate::shard::pins::PlaceStep;
 use crate::shard::points::PointReply;
@@ -54,6 +55,8 @@ pub(crate) enum ShardRequest {
         permit: Option<LargePermit>,
         reply: Reply,
     },
+    /// Have entries proposed wherever the group is led.
+    Submit(Submission),
     /// Open or close a session, or say how the log is kept.
     Session { ask: Ask, submitted_ns: u64, reply: Reply },
     /// Read committed entries.
@@ -107,6 +110,8 @@ pub(crate) enum ShardRequest {
     Log { asked: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
     Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, String>> },
+    /// Answer after a time: true, or false if the shard cannot wait.
+    Sleep { wait_ns: u64, reply: Callback<bool> },
     /// Pause trimming, or resume it.
     PauseTrimming { paused: bool, reply: Callback<Result<(), String>> },
 }
@@ -118,6 +123,7 @@ impl ShardRequest {
             Self::Propose { entries, permit: None, .. } if entries.bytes.len() > MAIL_BYTES_UNCOUNTED => {
                 entries.bytes.len()
             }
+            Self::Submit(submission) if submission.bytes() > MAIL_BYTES_UNCOUNTED => submission.bytes(),
             _ => 0,
         }
     }

@@ -19,6 +19,14 @@ impl Shard {
     /// # Panics
     /// If it is an introduction: the driver handles those.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
+        if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
+            self.proposals.refill.note_proposal();
+        }
+        let request = if self.feeding.has_threads() { self.defer(group, request) } else { Some(request) };
+        request.into_iter().for_each(|request| self.carry_out(group, request));
+    }
+
+    pub(super) fn carry_out(&mut self, group: GroupId, request: ShardRequest) {
         let until = |wait_ns| self.now_ns.saturating_add(wait_ns);
         match request {
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
@@ -37,6 +45,7 @@ impl Shard {
                 };
                 self.refuse(refused);
             }
+            ShardRequest::Submit(submission) => self.submit_entries(group, submission),
             ShardRequest::Session { ask, submitted_ns, reply } => {
                 let run = Run { reply, tag: 0, count: 0, submitted_ns, handle: None };
                 let refused = match self.group_at(group) {
@@ -89,6 +98,7 @@ impl Shard {
             }
             ShardRequest::Log { asked, reply } => reply(self.tell_of_logs(&asked)),
             ShardRequest::Trim { before, wait_ns, reply } => self.trim(group, before, until(wait_ns), reply),
+            ShardRequest::Sleep { wait_ns, reply } => self.sleepers.add(until(wait_ns), reply),
             ShardRequest::PauseTrimming { paused, reply } => reply(self.pause_trimming(group, paused)),
         }
     }
@@ -113,6 +123,9 @@ impl Shard {
             Ok(()) => {}
             Err((Run { reply: Reply::Client(connection, request), .. }, rejection)) => {
                 self.reply_append(connection, request, Err(rejection.into()));
+            }
+            Err((Run { reply: Reply::Forwarded(forwarded), .. }, rejection)) => {
+                self.judge_attempt(*forwarded, Err(rejection.into()));
             }
             Err((run, rejection)) => run.reply.refuse(rejection),
         }

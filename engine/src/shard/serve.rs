@@ -155,6 +155,7 @@ impl Shard {
                 self.reads.waiters += 1;
                 group.waiters.push(request);
                 self.reads.waiting.push(at);
+                self.show_interest(at);
             } else {
                 let first_index = request.from_index;
                 let none = CommittedEntries { first_index, next_index, ..CommittedEntries::default() };
@@ -273,11 +274,15 @@ impl Shard {
 
     /// Feeds a machine what it lacks from the log, until it has everything that the group has applied.
     pub(super) fn feed_machine(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
-        let waits = group.feeding || group.checkpoints.restore.is_some() || group.still;
-        if group.machine.is_none() || waits || group.machine_next >= group.apply.next_index {
+        let group = &self.groups[at as usize];
+        // With apply threads, a group that stands still has outcomes that wait for its machine.
+        let is_paused = group.still && !self.feeding.has_threads();
+        let waits = group.feeding || group.checkpoints.restore.is_some() || group.checkpoints.away || is_paused;
+        let has_all = group.machine_next >= group.apply.next_index;
+        if !group.has_machine() || waits || has_all || self.fatal.is_some() || !self.may_hand_over(at) {
             return;
         }
+        let group = &mut self.groups[at as usize];
         if group.machine_next < group.first_index() {
             let (id, next, first) = (group.names.id, group.machine_next, group.first_index());
             if group.checkpoints.taken && !self.peers.is_empty() {
@@ -316,35 +321,32 @@ impl Shard {
     }
 
     fn feed_from_memory(&mut self, at: u32, start: usize) {
-        let group = &mut self.groups[at as usize];
-        for place in start..group.indexes.len() {
+        for place in start..self.groups[at as usize].indexes.len() {
+            if !self.may_hand_over(at) {
+                return;
+            }
+            let group = &self.groups[at as usize];
             let (slot, first) = group.indexes[place];
             if group.indexes.slots(slot) > 1 {
                 return self.gather_for_machine(at, place);
             }
             let value = group.replica.log().get(slot).expect("it is above the floor").value.clone();
             let Body::Batch(payload) = &value.body else { unreachable!("only batches have indexes") };
-            if let Err(reason) = payload.with_body(|body| group.feed_machine(slot, first, body)) {
-                self.fatal = Some(reason);
-                return;
-            }
+            payload.with_body(|body| self.hand_over(at, slot, first, body));
         }
     }
 
     fn on_machine_read(&mut self, at: u32, slots: &[(Slot, u64)], result: Vec<Result<Vec<u8>, DiskError>>) {
         let group = &mut self.groups[at as usize];
         group.feeding = false;
+        let id = group.names.id;
         for (record, (slot, first)) in result.into_iter().zip(slots) {
-            let fed = record.map_err(|error| format!("group {} cannot be replayed: {error}", group.names.id)).and_then(
-                |record| {
-                    let (_, body) = read_back(&record).expect("the index points at values");
-                    group.feed_machine(*slot, *first, body)
-                },
-            );
-            if let Err(reason) = fed {
-                self.fatal = Some(reason);
-                return;
-            }
+            let record = match record {
+                Ok(record) => record,
+                Err(error) => return self.fail(format!("group {id} cannot be replayed: {error}")),
+            };
+            let (_, body) = read_back(&record).expect("the index points at values");
+            self.hand_over(at, *slot, *first, body);
         }
         self.feed_machine(at);
     }

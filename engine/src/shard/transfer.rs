@@ -206,7 +206,7 @@ impl Shard {
     pub(super) fn condition_for(&self, peer: usize) -> Condition {
         let (disk, releases) = (&self.transfers.disk, self.peers[peer].fitness.is_released());
         let (leaving, refusals) = (self.is_leaving(), self.refusal_flags());
-        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving, releases, refusals }
+        Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving, releases, refusals, forwarding: true }
     }
 
     fn step_transfer(&mut self, at: u32) -> Option<Result<(), TransferError>> {
@@ -385,7 +385,7 @@ impl Shard {
             && (has_good_disk || is_any(AnyBug::GroupsReturnToSlowDisks))
             && !peer.disk_full
             && self.now_ns > peer.well_ns.saturating_add(WELL_NS)
-            && self.now_ns < peer.answered_ns + super::peers::PEER_LOST_NS
+            && self.now_ns < peer.answered_ns + self.timeouts.scaled(super::peers::PEER_LOST_NS)
     }
 
     /// The node is stopping: it no longer hands anything over.

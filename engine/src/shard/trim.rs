@@ -330,7 +330,7 @@ impl Shard {
         }
         // Without checkpoints, a replica can get entries that its state machine lacks only from the log. And voters that hold a
         // value but do not know that it is chosen may have to learn so from a witness, which keeps it while there is room.
-        let has_machine = group.machine.is_some() || of.away;
+        let has_machine = group.has_machine();
         let tells = group.replica.is_witness() && !self.writer.bytes_over_limit();
         let asked_for = has_machine && !of.taken && !is(Bug::SegmentsGoUnasked) || tells;
         if asked_for && slot > group.replica.low() {
@@ -434,7 +434,7 @@ impl Shard {
     fn note_unread(&mut self, at: u32, first_before: u64) {
         let now_ns = self.now_ns;
         let group = &self.groups[at as usize];
-        let has_reader = group.machine.is_some() || group.checkpoints.away;
+        let has_reader = group.has_machine();
         let is_window = self.keep_of(group) == Some(Keep::Window);
         let (first, end) = (first_before.max(group.unread.next).max(group.trimmed), group.first_index());
         let group = &mut self.groups[at as usize];

@@ -72,6 +72,10 @@ impl Sessions {
         self.by_id.len()
     }
 
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     /// Whether any session was last used in this slot or before.
     pub(crate) fn any_idle_since(&self, slot: Slot) -> bool {
         self.by_use.first_key_value().is_some_and(|(used, _)| *used <= slot.0)

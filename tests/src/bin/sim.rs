@@ -121,6 +121,9 @@ impl Sum {
     }
 }
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let args = Args::parse();
     if let [nodes, groups, entries] = args.cost[..] {

@@ -6,9 +6,9 @@ use std::sync::LazyLock;
 
 use synod::client::protocol::{GroupInfoV1, IntroductionV1, RejectionV1, ReplyV1, Request, SHARDS};
 use synod::fuzzing::{
-    UID, ack_specimens, config_specimen, introduction_specimens, message_specimens, meta_specimen, pins_specimen,
-    recode_acks, recode_config, recode_heartbeat, recode_introductions, recode_messages, recode_meta, recode_pins,
-    recode_summary, record_specimens, replay,
+    UID, ack_specimens, config_specimen, forwarding_specimens, introduction_specimens, message_specimens,
+    meta_specimen, pins_specimen, recode_acks, recode_config, recode_forwarding, recode_heartbeat,
+    recode_introductions, recode_messages, recode_meta, recode_pins, recode_summary, record_specimens, replay,
 };
 use synod::limits::{APPEND_PART_BYTES_MAX, BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
 use synod::{Batch, Entries, Member};
@@ -42,6 +42,17 @@ pub(super) const INTRODUCTIONS: Target = Target {
     shape: |input| shape(input, &INTRODUCTION_LISTS, |_| ()),
     run: introductions,
     memory: Memory { bytes: 4096, per_byte: 8 },
+};
+
+/// Submitted entries, and what becomes of them.
+pub(super) const FORWARDING: Target = Target {
+    name: "forwarding",
+    about: "a peer's message about submitted entries",
+    shape: |input| shape(input, &FORWARDED, |_| ()),
+    run: |body| {
+        settles(body, recode_forwarding).inspect(|again| assert_eq!(again, body, "every byte counts")).is_some()
+    },
+    memory: Memory { bytes: 4096, per_byte: 24 },
 };
 
 /// A client's request.
@@ -117,6 +128,7 @@ static MESSAGE_BODIES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
 
 static ACK_BODIES: LazyLock<Vec<Vec<u8>>> = LazyLock::new(ack_specimens);
 
+static FORWARDED: LazyLock<Vec<Vec<u8>>> = LazyLock::new(forwarding_specimens);
 static INTRODUCTION_LISTS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(introduction_specimens);
 
 fn three_entries() -> Entries {

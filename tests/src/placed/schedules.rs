@@ -8,8 +8,11 @@ use super::admin::{
 };
 use super::{DIRECTORIES, World};
 use crate::disk::Dice;
+use crate::schedules::embedding::submit;
 use crate::schedules::{Schedule, schedules};
 use crate::shards::MS;
+use crate::sim::machine::answer_to;
+use crate::sim::observe::entry_of;
 
 const GROUP: u64 = 2;
 
@@ -27,6 +30,7 @@ pub(crate) const SCHEDULES: &[Schedule] = schedules! {
     a_forgotten_node_stays_so_after_power_cuts,
     a_move_survives_a_power_cut_at_any_step,
     a_node_that_has_just_connected_is_not_taken_for_an_older_release,
+    a_node_without_a_replica_gets_answers_while_the_group_moves,
     a_larger_node_gets_more_new_groups,
     a_node_gets_no_more_groups_than_its_segments_hold,
     what_cannot_be_placed_is_refused_with_what_can,
@@ -187,6 +191,30 @@ fn a_node_that_has_just_connected_is_not_taken_for_an_older_release() {
     world.shards.kill(follower);
     world.shards.start(follower);
     world.order(Order::Create { group: GROUP, replicas: Replicas::Copies(1), phase_2: 0 }).unwrap();
+}
+
+/// Node 7 has no connection to the group's nodes at first, then gets a replica, and loses it again.
+fn a_node_without_a_replica_gets_answers_while_the_group_moves() {
+    let mut world = World::new(7, 1, true, |_| {});
+    world.order(Order::Create { group: GROUP, replicas: Replicas::Nodes(vec![4, 5, 6]), phase_2: 0 }).unwrap();
+    world.place(1, &[1, 2, 3]);
+    world.settle();
+    world.run(10_000);
+    assert!(!world.shards.connected(6).contains(&3));
+    let mut index = 0;
+    for nodes in [[4, 5, 6], [5, 6, 7], [1, 2, 3]] {
+        world.place(GROUP, &nodes);
+        for _ in 0..20 {
+            index += 1;
+            let entry = entry_of(index, 100);
+            let told = submit(&mut world.shards, 6, GROUP, &entry, 30_000);
+            world.wait("an answer", |_| told.lock().unwrap().is_some());
+            let executed = told.lock().unwrap().take().unwrap().unwrap();
+            assert_eq!((executed.committed.first_index, executed.answer), (index, Some(answer_to(index, &entry))));
+            world.run(50);
+        }
+        world.settle();
+    }
 }
 
 fn a_larger_node_gets_more_new_groups() {

@@ -4,10 +4,11 @@ use std::sync::{Arc, Mutex};
 
 use synod::limits::POSITIONS_MAX;
 use synod::simulation::SimShard;
-use synod::{Entries, Epoch, GroupId, NodeId, Outcome, ProposeError, Rejection};
+use synod::{Entries, Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, Rejection, SubmitError};
 
+use super::machine::answer_to;
 use super::observe::{Observer, entry_of, payload};
-use super::plan::{Plan, S};
+use super::plan::{MS, Plan, S, pick};
 use super::reads::Reads;
 use crate::check::history::{self, AppendId};
 use crate::disk::Dice;
@@ -28,6 +29,8 @@ enum Way {
     Session,
     /// Through an ordered handle.
     Ordered,
+    /// At any node, which forwards it.
+    Submitted,
 }
 
 /// A proposal that waits for its outcome.
@@ -165,6 +168,8 @@ impl Load {
             Some(client.probes[dice.below(client.probes.len())])
         };
         let way = if probe.is_some() { Way::Plain } else { client.way };
+        let submits = way == Way::Plain && plan.submit_percent > 0 && (dice.below(100) as u64) < plan.submit_percent;
+        let way = if submits { Way::Submitted } else { way };
         let window = if way == Way::Session { 1 } else { plan.window };
         if client.flying.iter().filter(|flying| flying.way == way).count() >= window {
             let oldest = client.flying.iter().min_by_key(|flying| flying.since_ns).expect("the window is not 0");
@@ -178,7 +183,7 @@ impl Load {
         }
         let group = match (probe, way) {
             (Some(group), _) => group,
-            (None, Way::Plain) => 1 + dice.below(plan.groups as usize) as u64,
+            (None, Way::Plain | Way::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
             (None, Way::Session | Way::Ordered) => client.group,
         };
         // Now and then it asks a random node, whatever it believes.
@@ -187,7 +192,7 @@ impl Load {
             *believes = dice.below(plan.nodes);
         }
         let handle = client.handle.filter(|_| way == Way::Ordered);
-        let node = handle.map_or(*believes, |(.., node)| node);
+        let node = if submits { dice.below(plan.nodes) } else { handle.map_or(*believes, |(.., node)| node) };
         let Some(shard) = shard(node, group) else {
             *believes = dice.below(plan.nodes);
             client.handle = None;
@@ -248,10 +253,14 @@ impl Load {
         let (ticket, told) = (flying.ticket, Arc::clone(&self.told));
         let session = session.map(|id| (id, flying.sequence));
         let entries = Entries::one(&flying.entry).expect("it is small");
+        let tell = move |outcome| told.lock().expect("no holder panics").push((ticket, outcome));
+        if submits {
+            let (entry, timeout_ns) = (flying.entry.clone(), pick(dice, &[20 * MS, S, 2 * S]));
+            shard.submit(group, entries, timeout_ns, move |submitted| tell(as_outcome(&entry, submitted)));
+        } else {
+            shard.propose(group, entries, session, handle, tell);
+        }
         client.flying.push(flying);
-        shard.propose(group, entries, session, handle, move |outcome| {
-            told.lock().expect("no holder panics").push((ticket, outcome));
-        });
         Ok(Step::Proposed(node, group))
     }
 
@@ -394,12 +403,20 @@ impl Load {
             Err(ProposeError::Unknown) => ("unknown", history::Outcome::Unknown),
         };
         let name = if flying.settled_at.is_some() { "said again" } else { name };
+        if flying.way == Way::Submitted {
+            let name = if name == "duplicate" { "submitted, answer lost" } else { "submitted" };
+            *self.outcomes.entry(name).or_default() += 1;
+        }
         *self.outcomes.entry(name).or_default() += 1;
         if let Some(wrong) = client.wrong(&flying, outcome) {
             observer.wrong(format!("group {}: {flying:?} in {:?}: {wrong}", flying.group, client.seat));
         }
         if let Ok(committed) = outcome {
             self.reads.acknowledged(flying.group, committed.first_index);
+            let is_applied = observer.position(flying.node, flying.group) >= committed.first_index;
+            if plan.apply_ns > 0 && !plan.is_witness(flying.node) && !is_applied {
+                observer.wrong(format!("group {}: {committed:?} is reported before it is applied", flying.group));
+            }
         }
         if outcome.is_err() {
             // A client may send more through a handle before it learns that the handle was refused.
@@ -437,6 +454,21 @@ impl Load {
                 client.settled.remove(0);
             }
         }
+    }
+}
+
+/// # Panics
+/// If the answer is not the one that the state machines give.
+fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome {
+    match submitted {
+        Ok(Executed { committed, answer }) => {
+            assert_eq!(answer, Some(answer_to(committed.first_index, entry)), "the answer to a submitted entry");
+            Ok(committed)
+        }
+        Err(SubmitError::Rejected(rejection)) => Err(rejection.into()),
+        Err(SubmitError::AnswerLost(_)) => Err(ProposeError::Duplicate),
+        Err(SubmitError::Unknown) => Err(ProposeError::Unknown),
+        Err(error) => panic!("{error}"),
     }
 }
 

@@ -45,6 +45,11 @@ pub fn hash_behind(hash: u64, index: u64, entry: &[u8]) -> u64 {
     hasher.finish()
 }
 
+/// What a machine answers to an entry.
+pub fn answer_to(index: u64, entry: &[u8]) -> Vec<u8> {
+    hash_behind(0, index, entry).to_le_bytes().to_vec()
+}
+
 /// What a replica's machine holds: one on disk outlives the node's process.
 #[derive(Debug, Default)]
 pub struct Held {
@@ -124,6 +129,7 @@ impl StateMachine for Machine {
         for entry in batch.entries.iter() {
             hash = hash_behind(hash, index, entry);
             delivered.push(Given::Entry(self.group, index, entry.to_vec()));
+            batch.answer(index, || answer_to(index, entry));
             index += 1;
         }
         if held.boundaries.is_empty() {

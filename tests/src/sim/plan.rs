@@ -188,6 +188,14 @@ plan! {
     time_of_day_ns: u64,
     /// The drill at the end: 1 a leader's disk turns slow, 2 a leader stops, 3 all nodes stop; 0: none.
     drill: u64,
+    /// Mean time that a job takes on an apply thread; 0: the machines run on their shards.
+    apply_ns: u64,
+    /// Bytes that may wait for a machine on an apply thread.
+    apply_queue_bytes: usize,
+    /// How many of 100 independent appends are submitted at any node.
+    submit_percent: u64,
+    /// By how many milliseconds each node's `leader_timeout_ms` is longer than that of the node before it.
+    timeout_step_ms: u64,
 }
 
 /// Kinds of faults, by the names used to switch them off.
@@ -324,6 +332,25 @@ impl Plan {
         .with_promises(6)
         .with_stops()
         .with_drill()
+        .with_embedding()
+    }
+
+    /// Of the plans without a drill, one in four has apply threads, one in four submits, and one in twelve has nodes with different
+    /// timeouts. It has its own dice.
+    fn with_embedding(mut self) -> Self {
+        let mut dice = Dice::new(self.seed ^ 0x0e3b_edd1);
+        let d = &mut dice;
+        if self.drill == 0 && d.below(4) == 0 {
+            self.apply_ns = pick(d, &[20 * US, MS, 30 * MS]);
+            self.apply_queue_bytes = pick(d, &[0, 1000, 4 << 20]);
+        }
+        if self.drill == 0 && d.below(4) == 0 {
+            self.submit_percent = pick(d, &[30, 100]);
+        }
+        if self.drill == 0 && d.below(12) == 0 {
+            self.timeout_step_ms = pick(d, &[50, 200]);
+        }
+        self
     }
 
     /// In one of three plans nodes stop cleanly, and in one of eight the time of day steps. It has its own dice.

@@ -83,6 +83,7 @@ impl World {
             self.schedule_disk(node, shard);
         }
         self.submit_to_store(node, shard);
+        self.start_jobs(node, shard);
         self.send_passes(node, shard);
         self.send_all(node, shard);
         self.count(node, shard)?;
@@ -187,6 +188,9 @@ impl World {
             if self.plan.seed % 4 == 3 {
                 sim.crowd();
             }
+            if self.plan.apply_ns > 0 {
+                sim.use_apply_threads(self.plan.apply_queue_bytes);
+            }
             sim.introduce(&self.nodes[node].known);
             shards.push(sim);
             stores.push((store, VecDeque::new()));
@@ -205,6 +209,7 @@ impl World {
         state.process = Some(Process {
             shards,
             stores,
+            jobs: BTreeMap::new(),
             turn_due: vec![false; self.plan.shards_of(node)],
             scheduled: vec![BTreeSet::new(); self.plan.shards_of(node)],
             votes: vec![VecDeque::new(); self.plan.shards_of(node)],

@@ -3,11 +3,13 @@
 //! A linearizable read that begins after an entry was reported committed, or after another such read has ended, has at
 //! least that index; and no read returns what no state machine was given yet.
 
+use std::any::Any;
 use std::sync::{Arc, Mutex};
 
 use synod::simulation::SimShard;
-use synod::{CommittedEntries, Consistency, GroupId, ReadError, ReadPoint};
+use synod::{CommittedEntries, Consistency, GroupId, ReadError, ReadPoint, StateMachine};
 
+use super::machine::Machine;
 use super::observe::{Observer, entry_of, payload};
 use super::plan::{MS, Plan, S, pick};
 use crate::disk::Dice;
@@ -77,9 +79,20 @@ impl Reads {
         self.flying.push(Flying { ticket, node, group, consistency, floor });
         let told = Arc::clone(&self.told);
         let wait_ns = pick(dice, &[5 * MS, 100 * MS, S, 3 * S]);
-        shard.read_index(group, consistency, wait_ns, move |answer| {
-            told.lock().expect("no holder panics").push((ticket, answer));
-        });
+        let tell = move |answer| told.lock().expect("no holder panics").push((ticket, answer));
+        if plan.apply_ns == 0 {
+            return shard.read_index(group, consistency, wait_ns, tell);
+        }
+        let in_machine = |(point, machine): (ReadPoint, Option<&dyn StateMachine>)| {
+            let machine = machine.and_then(|machine| (machine as &dyn Any).downcast_ref::<Machine>());
+            let (index, _) = machine.ok_or(ReadError::NoMachine)?.held.lock().expect("no holder panics").last();
+            Ok(ReadPoint { index: point.index.min(index), ..point })
+        };
+        if ticket.is_multiple_of(2) {
+            shard.read_index(group, consistency, wait_ns, tell);
+        } else {
+            shard.query_point(group, consistency, wait_ns, move |answer| tell(answer.and_then(in_machine)));
+        }
     }
 
     /// Reads the log of a group on a shard of a node, from somewhere on.

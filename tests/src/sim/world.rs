@@ -46,6 +46,7 @@ pub(super) enum Event {
     Tick { node: usize, shard: usize, life: u64 },
     Disk { node: usize, shard: usize, life: u64, op: OpId },
     Store { node: usize, shard: usize, life: u64 },
+    Job { node: usize, shard: usize, life: u64, group: GroupId },
     Pass { node: usize, life: u64 },
     Dial { link: usize },
     Accept { link: usize, conn: ConnId, lives: [u64; 2] },
@@ -78,6 +79,8 @@ pub(super) struct Process {
     pub(super) shards: Vec<SimShard>,
     /// Per shard the store of its checkpoints, and what it was asked for.
     pub(super) stores: Vec<(SimStore, VecDeque<SimStoreOp>)>,
+    /// The jobs that apply threads have, by group.
+    pub(super) jobs: BTreeMap<GroupId, synod::simulation::SimJob>,
     pub(super) turn_due: Vec<bool>,
     pub(super) scheduled: Vec<BTreeSet<OpId>>,
     /// Per shard the votes in frames that are not durable yet, in log order.
@@ -184,6 +187,7 @@ impl World {
             let shards = plan.shards_of(at);
             (config.shards, config.first_shards) = (shards, Some(plan.shards));
             config.phase_2 = plan.phase_2;
+            config.leader_timeout_ms += at as u64 * plan.timeout_step_ms;
             config.witnesses = (0..plan.nodes).filter(|at| plan.is_witness(*at)).map(|at| at as u64 + 1).collect();
             config.retain_mib = plan.retain_mib;
             config.keep = plan.promise().unwrap_or_default();
@@ -517,6 +521,7 @@ impl World {
             Event::Datagram { from, to, .. } => (24, *from, *to),
             Event::Undrown { from, to } => (25, *from, *to),
             Event::Introduce => (26, STRANGER, 0),
+            Event::Job { node, group, .. } => (27, *node, *group as usize),
         };
         for number in [self.now_ns, kind, a as u64, b as u64] {
             self.report.trace = (self.report.trace ^ number).wrapping_mul(0x0100_0000_01b3).rotate_left(23);
@@ -536,6 +541,7 @@ impl World {
             | Event::Tick { node, life, .. }
             | Event::Disk { node, life, .. }
             | Event::Store { node, life, .. }
+            | Event::Job { node, life, .. }
             | Event::Pass { node, life } => {
                 if self.nodes[*node].life != *life {
                     return Ok(());
@@ -567,6 +573,10 @@ impl World {
             }
             Event::Disk { node, shard, op, .. } => self.disk_done(node, shard, op),
             Event::Store { node, shard, .. } => self.store_done(node, shard),
+            Event::Job { node, shard, group, .. } => {
+                self.finish_job(node, shard, group);
+                Ok(())
+            }
             Event::Pass { node, .. } => {
                 self.pass(node);
                 Ok(())

@@ -5,6 +5,8 @@ mod chaos;
 mod checkers;
 mod checkpoints;
 mod cluster;
+mod database;
+mod embedding;
 mod events;
 mod formats;
 mod groups;

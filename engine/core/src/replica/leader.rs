@@ -447,9 +447,13 @@ impl<P: Payload> Replica<P> {
 
     /// What a leader with nothing in flight can tell the other voters for [`Replica::receive_hint`].
     pub fn hint(&self) -> Option<Hint> {
+        self.hint_in_flight().filter(|hint| hint.chosen == self.log().last())
+    }
+
+    /// Like [`Replica::hint`], also while values are in flight.
+    pub fn hint_in_flight(&self) -> Option<Hint> {
         let Role::Leader(leader) = &self.role else { return None };
-        let chosen = self.log().chosen();
-        (self.log().last() == chosen).then_some(Hint { ballot: leader.ballot, first: leader.first, chosen })
+        Some(Hint { ballot: leader.ballot, first: leader.first, chosen: self.log().chosen() })
     }
 
     /// For a group that has gone quiet: announces what the peers have not been told, and makes the leader's own chosen

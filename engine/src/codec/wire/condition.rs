@@ -7,6 +7,7 @@ const SUSPECT: u64 = 1 << 32;
 const SLOW: u64 = 1 << 33;
 const LEAVING: u64 = 1 << 34;
 const RELEASES: u64 = 1 << 35;
+const FORWARDING: u64 = 1 << 36;
 const REFUSALS_SHIFT: u32 = 40;
 
 /// Flags of [`Condition::refusals`]: groups that keep their entries until they are trimmed, and all other groups.
@@ -36,6 +37,8 @@ pub(crate) struct Condition {
     pub(crate) releases: bool,
     /// The kinds of groups that the sender leads and has no room for.
     pub(crate) refusals: u8,
+    /// The sender takes frames about [submitted entries](super::forwarding).
+    pub(crate) forwarding: bool,
 }
 
 impl Condition {
@@ -53,6 +56,7 @@ impl Condition {
             | disk
             | flag(self.leaving, LEAVING)
             | flag(self.releases, RELEASES)
+            | flag(self.forwarding, FORWARDING)
     }
 
     /// `None` for the number that an earlier release sends. Unknown bits are left to later releases.
@@ -70,6 +74,7 @@ impl Condition {
             leaving: has(LEAVING),
             releases: has(RELEASES),
             refusals,
+            forwarding: has(FORWARDING),
         })
     }
 }
@@ -83,12 +88,26 @@ mod tests {
         let golden = [
             (Condition::default(), 0x8000_0000_0000_0000),
             (
-                Condition { sync_us: 7, disk: DiskSpeed::Suspect, leaving: true, releases: false, refusals: 1 },
+                Condition {
+                    sync_us: 7,
+                    disk: DiskSpeed::Suspect,
+                    leaving: true,
+                    releases: false,
+                    refusals: 1,
+                    forwarding: false,
+                },
                 0x8000_0105_0000_0007,
             ),
             (
-                Condition { sync_us: u32::MAX, disk: DiskSpeed::Slow, leaving: false, releases: true, refusals: 2 },
-                0x8000_020a_ffff_ffff,
+                Condition {
+                    sync_us: u32::MAX,
+                    disk: DiskSpeed::Slow,
+                    leaving: false,
+                    releases: true,
+                    refusals: 2,
+                    forwarding: true,
+                },
+                0x8000_021a_ffff_ffff,
             ),
         ];
         for (condition, number) in golden {

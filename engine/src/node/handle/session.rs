@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Handle, Pending, answered, pending, refused};
+use super::{Handle, Pending, answered, refused};
 use crate::api::batch::Entries;
 use crate::api::limits::POSITIONS_MAX;
 use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
@@ -88,10 +88,8 @@ impl Session {
     /// propose the same entries in the same batches as before. For that reason a batch that is refused for good keeps its
     /// numbers here; if you know that it never took effect, resume the session again at its first entry.
     ///
-    /// # Panics
-    /// When `id` is not a session's id, or `next_sequence` is 0.
+    /// With numbers that no session can have, proposals fail as they do in [`Handle::propose_in_session`].
     pub fn resume(handle: Handle, group: GroupId, id: u64, next_sequence: u64) -> Self {
-        assert!(is_session(id) && next_sequence > 0, "a session's id is a slot, and sequences count from 1");
         Self::new(handle, group, id, Unsettled { next: next_sequence, resumed: true, batches: VecDeque::new() })
     }
 
@@ -137,6 +135,9 @@ impl Session {
             return refused(Overload::Session.rejection());
         }
         let sequence = unsettled.next;
+        if let Err(error) = check_numbers(self.id, sequence) {
+            return answered(Err(error));
+        }
         let next = sequence.checked_add(entries.len() as u64).filter(|next| *next <= NUMBER_MAX);
         let Some(next) = next else { return answered(Err(ProposeError::OutOfSession)) };
         unsettled.next = next;
@@ -180,26 +181,27 @@ impl Session {
 
     fn post(&self, sequence: u64, entries: Entries) -> Result<Pending<Outcome>, Rejection> {
         let permit = self.handle.large.admit(&entries)?;
-        let (completer, pending) = pending(Err(ProposeError::Unknown));
-        let unsettled = Arc::clone(&self.unsettled);
-        let reply = move |outcome: Outcome| {
-            lock(&unsettled).note(sequence, &outcome);
-            completer.complete(outcome);
-        };
-        let request = ShardRequest::Propose {
-            entries,
-            session: Some((self.id, sequence)),
-            handle: None,
-            submitted_ns: now_ns(),
-            permit,
-            reply: Reply::Callback(Box::new(reply)),
-        };
-        self.handle.send(Target::Group(self.group), request)?;
-        Ok(pending)
+        let (unsettled, session) = (Arc::clone(&self.unsettled), Some((self.id, sequence)));
+        self.handle.ask(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
+            let reply = Reply::Callback(Box::new(move |outcome: Outcome| {
+                lock(&unsettled).note(sequence, &outcome);
+                reply(outcome);
+            }));
+            ShardRequest::Propose { entries, session, handle: None, submitted_ns: now_ns(), permit, reply }
+        })
     }
 
     fn unsettled(&self) -> MutexGuard<'_, Unsettled> {
         lock(&self.unsettled)
+    }
+}
+
+/// Callers may have these numbers from their own clients. Other ids would encode commands.
+pub(super) fn check_numbers(session: u64, sequence: u64) -> Result<(), ProposeError> {
+    match (is_session(session), sequence) {
+        (false, _) => Err(ProposeError::SessionExpired),
+        (true, 0) => Err(ProposeError::OutOfSession),
+        (true, _) => Ok(()),
     }
 }
 

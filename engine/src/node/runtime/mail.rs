@@ -12,9 +12,8 @@ pub(super) fn tell(shard: &mut Shard, mail: Mail) {
     match mail {
         Mail::Introduced(list) => shard.introduce(list),
         Mail::Store(done) => shard.on_store(done),
-        Mail::StorePanicked(text) => {
-            shard.fail(format!("a panic while a checkpoint was written, fetched or restored: {text}"));
-        }
+        Mail::Applied(done) => shard.on_applied_job(*done),
+        Mail::Failed(reason) => shard.fail(reason),
         Mail::Genesis(of, genesis) => shard.found(of, &genesis),
         Mail::Pass(pass) => shard.on_pass(pass),
         Mail::Wake => shard.producers.due = true,

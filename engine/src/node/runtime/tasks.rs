@@ -83,11 +83,17 @@ impl Tasks {
     }
 
     /// Finds out which tasks are ready. If none is, and there is no mail, sleeps until that changes, for at most `time`; with
-    /// `delays`, proposals do not count.
+    /// `delays`, proposals count only as [`Mailbox::may_sleep`] says.
     ///
     /// # Errors
     /// When the ring fails.
-    pub(super) fn wait(&self, mailbox: &Mailbox, mail: &Event<'_>, mut time: Duration, delays: bool) -> io::Result<()> {
+    pub(super) fn wait(
+        &self,
+        mailbox: &Mailbox,
+        mail: &Event<'_>,
+        mut time: Duration,
+        delays: Option<u32>,
+    ) -> io::Result<()> {
         let is_idle = || !self.woken.is_woken.load(Ordering::SeqCst);
         if !self.spin.is_zero() {
             self.reactor.enter(Duration::ZERO)?;

@@ -24,7 +24,8 @@ impl Shard {
     pub(super) fn is_catching_up(&self, at: u32) -> bool {
         let group = &self.groups[at as usize];
         let checkpoints = &group.checkpoints;
-        let replays = group.feeding && group.apply.next_index.saturating_sub(group.machine_next) > REPLAY_MAX;
+        let is_fed = group.feeding || self.is_applying(at);
+        let replays = is_fed && group.apply.next_index.saturating_sub(group.machine_next) > REPLAY_MAX;
         group.replica.lag() > LAG_MAX || replays || checkpoints.away || checkpoints.lacks || checkpoints.fetch.is_some()
     }
 
@@ -34,7 +35,8 @@ impl Shard {
                 return self.groups[at as usize].replica.votes() && self.writer.starved().is_none();
             }
             // A peer whose log is stuck answers no heartbeats.
-            let answers = |peer: &Peer| peer.is_up() && self.now_ns < peer.answered_ns + QUORUM_LOST_NS;
+            let answers =
+                |peer: &Peer| peer.is_up() && self.now_ns < peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
             let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
             self.peers_on(voter.node)
                 .any(|peer| answers(peer) && is_fit(peer) && self.replica_on(at, peer) == voter.replica)

@@ -147,7 +147,7 @@ impl Shard {
     /// Whether everything in a group that stands still is durable, applied and answered.
     fn is_settled(&self, at: u32) -> bool {
         let UnderWay { proposals, reads: _, orders, state } = self.groups[at as usize].under_way();
-        !proposals && !orders && !state
+        !proposals && !orders && !state && !self.is_applying(at)
     }
 
     /// The leaving group at this place.

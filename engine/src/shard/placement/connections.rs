@@ -22,6 +22,8 @@ impl Shard {
         if !self.groups.iter().all(|group| self.mark_needed(group, &mut needed)) {
             needed.fill(true);
         }
+        let holders = self.forwarding.groups().flat_map(|group| self.holders_of(group));
+        holders.filter_map(|node| self.nodes.place(node)).for_each(|place| needed[place] = true);
         needed.into_iter().enumerate().for_each(|(place, needed)| self.need(place, needed));
         for peer in &mut self.peers {
             if peer.needed || peer.needs {
@@ -36,7 +38,7 @@ impl Shard {
     }
 
     /// Says whether this shard needs the node at a place.
-    pub(super) fn need(&mut self, place: usize, needed: bool) {
+    pub(in crate::shard) fn need(&mut self, place: usize, needed: bool) {
         for peer in self.nodes.peers(place).to_vec() {
             if std::mem::replace(&mut self.peers[peer].needed, needed) != needed {
                 self.placing.needed.push((self.peers[peer].node, needed));

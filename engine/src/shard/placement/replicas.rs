@@ -122,7 +122,8 @@ impl Shard {
         let frame = self.placing.leaving.get(&at).copied().unwrap_or_else(|| self.record_directory(directory));
         self.placing.leaving.insert(at, frame);
         // A machine that came back later would delete the data of the next stay.
-        self.frames.waits(frame).is_none() && !self.groups[at as usize].checkpoints.is_under_way()
+        let group = &self.groups[at as usize];
+        !group.checkpoints.is_under_way() && !group.is_machine_lent() && self.frames.waits(frame).is_none()
     }
 
     fn evict(&mut self, at: u32) {

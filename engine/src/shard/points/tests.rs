@@ -28,7 +28,7 @@ fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
     let reply = move |answer: AtPoint<'_>| {
         answers.lock().unwrap().push(answer.map(|(_, machine)| machine.is_some()));
     };
-    let reply = PointReply::Callback(Box::new(reply));
+    let reply = PointReply::Query(Box::new(reply));
     shard.read_point(1, PointRead::new(Consistency::Stale, until_ns, Asker::default(), reply));
     shard.serve_points();
 }

@@ -53,6 +53,10 @@ impl Fitness {
         self.condition.map_or(0, |condition| condition.refusals)
     }
 
+    pub(in crate::shard) fn takes_forwarding(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.forwarding)
+    }
+
     pub(in crate::shard) fn is_leaving(&self) -> bool {
         self.condition.is_some_and(|condition| condition.leaving)
     }

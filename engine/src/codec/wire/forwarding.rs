@@ -1,0 +1,190 @@
+//! What shards tell each other about submitted entries. Only a peer whose [condition](super::condition) says so takes these
+//! frames: earlier releases close the connection.
+//!
+//! A frame has a group's number and a [`ForwardMessage`] in the [compact] encoding, after their length. Entries or answers follow
+//! as the body of a batch.
+
+use serde::{Deserialize, Serialize};
+
+use super::Malformed;
+use crate::api::batch::{Batch, Entries};
+use crate::api::limits::ENTRY_BYTES_MAX;
+use crate::api::outcome::{Committed, GroupId};
+use crate::state::compact;
+use crate::state::sessions::command::is_session;
+
+/// Wire frame kind: a [`ForwardMessage`].
+pub(crate) const FORWARDING: u8 = 52;
+
+/// New variants go last.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum ForwardMessage {
+    /// To a leader: somebody waits here for the group's commits.
+    Interest,
+    /// To all replicas: who leads?
+    Locate,
+    /// The answer of the leader. The others give none.
+    Leads { epoch: u64 },
+    /// To the leader of an epoch, followed by the entries: propose them. In session 0: open a session.
+    Propose(Attempt),
+    /// The response to an attempt.
+    Outcome { attempt: u64, verdict: Verdict },
+    /// To all replicas: send the answers to this session's batches, in place of any other session's.
+    Watch { session: u64 },
+    /// A batch of a watched session is applied. The answers follow, unless they are too large.
+    Applied { session: u64, sequence: u64, position: Position },
+}
+
+/// One try to have a batch proposed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Attempt {
+    /// Unique in the sender's shard.
+    pub(crate) number: u64,
+    /// No other leader may propose it.
+    pub(crate) epoch: u64,
+    pub(crate) session: u64,
+    pub(crate) sequence: u64,
+}
+
+/// A slot, and the index of its first entry.
+pub(crate) type Position = (u64, u64);
+
+pub(crate) fn position(committed: Committed) -> Position {
+    (committed.slot, committed.first_index)
+}
+
+/// What a leader says about an attempt.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    /// By this attempt or an earlier one. The slot of a session's opening is its id.
+    Committed(Option<Position>),
+    /// Not by this attempt, or nobody knows: try again.
+    Retry,
+    /// The receiver does not lead at that epoch.
+    NotLeader,
+    SessionExpired,
+    /// No attempt at this epoch or an earlier one has taken effect, and none that has arrived will.
+    Rejected(Obstacle),
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Obstacle {
+    /// A position in [`Overload::ALL`](crate::Overload::ALL), and milliseconds.
+    Overloaded(u8, u32),
+    /// The state machine refuses the entries at these positions in the batch.
+    Refused(Vec<u32>),
+    /// The entries that the state machine has prepared do not fit into a batch.
+    TooLarge,
+    GroupDropped,
+}
+
+impl ForwardMessage {
+    /// Appends a frame's body.
+    pub(crate) fn append(&self, group: GroupId, tail: &Entries, out: &mut Vec<u8>) {
+        let head = compact::encode(&(group, self));
+        out.extend_from_slice(&(head.len() as u32).to_le_bytes());
+        out.extend_from_slice(&head);
+        if !tail.is_empty() {
+            tail.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+        }
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Result<(GroupId, Self, Entries), Malformed> {
+        let parts = || {
+            let (length, rest) = body.split_first_chunk::<4>()?;
+            let (head, tail) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+            let (group, message): (GroupId, Self) = compact::decode(head)?;
+            let mut entries = Entries::new();
+            if !tail.is_empty() {
+                let batch = Batch::decode(tail).ok()?;
+                entries.bytes.reserve(tail.len());
+                batch.iter().for_each(|entry| entries.append_one(entry));
+            }
+            message.may_have(&entries).then_some((group, message, entries))
+        };
+        parts().ok_or(Malformed("a message about submitted entries"))
+    }
+
+    fn may_have(&self, tail: &Entries) -> bool {
+        match *self {
+            Self::Propose(Attempt { session: 0, .. }) => tail.is_empty(),
+            Self::Propose(Attempt { session, sequence, .. }) => {
+                is_session(session) && sequence > 0 && !tail.is_empty() && tail.body_bytes() <= ENTRY_BYTES_MAX + 8
+            }
+            Self::Applied { .. } => true,
+            _ => tail.is_empty(),
+        }
+    }
+}
+
+/// Answers as entries, each after a byte that says whether there is one. Empty if they are too large for a frame.
+pub(crate) fn pack_answers(answers: &[Option<Vec<u8>>]) -> Entries {
+    let mut packed = Entries::new();
+    if answers.iter().flatten().map(Vec::len).sum::<usize>() <= ENTRY_BYTES_MAX {
+        for answer in answers {
+            packed.bytes.push(answer.is_some().into());
+            packed.append_one(answer.as_deref().unwrap_or_default());
+        }
+    }
+    packed
+}
+
+pub(crate) fn unpack_answers(packed: &Entries) -> Vec<Option<Vec<u8>>> {
+    packed.iter().map(|answer| answer.strip_prefix(&[1]).map(<[u8]>::to_vec)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn encoded(message: &ForwardMessage, tail: &Entries) -> Vec<u8> {
+        let mut body = Vec::new();
+        message.append(9, tail, &mut body);
+        body
+    }
+
+    #[test]
+    fn messages_keep_their_bytes() {
+        let attempt = Attempt { number: 1, epoch: 2, session: 3, sequence: 4 };
+        let outcome = |verdict| ForwardMessage::Outcome { attempt: 1, verdict };
+        let rejected = |obstacle| outcome(Verdict::Rejected(obstacle));
+        for (message, head) in [
+            (ForwardMessage::Interest, &[0][..]),
+            (ForwardMessage::Locate, &[1]),
+            (ForwardMessage::Leads { epoch: 2 }, &[2, 2]),
+            (ForwardMessage::Propose(Attempt { session: 0, ..attempt }), &[3, 1, 2, 0, 4]),
+            (outcome(Verdict::Committed(Some((5, 6)))), &[4, 1, 0, 1, 5, 6]),
+            (outcome(Verdict::Retry), &[4, 1, 1]),
+            (outcome(Verdict::NotLeader), &[4, 1, 2]),
+            (outcome(Verdict::SessionExpired), &[4, 1, 3]),
+            (rejected(Obstacle::Overloaded(7, 8)), &[4, 1, 4, 0, 7, 8]),
+            (rejected(Obstacle::Refused(vec![7])), &[4, 1, 4, 1, 1, 7]),
+            (rejected(Obstacle::TooLarge), &[4, 1, 4, 2]),
+            (rejected(Obstacle::GroupDropped), &[4, 1, 4, 3]),
+            (ForwardMessage::Watch { session: 3 }, &[5, 3]),
+            (ForwardMessage::Applied { session: 3, sequence: 4, position: (5, 6) }, &[6, 3, 4, 5, 6]),
+        ] {
+            let body = encoded(&message, &Entries::new());
+            assert_eq!(body, [&[head.len() as u8 + 1, 0, 0, 0, 9], head].concat());
+            assert_eq!(ForwardMessage::decode(&body).unwrap().1, message);
+        }
+        let body = encoded(&ForwardMessage::Propose(attempt), &Entries::one(b"x").unwrap());
+        assert_eq!(body, [6, 0, 0, 0, 9, 3, 1, 2, 3, 4, 1, 0, 0, 0, 1, 0, 0, 0, b'x']);
+        assert!((0..body.len()).all(|end| ForwardMessage::decode(&body[..end]).is_err()));
+    }
+
+    #[test]
+    fn a_peer_cannot_forward_a_command() {
+        let attempt = Attempt { number: 1, epoch: 2, session: u64::MAX, sequence: 4 };
+        assert!(
+            ForwardMessage::decode(&encoded(&ForwardMessage::Propose(attempt), &Entries::one(b"").unwrap())).is_err()
+        );
+    }
+
+    #[test]
+    fn an_empty_answer_differs_from_none_and_a_huge_one_is_left_out() {
+        let answers = [None, Some(vec![]), Some(vec![0, 1])];
+        assert_eq!(unpack_answers(&pack_answers(&answers)), answers);
+        assert!(pack_answers(&[Some(vec![0; ENTRY_BYTES_MAX + 1])]).is_empty());
+    }
+}

@@ -1,0 +1,71 @@
+//! The threads on which state machines may block. All shards of a node share them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use super::mailbox::{Mail, Post};
+use super::panic_text;
+use crate::shard::feeding::job::ApplyJob;
+
+/// The most threads that a node starts for this.
+pub(super) const APPLY_THREADS_MAX: usize = 1024;
+/// How long a node that stops waits for machines that are at work.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Takes jobs, each with the number of its shard. Unbounded, since a group has one job at a time.
+pub(crate) type JobSender = Sender<(usize, ApplyJob)>;
+
+pub(super) struct ApplyThreads {
+    jobs: JobSender,
+    /// Each with the group that it works for, or 0.
+    threads: Vec<(JoinHandle<()>, Arc<AtomicU64>)>,
+}
+
+impl ApplyThreads {
+    pub(super) fn start(count: usize, posts: &[Post]) -> Self {
+        let (jobs, receiver) = unbounded();
+        let thread = |number| {
+            let (receiver, posts, group) = (receiver.clone(), posts.to_vec(), Arc::new(AtomicU64::new(0)));
+            let shown = Arc::clone(&group);
+            (super::spawn(&format!("synod-apply-{number}"), move || work(&receiver, &posts, &shown)), group)
+        };
+        Self { jobs, threads: (0..count).map(thread).collect() }
+    }
+
+    pub(super) fn sender(&self) -> JobSender {
+        self.jobs.clone()
+    }
+
+    /// Waits for the jobs that have begun, so that their machines are dropped. The shards must have ended.
+    pub(super) fn stop(self) {
+        drop(self.jobs);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for (thread, group) in self.threads {
+            while !thread.is_finished() && Instant::now() < deadline {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            if !thread.is_finished() {
+                let group = group.load(Ordering::Relaxed);
+                tracing::error!(group, "a state machine does not return: the node stops, and leaves its thread behind");
+            }
+        }
+    }
+}
+
+fn work(jobs: &Receiver<(usize, ApplyJob)>, posts: &[Post], shown: &AtomicU64) {
+    for (shard, job) in jobs.iter().filter(|(shard, _)| !posts[*shard].is_closed()) {
+        let group = job.group();
+        shown.store(group, Ordering::Relaxed);
+        // After a panic the machine is dropped, and the shard ends.
+        posts[shard].send_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
+            Ok(done) => Mail::Applied(Box::new(done)),
+            Err(panic) => Mail::Failed(format!("the state machine of group {group} panicked: {}", panic_text(&*panic))),
+        });
+        shown.store(0, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,71 @@
+//! Asking who leads a group.
+
+use std::time::{Duration, Instant};
+
+use super::{Handle, POLL_PAUSE, Pending, answered};
+use crate::api::outcome::{GroupId, NodeId};
+use crate::api::shard_map::Target;
+use crate::client::protocol::{GroupInfoV1, ReplyV1};
+use crate::shard::request::{Callback, ShardRequest};
+
+impl Handle {
+    /// The node that leads a group, as this node knows it.
+    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
+        self.info(group).and_then(leader_in)
+    }
+
+    /// [`Handle::leader`] for async callers.
+    pub async fn leader_async(&self, group: GroupId) -> Option<NodeId> {
+        self.info_async(group).await.and_then(leader_in)
+    }
+
+    /// Waits until this node leads the group and takes proposals for it, or knows that another node leads it. Returns the
+    /// leader.
+    pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
+        let begin = Instant::now();
+        loop {
+            let leader = self.ready_leader(self.info(group));
+            if leader.is_some() || begin.elapsed() >= timeout {
+                return leader;
+            }
+            std::thread::sleep(POLL_PAUSE);
+        }
+    }
+
+    /// [`Handle::wait_leader`] for async callers, on any executor. It gives up at once when the node stops.
+    pub async fn wait_leader_async(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
+        let begin = Instant::now();
+        loop {
+            let leader = self.ready_leader(self.info_async(group).await);
+            if leader.is_some() || begin.elapsed() >= timeout || !self.pause(group).await {
+                return leader;
+            }
+        }
+    }
+
+    /// An elected leader takes proposals only after the first slot of its own is chosen.
+    fn ready_leader(&self, info: Option<GroupInfoV1>) -> Option<NodeId> {
+        info.filter(|info| info.leader != self.node || info.epoch > 0).and_then(leader_in)
+    }
+
+    /// What this node knows of a group, or of a directory ([`directory_group`](crate::directory_group)); `None` when it has no
+    /// such group or is stopping.
+    pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
+        self.info_async(group).wait()
+    }
+
+    /// [`Handle::info`] for async callers.
+    pub fn info_async(&self, group: GroupId) -> Pending<Option<GroupInfoV1>> {
+        let asked = self.ask(Target::Group(group), None, |reply| {
+            let reply: Callback<ReplyV1> = Box::new(|answer| {
+                reply(if let ReplyV1::Info { groups, .. } = answer { groups.into_iter().next() } else { None });
+            });
+            ShardRequest::Info { after: 0, reply: reply.into() }
+        });
+        asked.unwrap_or_else(|_| answered(None))
+    }
+}
+
+fn leader_in(info: GroupInfoV1) -> Option<NodeId> {
+    (info.leader > 0).then_some(info.leader)
+}

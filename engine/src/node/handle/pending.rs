@@ -1,0 +1,128 @@
+//! An answer that comes from another thread.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use crate::node::mailbox::ShardId;
+
+/// An answer for an async caller, as a future or by a blocking wait.
+pub struct Pending<T> {
+    slot: Arc<Mutex<Answer<T>>>,
+    /// The shard that answers, if one does.
+    shard: Option<ShardId>,
+}
+
+enum Answer<T> {
+    Waiting(Option<Waker>),
+    There(Option<T>),
+}
+
+/// Answers a [`Pending`], once; if it is dropped without an answer, it gives `lost`.
+pub(in crate::node) struct Completer<T> {
+    slot: Arc<Mutex<Answer<T>>>,
+    lost: Option<T>,
+}
+
+impl<T> Completer<T> {
+    pub(in crate::node) fn complete(mut self, value: T) {
+        self.lost = Some(value);
+    }
+}
+
+impl<T> Drop for Completer<T> {
+    fn drop(&mut self) {
+        let mut slot = self.slot.lock().expect("no holder panics");
+        let waker = match &mut *slot {
+            Answer::Waiting(waker) => waker.take(),
+            Answer::There(_) => return,
+        };
+        *slot = Answer::There(self.lost.take());
+        drop(slot);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
+    let slot = Arc::new(Mutex::new(Answer::Waiting(None)));
+    (Completer { slot: Arc::clone(&slot), lost: Some(lost) }, Pending { slot, shard: None })
+}
+
+fn unparks_this_thread() -> Waker {
+    struct Unpark(std::thread::Thread);
+    impl std::task::Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    Waker::from(Arc::new(Unpark(std::thread::current())))
+}
+
+impl<T> Future for Pending<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        let mut slot = self.slot.lock().expect("no holder panics");
+        match &mut *slot {
+            Answer::Waiting(waker) => {
+                *waker = Some(context.waker().clone());
+                Poll::Pending
+            }
+            Answer::There(value) => Poll::Ready(value.take().expect("a future is not polled after its end")),
+        }
+    }
+}
+
+impl<T> Pending<T> {
+    pub(super) fn answered_by(self, shard: ShardId) -> Self {
+        Self { shard: Some(shard), ..self }
+    }
+
+    /// Blocks this thread until the answer is there.
+    ///
+    /// # Panics
+    /// On the thread of the shard that is to answer, which would wait for ever. So do all blocking calls of a
+    /// [`Handle`](super::Handle).
+    pub fn wait(mut self) -> T {
+        let waker = unparks_this_thread();
+        loop {
+            match Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(value) => return value,
+                Poll::Pending => {
+                    self.shard.into_iter().for_each(ShardId::forbid_waiting);
+                    std::thread::park();
+                }
+            }
+        }
+    }
+
+    /// Blocks this thread for at most `timeout`. A timeout cancels nothing: it says nothing about the outcome of a proposal.
+    ///
+    /// # Errors
+    /// The future itself, when there is no answer yet: you can wait for it again.
+    pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, Self> {
+        let waker = unparks_this_thread();
+        let begin = Instant::now();
+        loop {
+            if let Poll::Ready(value) = Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
+                return Ok(value);
+            }
+            // A timeout may be longer than a clock can represent.
+            let left = timeout.saturating_sub(begin.elapsed());
+            if left.is_zero() {
+                return Err(self);
+            }
+            std::thread::park_timeout(left);
+        }
+    }
+}
+
+pub(super) fn answered<T>(answer: T) -> Pending<T> {
+    let (completer, pending) = pending(answer);
+    drop(completer);
+    pending
+}

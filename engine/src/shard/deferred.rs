@@ -1,0 +1,98 @@
+//! Proposals that wait for a state machine which prepares them and is on an apply thread.
+//!
+//! Invariant: the requests of a group keep their order, and none waits longer than `queue_ms_max`.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::Shard;
+use super::request::ShardRequest;
+use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
+use crate::api::outcome::GroupId;
+use crate::marks::{Mark, mark};
+
+#[derive(Default)]
+pub(super) struct Deferred {
+    /// The requests of each group, and their bytes.
+    groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
+    bytes: usize,
+}
+
+/// When a request that goes into the log was made, and the memory that it takes. Large entries have a budget of their own.
+fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
+    match request {
+        ShardRequest::Propose { submitted_ns, entries, permit: None, .. } => {
+            Some((*submitted_ns, size_of::<ShardRequest>() + entries.body_bytes()))
+        }
+        ShardRequest::Propose { submitted_ns, .. } | ShardRequest::Session { submitted_ns, .. } => {
+            Some((*submitted_ns, size_of::<ShardRequest>()))
+        }
+        _ => None,
+    }
+}
+
+impl Deferred {
+    pub(super) fn is_any(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    /// The requests of a group that wait.
+    pub(super) fn of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
+        self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
+    }
+
+    /// Takes a group's oldest request if it `may_go`, given the time at which it was made.
+    fn pop(&mut self, group: GroupId, may_go: impl Fn(u64) -> bool) -> Option<ShardRequest> {
+        let (requests, group_bytes) = self.groups.get_mut(&group)?;
+        let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| may_go(*submitted_ns))?;
+        let request = requests.pop_front();
+        (*group_bytes, self.bytes) = (*group_bytes - bytes, self.bytes - bytes);
+        if requests.is_empty() {
+            self.groups.remove(&group);
+        }
+        request
+    }
+}
+
+impl Shard {
+    /// Whether a group's proposals cannot be prepared now, and would be admitted.
+    fn awaits_preparation(&self, group: GroupId) -> bool {
+        let awaits = |at: u32| {
+            let group = &self.groups[at as usize];
+            group.prepares && group.is_machine_lent() && group.replica.epoch().is_some()
+        };
+        !self.stopping && self.group_at(group).is_some_and(awaits)
+    }
+
+    /// Keeps a request that must wait, and returns any other.
+    pub(super) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
+        let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
+        if !self.awaits_preparation(group) {
+            self.resume_group(group);
+            return Some(request);
+        }
+        let group_bytes = self.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
+        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.deferred.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
+            // Without its machine the group refuses it as overloaded.
+            return Some(request);
+        }
+        mark(Mark::ProposalDeferred);
+        let (requests, group_bytes) = self.deferred.groups.entry(group).or_default();
+        requests.push_back(request);
+        (*group_bytes, self.deferred.bytes) = (*group_bytes + bytes, self.deferred.bytes + bytes);
+        None
+    }
+
+    /// Proposes or refuses the requests that need not wait any longer.
+    pub(super) fn resume_deferred(&mut self) {
+        for group in Vec::from_iter(self.deferred.groups.keys().copied()) {
+            self.resume_group(group);
+        }
+    }
+
+    fn resume_group(&mut self, group: GroupId) {
+        let (awaits, admission, now_ns) = (self.awaits_preparation(group), self.admission, self.now_ns);
+        while let Some(request) = self.deferred.pop(group, |since_ns| !awaits || admission.is_late(since_ns, now_ns)) {
+            self.carry_out(group, request);
+        }
+    }
+}

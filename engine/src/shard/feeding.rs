@@ -1,0 +1,246 @@
+//! Hands committed batches to state machines: at once on the shard, or through a [queue](queue) and [jobs](job) on apply threads.
+//!
+//! With apply threads a group has two positions: [`Group::machine_next`] is the next index to hand over, and
+//! [`Group::applied_next`] the next to take effect. Outcomes, reads and checkpoints wait for the second. A machine whose queue is
+//! full is fed from the log later, as after a restart.
+//!
+//! Invariants: a machine is on its shard or in one job; a group does not leave its shard, and is not restored, while its machine
+//! is in a job; the queues of a shard hold a bounded number of bytes.
+
+pub(crate) mod job;
+pub(crate) mod queue;
+pub(crate) mod stalls;
+
+use std::collections::BTreeSet;
+
+use synod_core::Slot;
+use synod_core::planted::{AnyBug, Bug, is, is_any};
+
+use self::job::{ApplyDone, ApplyJob, Delivery, Query, failure};
+use self::queue::{ApplyQueue, OVERHEAD_BYTES};
+use self::stalls::Stalls;
+use super::Shard;
+use super::group::{Group, Pending};
+use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
+use crate::marks::{Mark, mark};
+use crate::state::apply::ApplyState;
+
+/// How a shard's machines are fed.
+#[derive(Default)]
+pub(crate) struct Feeding {
+    /// The bytes that one queue, and all queues and jobs together, may hold; `None` without apply threads.
+    limits: Option<(usize, usize)>,
+    bytes: usize,
+    /// Groups that may have work for their machines, some more than once.
+    due: Vec<u32>,
+    /// Groups whose next batch has found no room.
+    starved: BTreeSet<u32>,
+    jobs: Vec<ApplyJob>,
+    loans: usize,
+    stalls: Stalls,
+}
+
+impl Feeding {
+    pub(crate) fn on_shard(stalls: Stalls) -> Self {
+        Self { stalls, ..Self::default() }
+    }
+
+    pub(crate) fn on_threads() -> Self {
+        Self::on_threads_within(APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX)
+    }
+
+    pub(crate) fn on_threads_within(queue_bytes: usize, all_bytes: usize) -> Self {
+        Self { limits: Some((queue_bytes, all_bytes)), ..Self::default() }
+    }
+
+    pub(crate) fn has_threads(&self) -> bool {
+        self.limits.is_some()
+    }
+
+    /// The jobs for the driver. Each comes back through [`Shard::on_applied_job`].
+    pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
+        self.jobs.drain(..)
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.loans > 0 || !self.due.is_empty() || !self.starved.is_empty()
+    }
+
+    pub(super) fn stalls(&self) -> u64 {
+        self.stalls.count()
+    }
+
+    /// Drops the jobs that the driver has not taken, with the callers that wait in them.
+    pub(super) fn abandon(&mut self) {
+        self.jobs.clear();
+    }
+}
+
+impl Group {
+    /// Whether it has a state machine, wherever that is now.
+    pub(crate) fn has_machine(&self) -> bool {
+        self.machine.is_some() || self.checkpoints.away || self.is_machine_lent()
+    }
+
+    /// Whether its machine is in a job.
+    pub(crate) fn is_machine_lent(&self) -> bool {
+        self.queue.as_deref().is_some_and(ApplyQueue::is_lent)
+    }
+
+    /// Whether its machine is in a job, or about to be.
+    pub(crate) fn is_machine_busy(&self) -> bool {
+        self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
+    }
+
+    /// The first index that its machine has not applied.
+    pub(crate) fn applied_next(&self) -> u64 {
+        self.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.machine_next)
+    }
+}
+
+impl Shard {
+    /// Whether a group's next batch may be handed over. If not, the group is fed again when a job has ended.
+    pub(super) fn may_hand_over(&mut self, at: u32) -> bool {
+        let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
+        let group = &self.groups[at as usize];
+        let is_full = group.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
+        let has_room = !is_full && self.feeding.bytes <= all_bytes || !group.has_machine();
+        if !has_room {
+            mark(Mark::ApplyQueueFull);
+            self.feeding.starved.insert(at);
+        }
+        has_room
+    }
+
+    /// Hands a machine the batch in `slot`, whose entries have the indexes from `first_index` on, if it is the next one.
+    pub(super) fn hand_over(&mut self, at: u32, slot: Slot, first_index: u64, body: &[u8]) {
+        let needed_index = self.groups[at as usize].machine_next;
+        self.deliver(at, Delivery { slot, first_index, needed_index, large: None, bytes: body });
+    }
+
+    /// The same for a large entry whose last part is in `slot`.
+    pub(super) fn hand_over_large(&mut self, at: u32, slot: Slot, index: u64, entry: Vec<u8>) {
+        let (needed_index, large) = (self.groups[at as usize].machine_next, Some((entry.len() as u32).to_le_bytes()));
+        self.deliver(at, Delivery { slot, first_index: index, needed_index, large, bytes: entry });
+    }
+
+    fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(&mut self, at: u32, delivery: Delivery<B>) {
+        let group = &mut self.groups[at as usize];
+        if group.machine.is_none() && !group.is_machine_lent() || self.fatal.is_some() {
+            return;
+        }
+        let entries = delivery.entries();
+        let next = delivery.first_index + entries.len() as u64;
+        // A machine that keeps its own data may be ahead of the log after a power cut has shortened it: what others' votes have
+        // chosen may be applied before it is durable here.
+        if !(delivery.first_index..next).contains(&delivery.needed_index) && !is(Bug::MachinesAreFedAgain) {
+            return;
+        }
+        group.machine_next = next;
+        if let (false, Some(machine)) = (self.feeding.has_threads(), &mut group.machine) {
+            let (id, batch) = (group.names.id, delivery.batch(entries, &**machine, &group.answers));
+            let applied = batch.and_then(|batch| self.feeding.stalls.watch(id, || machine.apply(&batch)));
+            self.fatal = applied.err().map(|error| failure(id, delivery.slot, &error));
+        } else {
+            let Delivery { slot, first_index, needed_index, large, bytes } = delivery;
+            let owned = Delivery { slot, first_index, needed_index, large, bytes: bytes.into() };
+            self.feeding.bytes += self.queue_of(at).push(owned);
+        }
+    }
+
+    /// A group's queue, which is looked at at the end of the turn.
+    fn queue_of(&mut self, at: u32) -> &mut ApplyQueue {
+        self.feeding.due.push(at);
+        self.groups[at as usize].queue.get_or_insert_default()
+    }
+
+    /// Has a query run on an apply thread. The machine is on the shard, and stands at the query's point.
+    pub(super) fn queue_query(&mut self, at: u32, query: Query) {
+        self.queue_of(at).push_query(query);
+    }
+
+    /// Has a checkpoint taken on an apply thread, once the machine has reached this state.
+    pub(super) fn queue_checkpoint(&mut self, at: u32, state: ApplyState) {
+        self.queue_of(at).plan_checkpoint(state);
+    }
+
+    /// The machine will jump past the state of its next checkpoint, or the group goes.
+    pub(super) fn cancel_queued_checkpoint(&mut self, at: u32) {
+        if self.groups[at as usize].queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some() {
+            self.end_checkpoint(at);
+        }
+    }
+
+    /// A slot that was proposed here is chosen: its proposers count against the group until the machine has applied it.
+    pub(super) fn note_unanswered(&mut self, at: u32, pending: &Pending) {
+        let index = self.groups[at as usize].apply.next_index - 1;
+        if self.feeding.has_threads() && self.awaits_machine(at, index) {
+            self.queue_of(at).note_unanswered(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
+        }
+    }
+
+    /// Whether an outcome must wait until the group's machine has applied `index`.
+    pub(super) fn awaits_machine(&self, at: u32, index: u64) -> bool {
+        let group = &self.groups[at as usize];
+        if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
+            group.applied_next() <= index && group.has_machine() && !group.checkpoints.lacks
+        } else {
+            group.feeding && group.machine_next <= index
+        }
+    }
+
+    /// Whether entries that the log has are still on their way to a group's machine on an apply thread.
+    pub(super) fn is_applying(&self, at: u32) -> bool {
+        self.groups[at as usize].is_machine_busy() || self.feeding.starved.contains(&at)
+    }
+
+    /// Turns the work of this turn into jobs.
+    pub(super) fn lend_machines(&mut self) {
+        while let Some(at) = self.feeding.due.pop() {
+            let Group { names, queue, machine, answers, machine_next, .. } = &mut self.groups[at as usize];
+            let job = queue.as_mut().and_then(|queue| queue.lend((at, names.id), machine, answers, *machine_next));
+            self.feeding.loans += usize::from(job.is_some());
+            self.feeding.jobs.extend(job);
+        }
+    }
+
+    /// An apply thread has finished a job.
+    pub(crate) fn on_applied_job(&mut self, ApplyDone { at, machine, result }: ApplyDone) {
+        self.feeding.loans -= 1;
+        self.feeding.bytes -= self.queue_of(at).end_loan();
+        self.groups[at as usize].machine = Some(machine);
+        match result {
+            Err(reason) => return self.fail(reason),
+            Ok(None) => {}
+            Ok(Some((state, view))) => self.write_view(at, state, view),
+        }
+        self.note_machine_progress(at);
+        self.restore_machines(at);
+        self.feed_starved();
+    }
+
+    /// A group's machine has applied more, or was restored.
+    pub(super) fn note_machine_progress(&mut self, at: u32) {
+        let group = &mut self.groups[at as usize];
+        let next_index = group.applied_next();
+        group.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
+    }
+
+    /// Feeds the groups that have found no room, those first whose machines are furthest from having work.
+    fn feed_starved(&mut self) {
+        let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
+        starved.sort_by_key(|at| self.groups[*at as usize].is_machine_busy());
+        starved.into_iter().for_each(|at| self.feed_machine(at));
+    }
+
+    /// A group leaves the shard. Its machine is in no job.
+    pub(super) fn forget_queue(&mut self, at: u32) {
+        self.cancel_queued_checkpoint(at);
+        self.feeding.starved.remove(&at);
+        if let Some(queue) = self.groups[at as usize].queue.take() {
+            assert!(!queue.is_lent(), "a group stays until its machine is back");
+            self.feeding.bytes -= queue.bytes();
+            self.feed_starved();
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The work that waits for one group's state machine, where machines run on apply threads.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use synod_core::planted::{AnyBug, is_any};
+
+use super::job::{ApplyJob, Delivery, Query};
+use crate::api::answers::Answers;
+use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
+use crate::api::machine::StateMachine;
+use crate::api::outcome::GroupId;
+use crate::state::apply::ApplyState;
+
+/// What a batch or a waiting proposer takes besides the entries, about.
+pub(super) const OVERHEAD_BYTES: usize = 96;
+
+/// An apply thread has the machine.
+struct Loan {
+    /// The first index in the job, if it has batches.
+    needed_index: Option<u64>,
+    durable_index: u64,
+    bytes: usize,
+}
+
+#[derive(Default)]
+pub(crate) struct ApplyQueue {
+    batches: VecDeque<Delivery<Vec<u8>>>,
+    bytes: usize,
+    queries: Vec<Query>,
+    /// A checkpoint is taken when the machine has reached this state.
+    checkpoint: Option<ApplyState>,
+    loan: Option<Loan>,
+    /// Slots whose proposers wait for the machine: the last index, and the bytes.
+    unanswered: VecDeque<(u64, usize)>,
+    unanswered_bytes: usize,
+}
+
+impl ApplyQueue {
+    pub(crate) fn is_lent(&self) -> bool {
+        self.loan.is_some()
+    }
+
+    /// Whether the machine is at work, or about to be.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_lent() || !self.batches.is_empty() || !self.queries.is_empty()
+    }
+
+    /// The first index that was handed over and is not applied yet.
+    pub(crate) fn first_unapplied(&self) -> Option<u64> {
+        let lent = self.loan.as_ref().and_then(|loan| loan.needed_index);
+        lent.or(self.batches.front().map(|batch| batch.needed_index))
+    }
+
+    /// The machine's durable index when it was lent.
+    pub(crate) fn durable_index(&self) -> u64 {
+        self.loan.as_ref().map_or(0, |loan| loan.durable_index)
+    }
+
+    /// Bytes of the batches that no job has taken.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the bytes that the batch counts for.
+    pub(super) fn push(&mut self, batch: Delivery<Vec<u8>>) -> usize {
+        let bytes = batch.bytes.len() + OVERHEAD_BYTES;
+        self.bytes += bytes;
+        self.batches.push_back(batch);
+        bytes
+    }
+
+    pub(super) fn push_query(&mut self, query: Query) {
+        self.queries.push(query);
+    }
+
+    pub(super) fn plan_checkpoint(&mut self, state: ApplyState) {
+        self.checkpoint = Some(state);
+    }
+
+    pub(super) fn take_checkpoint(&mut self) -> Option<ApplyState> {
+        self.checkpoint.take()
+    }
+
+    /// Lends the machine, if it is at home and there is work. `handed_next` is the index after the queued batches.
+    pub(super) fn lend(
+        &mut self,
+        (at, group): (u32, GroupId),
+        home: &mut Option<Box<dyn StateMachine>>,
+        answers: &Arc<Answers>,
+        handed_next: u64,
+    ) -> Option<ApplyJob> {
+        let end = self.checkpoint.as_ref().map_or(u64::MAX, |state| state.next_index);
+        let takes_checkpoint = end <= handed_next;
+        let machine = home.take_if(|_| self.is_busy() || takes_checkpoint)?;
+        let count = self.batches.partition_point(|batch| batch.first_index < end);
+        let batches: Vec<_> = self.batches.drain(..count).collect();
+        let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
+        self.bytes -= bytes;
+        let durable_index =
+            if is_any(AnyBug::TrimsOutrunApplyThreads) { handed_next - 1 } else { machine.durable_index() };
+        self.loan = Some(Loan { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
+        let (answers, queries) = (Arc::clone(answers), std::mem::take(&mut self.queries));
+        let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
+        Some(ApplyJob { at, group, machine, answers, queries, batches, checkpoint })
+    }
+
+    /// The machine is back. Returns the bytes that its job counted for.
+    pub(super) fn end_loan(&mut self) -> usize {
+        self.loan.take().expect("a job is done once").bytes
+    }
+
+    /// Proposers of so many bytes wait until the machine has applied `index`.
+    pub(super) fn note_unanswered(&mut self, index: u64, bytes: usize) {
+        self.unanswered.push_back((index, bytes));
+        self.unanswered_bytes += bytes;
+    }
+
+    /// The machine has applied all entries before `next_index`.
+    pub(super) fn note_answered(&mut self, next_index: u64) {
+        while let Some((_, bytes)) = self.unanswered.front().filter(|(index, _)| *index < next_index) {
+            self.unanswered_bytes -= bytes;
+            self.unanswered.pop_front();
+        }
+    }
+
+    /// Whether the machine is so far behind that its leader takes no more proposals.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.unanswered_bytes > GROUP_QUEUE_BYTES_MAX
+    }
+}

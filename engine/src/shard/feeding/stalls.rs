@@ -1,0 +1,48 @@
+//! Finds state machines that hold up their shard.
+
+use std::time::Duration;
+
+use crate::api::outcome::GroupId;
+use crate::clock::time_text;
+
+/// An apply of this length delays the other groups noticeably.
+const SLOW_NS: u64 = 100_000_000;
+const REPORT_NS: u64 = 60_000_000_000;
+
+/// Counts and logs applies that took long on the shard's own thread.
+#[derive(Default)]
+pub(crate) struct Stalls {
+    /// A cheap clock, if there is a real one: the shard's own stands still during a turn.
+    stopwatch: Option<fn() -> u64>,
+    count: u64,
+    report_ns: u64,
+}
+
+impl Stalls {
+    pub(crate) fn measured_by(stopwatch: fn() -> u64) -> Self {
+        Self { stopwatch: Some(stopwatch), ..Self::default() }
+    }
+
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    pub(super) fn watch<R>(&mut self, group: GroupId, apply: impl FnOnce() -> R) -> R {
+        let Some(stopwatch) = self.stopwatch else { return apply() };
+        let begin_ns = stopwatch();
+        let result = apply();
+        let end_ns = stopwatch();
+        if end_ns - begin_ns >= SLOW_NS {
+            self.count += 1;
+            if end_ns >= self.report_ns {
+                self.report_ns = end_ns + REPORT_NS;
+                tracing::warn!(
+                    group,
+                    took = time_text(Duration::from_nanos(end_ns - begin_ns)),
+                    "a state machine has held up all groups of its shard: set `Options::apply_threads` if it must block"
+                );
+            }
+        }
+        result
+    }
+}

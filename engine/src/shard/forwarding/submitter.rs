@@ -1,0 +1,477 @@
+//! One node's submissions to one group: batched, numbered in a session, and repeated until their outcome is known.
+//!
+//! It knows no shard: the caller says where the leader is, carries the attempts there, and reports what it hears.
+//!
+//! Invariants: a sequence number gets other entries only after a leader has said that no attempt with it can take effect, at an
+//! epoch no lower than that of any attempt; every submission is answered once.
+
+use std::collections::VecDeque;
+
+use synod_core::planted::{AnyBug, is_any};
+
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, POSITIONS_MAX};
+use crate::api::outcome::{Committed, Executed, ExecutedBatch, NodeId, Overload, Rejection};
+use crate::api::submit::SubmitError;
+use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
+use crate::marks::{Mark, mark};
+use crate::shard::request::Callback;
+
+/// Half of what a slot holds, so that a state machine may make the entries longer when it prepares them.
+const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
+/// Batches in flight, unless they are full. Submissions that come meanwhile share the next one.
+const PARTIAL_BATCHES_MAX: usize = 2;
+/// The pause after an attempt that has failed for a passing reason.
+const RETRY_NS: u64 = 20_000_000;
+/// What a submission takes besides its entries, about.
+const OVERHEAD_BYTES: usize = 192;
+
+/// Who gets the outcome of a submission.
+pub(crate) enum SubmitReply {
+    One(Callback<Result<Executed, SubmitError>>),
+    Batch(Callback<Result<ExecutedBatch, SubmitError>>),
+}
+
+impl SubmitReply {
+    fn fail(self, error: SubmitError) {
+        match self {
+            Self::One(reply) => reply(Err(error)),
+            Self::Batch(reply) => reply(Err(error)),
+        }
+    }
+
+    fn succeed(self, committed: Committed, mut answers: impl Iterator<Item = Option<Vec<u8>>>) {
+        match self {
+            Self::One(reply) => reply(Ok(Executed { committed, answer: answers.next().flatten() })),
+            Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: answers.collect() })),
+        }
+    }
+}
+
+/// The entries of one call, which take effect together.
+pub(crate) struct Submission {
+    entries: Entries,
+    deadline_ns: u64,
+    /// `None` once the caller has been told that the time is up.
+    reply: Option<SubmitReply>,
+    /// It shares no batch, since its batch has grown too large at the leader.
+    is_alone: bool,
+}
+
+impl Submission {
+    pub(crate) fn new(entries: Entries, deadline_ns: u64, reply: SubmitReply) -> Self {
+        Self { entries, deadline_ns, reply: Some(reply), is_alone: false }
+    }
+
+    /// The memory that it takes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.entries.body_bytes() + OVERHEAD_BYTES
+    }
+
+    pub(crate) fn fail(&mut self, error: SubmitError) {
+        self.reply.take().into_iter().for_each(|reply| reply.fail(error));
+    }
+}
+
+/// Where a leader is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Route {
+    /// The peer and the connection to it; `None` for this shard.
+    pub(super) peer: Option<(usize, u64)>,
+    pub(super) epoch: u64,
+}
+
+/// Submissions that have their sequence numbers.
+struct Batch {
+    sequence: u64,
+    count: u32,
+    submissions: Vec<Submission>,
+    made_ns: u64,
+    /// The number of its last attempt; 0 once that has failed.
+    attempt: u64,
+    /// Attempts that may have taken effect, or still may.
+    open_attempts: u32,
+    /// When to try again.
+    due_ns: u64,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Open,
+    /// A leader says that it is committed, since this time.
+    Committed(Option<Position>, u64),
+    /// This node's state machine is about to apply it.
+    Applying(Position),
+}
+
+impl Batch {
+    /// Its submissions, each with its own position.
+    fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
+        let mut position = match self.progress {
+            Progress::Open => None,
+            Progress::Committed(position, _) => position,
+            Progress::Applying(position) => Some(position),
+        };
+        self.submissions.iter_mut().map(move |submission| {
+            let count = submission.entries.len() as u32;
+            let committed = position.map(|(slot, first_index)| Committed { slot, first_index, count });
+            position = position.map(|(slot, first_index)| (slot, first_index.saturating_add(count.into())));
+            (submission, committed)
+        })
+    }
+
+    /// Answers the submissions that have `ended`, with what is known.
+    fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
+        let is_open = self.progress == Progress::Open;
+        for (submission, committed) in self.positions().filter(|(submission, _)| ended(submission)) {
+            submission.fail(if is_open { SubmitError::Unknown } else { SubmitError::AnswerLost(committed) });
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.submissions.iter().map(Submission::bytes).sum()
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Session {
+    id: u64,
+    next_sequence: u64,
+    /// The highest epoch at which anything was attempted in it.
+    highest_epoch: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Submitter {
+    queue: VecDeque<Submission>,
+    flying: VecDeque<Batch>,
+    /// The memory of the submissions in the queue, and of those in flight.
+    queued_bytes: usize,
+    flying_bytes: usize,
+    session: Option<Session>,
+    /// The number of the last attempt to open a session.
+    opening: u64,
+    /// The route of the last attempt.
+    route: Option<Route>,
+    /// No new batch and no opening is attempted before this time.
+    paused_until_ns: u64,
+    /// Why the queue waits.
+    obstacle: Option<SubmitError>,
+    /// No deadline is earlier.
+    deadline_ns: u64,
+    used_ns: u64,
+    /// The leader that has answered when all replicas were asked, and when to ask again.
+    pub(super) located: Option<(NodeId, u64)>,
+    pub(super) locate_ns: u64,
+    /// The connections to replicas that watch the session.
+    pub(super) watching: Vec<u64>,
+}
+
+impl Submitter {
+    pub(super) fn bytes(&self) -> usize {
+        self.queued_bytes + self.flying_bytes
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.flying.is_empty()
+    }
+
+    pub(super) fn session(&self) -> Option<u64> {
+        self.session.map(|session| session.id)
+    }
+
+    /// A session that was not used for `idle_ns` may have expired, which would leave a repeated batch unknown.
+    pub(super) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
+        if self.is_idle() {
+            (self.deadline_ns, self.obstacle) = (u64::MAX, None);
+            if now_ns - self.used_ns >= idle_ns {
+                self.forget_session();
+            }
+        }
+        self.used_ns = now_ns;
+        self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
+        self.queued_bytes += submission.bytes();
+        self.queue.push_back(submission);
+    }
+
+    fn forget_session(&mut self) {
+        (self.session, self.opening, self.paused_until_ns) = (None, 0, 0);
+        self.watching.clear();
+    }
+
+    /// It is on another shard now. Attempts from the old one may still arrive, after those from here.
+    pub(super) fn note_moved(&mut self) {
+        (self.route, self.opening) = (None, 0);
+        self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
+        self.flying.iter_mut().for_each(|batch| batch.attempt = 0);
+        self.watching.clear();
+    }
+
+    /// No leader can be reached.
+    pub(super) fn note_no_route(&mut self) {
+        self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
+    }
+
+    /// The next attempt to send, with its entries. One that gets no response is repeated after `timeout_ns`.
+    pub(super) fn next_attempt(
+        &mut self,
+        route: Route,
+        number: u64,
+        now_ns: u64,
+        timeout_ns: u64,
+    ) -> Option<(Attempt, Entries)> {
+        if self.route.replace(route) != Some(route) {
+            (self.paused_until_ns, self.obstacle) = (0, None);
+            self.flying.iter_mut().for_each(|batch| batch.due_ns = 0);
+            if is_any(AnyBug::ForwardedEntriesRepeat) {
+                self.requeue(self.flying.iter().take_while(|batch| batch.progress != Progress::Open).count());
+                self.session.take_if(|_| self.flying.is_empty());
+            }
+        }
+        let Some(Session { id, .. }) = self.session else {
+            let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
+            return is_due.then(|| {
+                (self.opening, self.paused_until_ns) = (number, now_ns + timeout_ns);
+                (Attempt { number, epoch: route.epoch, session: 0, sequence: 0 }, Entries::new())
+            });
+        };
+        let at = self.due_batch(now_ns)?;
+        self.session.iter_mut().for_each(|session| session.highest_epoch = session.highest_epoch.max(route.epoch));
+        let batch = &mut self.flying[at];
+        if batch.open_attempts > 0 {
+            mark(Mark::SubmissionRepeated);
+        }
+        (batch.attempt, batch.open_attempts, batch.due_ns) = (number, batch.open_attempts + 1, now_ns + timeout_ns);
+        let mut entries = Entries::new();
+        entries.bytes.reserve(batch.submissions.iter().map(|of| of.entries.bytes.len()).sum());
+        batch.submissions.iter().for_each(|submission| entries.append(&submission.entries));
+        Some((Attempt { number, epoch: route.epoch, session: id, sequence: batch.sequence }, entries))
+    }
+
+    /// The first batch that is to be repeated, or else a new one.
+    fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
+        for (at, batch) in self.flying.iter().enumerate().filter(|(_, batch)| batch.progress == Progress::Open) {
+            if batch.due_ns <= now_ns {
+                return Some(at);
+            } else if batch.attempt == 0 {
+                // It pauses. Later ones would only leave a gap.
+                return None;
+            }
+        }
+        let window = if self.queued_bytes >= MERGED_BYTES_MAX { POSITIONS_MAX } else { PARTIAL_BATCHES_MAX };
+        if self.flying.len() >= window || now_ns < self.paused_until_ns {
+            return None;
+        }
+        let (session, first) = (self.session.as_mut()?, self.queue.pop_front()?);
+        let (mut count, mut bytes, is_alone) = (first.entries.len(), first.entries.body_bytes(), first.is_alone);
+        let mut submissions = vec![first];
+        while let Some(next) = self.queue.front().filter(|next| !is_alone && !next.is_alone)
+            && count + next.entries.len() <= BATCH_ENTRIES_MAX
+            && bytes + next.entries.body_bytes() <= MERGED_BYTES_MAX
+        {
+            (count, bytes) = (count + next.entries.len(), bytes + next.entries.body_bytes());
+            submissions.extend(self.queue.pop_front());
+        }
+        let (sequence, count, progress) = (session.next_sequence, count as u32, Progress::Open);
+        session.next_sequence += u64::from(count);
+        let batch =
+            Batch { sequence, count, submissions, made_ns: now_ns, attempt: 0, open_attempts: 0, due_ns: 0, progress };
+        let bytes = batch.bytes();
+        (self.queued_bytes, self.flying_bytes) = (self.queued_bytes - bytes, self.flying_bytes + bytes);
+        self.flying.push_back(batch);
+        Some(self.flying.len() - 1)
+    }
+
+    /// A leader has responded. Only the last attempt of a batch counts.
+    pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
+        if attempt == 0 {
+            return;
+        } else if attempt == self.opening {
+            return self.on_opened(verdict, now_ns);
+        }
+        let is_open = |batch: &Batch| batch.progress == Progress::Open;
+        let Some(at) = self.flying.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else { return };
+        let is_latest_epoch = self.session.zip(self.route).is_some_and(|(of, route)| of.highest_epoch == route.epoch);
+        match verdict {
+            Verdict::Committed(position) => self.note_progress(at, Progress::Committed(*position, now_ns)),
+            Verdict::Rejected(obstacle) if is_latest_epoch && !self.flying.range(..at).any(is_open) => {
+                self.on_rejected(at, obstacle, now_ns);
+            }
+            Verdict::SessionExpired if at == 0 => self.on_expired(),
+            Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
+                self.located.take_if(|_| *verdict == Verdict::NotLeader);
+                let batch = &mut self.flying[at];
+                batch.open_attempts -= u32::from(*verdict != Verdict::Retry);
+                (batch.attempt, batch.due_ns) = (0, now_ns + RETRY_NS);
+            }
+        }
+    }
+
+    fn on_opened(&mut self, verdict: &Verdict, now_ns: u64) {
+        (self.opening, self.paused_until_ns) = (0, now_ns + RETRY_NS);
+        match verdict {
+            Verdict::Committed(Some((id, _))) => {
+                self.forget_session();
+                self.session = Some(Session { id: *id, next_sequence: 1, highest_epoch: 0 });
+            }
+            Verdict::Rejected(obstacle) => self.note_obstacle(obstacle, now_ns),
+            Verdict::NotLeader => self.located = None,
+            Verdict::Committed(None) | Verdict::Retry | Verdict::SessionExpired => {}
+        }
+    }
+
+    fn note_progress(&mut self, at: usize, progress: Progress) {
+        (self.flying[at].progress, self.obstacle) = (progress, None);
+        // The next one has perhaps failed only because this one was open.
+        self.flying.get_mut(at + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
+    }
+
+    /// The batch at `at` has not taken effect and never will, and so neither do those after it.
+    fn on_rejected(&mut self, at: usize, obstacle: &Obstacle, now_ns: u64) {
+        mark(Mark::SubmissionRejected);
+        let submissions = &mut self.flying[at].submissions;
+        match (obstacle, &mut submissions[..]) {
+            (Obstacle::Refused(positions), all) => {
+                let mut end = 0;
+                for submission in all {
+                    let begin = end;
+                    end += submission.entries.len() as u32;
+                    if positions.get(positions.partition_point(|of| *of < begin)).is_some_and(|of| *of < end) {
+                        submission.fail(Rejection::Refused.into());
+                    }
+                }
+            }
+            (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
+            (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_alone = true),
+            (Obstacle::Overloaded(..) | Obstacle::GroupDropped, _) => {}
+        }
+        self.requeue(at);
+        self.note_obstacle(obstacle, now_ns);
+    }
+
+    fn note_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
+        match *obstacle {
+            Obstacle::Overloaded(what, retry_after_ms) => {
+                let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
+                self.obstacle = Some(Rejection::Overloaded { what, retry_after_ms }.into());
+                self.paused_until_ns = now_ns + u64::from(retry_after_ms.min(1000)) * 1_000_000;
+            }
+            Obstacle::GroupDropped => self.fail_queue(Rejection::GroupDropped.into()),
+            Obstacle::Refused(_) | Obstacle::TooLarge => {}
+        }
+    }
+
+    /// The session ended before the first batch was judged. If that was its only open attempt, no batch has taken effect.
+    fn on_expired(&mut self) {
+        if self.flying[0].open_attempts == 1 {
+            self.requeue(0);
+        }
+        self.abandon_flying();
+    }
+
+    /// The batches from `at` on give up their numbers.
+    fn requeue(&mut self, at: usize) {
+        for batch in self.flying.drain(at..).rev() {
+            self.flying_bytes -= batch.bytes();
+            self.session.iter_mut().for_each(|session| session.next_sequence = batch.sequence);
+            for submission in batch.submissions.into_iter().rev().filter(|of| of.reply.is_some()) {
+                self.queued_bytes += submission.bytes();
+                self.queue.push_front(submission);
+            }
+        }
+    }
+
+    /// The numbers of open batches cannot be used again, so the session ends with them.
+    fn abandon_flying(&mut self) {
+        self.flying.drain(..).for_each(|mut batch| batch.give_up(|_| true));
+        self.flying_bytes = 0;
+        self.forget_session();
+    }
+
+    fn find(&self, session: u64, sequence: u64) -> Option<usize> {
+        self.flying.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
+    }
+
+    /// A batch has taken effect in this node's log. Returns whether it is one of these, which then waits for its answers.
+    pub(super) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
+        self.find(session, sequence).map(|at| self.note_progress(at, Progress::Applying(position))).is_some()
+    }
+
+    /// A replica has applied a batch. Its answers are missing if they were too large. If the batch is one of these, takes the
+    /// answers, and returns how many submissions it had and when it was made.
+    pub(super) fn on_answers(
+        &mut self,
+        (session, sequence): (u64, u64),
+        position: Position,
+        answers: &mut Vec<Option<Vec<u8>>>,
+    ) -> Option<(u32, u64)> {
+        let at = self.find(session, sequence)?;
+        self.note_progress(at, Progress::Applying(position));
+        let mut batch = self.remove(at);
+        if answers.len() != batch.count as usize {
+            batch.give_up(|_| true);
+        }
+        let mut answers = answers.drain(..);
+        for (submission, committed) in batch.positions() {
+            let own = answers.by_ref().take(submission.entries.len());
+            match submission.reply.take().zip(committed) {
+                Some((reply, committed)) => reply.succeed(committed, own),
+                None => own.for_each(drop),
+            }
+        }
+        Some((batch.submissions.len() as u32, batch.made_ns))
+    }
+
+    fn remove(&mut self, at: usize) -> Batch {
+        let batch = self.flying.remove(at).expect("the caller has found it");
+        self.flying_bytes -= batch.bytes();
+        batch
+    }
+
+    /// Ends the committed batches whose answers will not come. `is_lost` gets session, sequence and the time of the commit.
+    pub(super) fn end_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
+        let Some(session) = self.session() else { return };
+        let is_lost = |batch: &Batch| match batch.progress {
+            Progress::Committed(_, since_ns) => is_lost(session, batch.sequence, since_ns),
+            Progress::Open | Progress::Applying(_) => false,
+        };
+        while let Some(at) = self.flying.iter().position(is_lost) {
+            self.remove(at).give_up(|_| true);
+        }
+    }
+
+    /// Answers the submissions whose time is up.
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        if now_ns < self.deadline_ns {
+            return;
+        }
+        let is_late = |submission: &Submission| submission.deadline_ns <= now_ns;
+        let error = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
+        self.queue.iter_mut().filter(|submission| is_late(submission)).for_each(|submission| submission.fail(error));
+        self.queue.retain(|submission| submission.reply.is_some());
+        self.queued_bytes = self.queue.iter().map(Submission::bytes).sum();
+        self.flying.iter_mut().for_each(|batch| batch.give_up(is_late));
+        let flying = || self.flying.iter().flat_map(|batch| &batch.submissions).filter(|of| of.reply.is_some());
+        self.deadline_ns = flying().chain(&self.queue).map(|of| of.deadline_ns).min().unwrap_or(u64::MAX);
+        if flying().next().is_some() {
+            return;
+        } else if self.flying.iter().any(|batch| batch.progress == Progress::Open) {
+            return self.abandon_flying();
+        }
+        self.flying.clear();
+        self.flying_bytes = 0;
+    }
+
+    /// Refuses the submissions that were not sent.
+    pub(super) fn fail_queue(&mut self, error: SubmitError) {
+        self.queue.drain(..).for_each(|mut submission| submission.fail(error));
+        self.queued_bytes = 0;
+    }
+
+    /// Answers all submissions: none can go on.
+    pub(super) fn fail_all(&mut self, error: SubmitError) {
+        self.fail_queue(error);
+        self.abandon_flying();
+    }
+}

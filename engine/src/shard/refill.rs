@@ -1,0 +1,86 @@
+//! Whether the next batch waits for the callers that have just been answered.
+//!
+//! Tasks on other threads propose again one by one. If the first of them started a round, the others would wait for the next,
+//! and from then on each round would carry half of them. So the shard sleeps until they are back, for at most half as long as
+//! their last proposals took. Callers that do not come back in time are waited for more and more rarely.
+
+/// So many callers fill a frame that is worth its cost.
+const CALLERS_MAX: u32 = 512;
+const WAIT_NS_MAX: u64 = 1_000_000;
+/// The most chances that are passed up after a wait in vain.
+const BACKOFF_MAX: u32 = 255;
+
+#[derive(Default, Debug)]
+pub(super) struct Refill {
+    /// The callers that have not come back yet, and until when they are waited for.
+    missing: u32,
+    until_ns: u64,
+    /// How many chances to pass up after the next wait in vain, and how many are still to be passed up.
+    backoff: u32,
+    skips: u32,
+}
+
+impl Refill {
+    /// So many callers were answered in this turn, and the last of them after `took_ns`.
+    pub(super) fn note_answered(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
+        if self.missing > 0 {
+            self.missing = (self.missing + callers).min(CALLERS_MAX);
+        } else if callers > 1 && self.skips > 0 {
+            self.skips -= 1;
+        } else if callers > 1 {
+            (self.missing, self.until_ns) = (callers.min(CALLERS_MAX), now_ns + (took_ns / 2).min(WAIT_NS_MAX));
+        }
+    }
+
+    pub(super) fn note_proposal(&mut self) {
+        if self.missing == 1 {
+            self.backoff /= 2;
+        }
+        self.missing = self.missing.saturating_sub(1);
+    }
+
+    /// Ends a wait whose time is up. Called after the turn's proposals.
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        if self.missing > 0 && now_ns >= self.until_ns {
+            (self.missing, self.skips) = (0, self.backoff);
+            self.backoff = (2 * self.backoff + 1).min(BACKOFF_MAX);
+        }
+    }
+
+    /// Until when the next batch waits, and for how many proposals.
+    pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
+        (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In how many of 1,000 rounds the batch waits, if so many of 8 callers come back in time.
+    fn waits(returning: u32) -> usize {
+        let mut refill = Refill::default();
+        let round = |now_ns: &u64| {
+            refill.note_answered(8, 400, *now_ns);
+            let wait = refill.wait(*now_ns);
+            assert!(wait.is_none_or(|wait| wait == (now_ns + 200, 8)));
+            (0..returning).for_each(|_| refill.note_proposal());
+            assert_eq!(refill.wait(now_ns + 199).is_some(), wait.is_some() && returning < 8);
+            refill.expire(now_ns + 200);
+            wait.is_some()
+        };
+        (1..=1000).map(|round| round * 1000).filter(round).count()
+    }
+
+    #[test]
+    fn callers_are_waited_for_only_while_they_come_back() {
+        assert_eq!([waits(8), waits(7)], [1000, 11]);
+    }
+
+    #[test]
+    fn a_lone_caller_is_never_waited_for() {
+        let mut refill = Refill::default();
+        refill.note_answered(1, 400, 1000);
+        assert_eq!(refill.wait(1000), None);
+    }
+}

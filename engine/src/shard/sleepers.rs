@@ -1,0 +1,34 @@
+//! Timers for async callers, which may run on any executor.
+
+use std::collections::BTreeMap;
+
+use super::request::Callback;
+use crate::api::limits::POINT_READS_MAX;
+
+/// Callers that wait for a time, by that time and a number.
+#[derive(Default)]
+pub(super) struct Sleepers {
+    waiting: BTreeMap<(u64, u64), Callback<bool>>,
+    number: u64,
+}
+
+impl Sleepers {
+    pub(super) fn is_any(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The reply is true at the first tick from `until_ns` on, and false at once if too many wait.
+    pub(super) fn add(&mut self, until_ns: u64, reply: Callback<bool>) {
+        if self.waiting.len() >= POINT_READS_MAX {
+            return reply(false);
+        }
+        self.number += 1;
+        self.waiting.insert((until_ns, self.number), reply);
+    }
+
+    pub(super) fn wake(&mut self, now_ns: u64) {
+        while let Some(first) = self.waiting.first_entry().filter(|first| first.key().0 <= now_ns) {
+            first.remove()(true);
+        }
+    }
+}

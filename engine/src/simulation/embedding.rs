@@ -1,0 +1,65 @@
+//! Apply threads and submissions, for a simulator.
+
+use super::SimShard;
+use crate::api::batch::Entries;
+use crate::api::machine::StateMachine;
+use crate::api::outcome::{Executed, GroupId};
+use crate::api::reads::{Consistency, ReadError, ReadPoint};
+use crate::api::submit::SubmitError;
+use crate::shard::feeding::Feeding;
+use crate::shard::feeding::job::ApplyJob;
+use crate::shard::forwarding::submitter::{Submission, SubmitReply};
+use crate::shard::points::PointReply;
+use crate::shard::reads::Asker;
+use crate::shard::request::ShardRequest;
+
+/// The work of an apply thread.
+pub struct SimJob(ApplyJob);
+
+impl SimJob {
+    /// The group whose state machine it has.
+    pub fn group(&self) -> GroupId {
+        self.0.group()
+    }
+}
+
+impl SimShard {
+    /// Before the start: machines run in jobs. So many bytes may wait for each, and four times as many for all.
+    pub fn use_apply_threads(&mut self, queue_bytes: usize) {
+        self.shard.feeding = Feeding::on_threads_within(queue_bytes, 4 * queue_bytes);
+    }
+
+    /// The jobs since the last call. They may run in any order.
+    pub fn take_jobs(&mut self) -> Vec<SimJob> {
+        self.shard.feeding.take_jobs().map(SimJob).collect()
+    }
+
+    /// Runs a job of this shard, and returns its machine.
+    pub fn run_job(&mut self, job: SimJob) {
+        self.shard.on_applied_job(job.0.run());
+    }
+
+    /// Like [`Handle::submit`](crate::Handle::submit).
+    pub fn submit(
+        &mut self,
+        group: GroupId,
+        entries: Entries,
+        timeout_ns: u64,
+        reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
+    ) {
+        let submission = Submission::new(entries, self.shard.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
+        self.shard.on_request(group, ShardRequest::Submit(submission));
+    }
+
+    /// Like [`SimShard::query`], with the point or the error.
+    pub fn query_point(
+        &mut self,
+        group: GroupId,
+        consistency: Consistency,
+        wait_ns: u64,
+        look: impl FnOnce(Result<(ReadPoint, Option<&dyn StateMachine>), ReadError>) + Send + 'static,
+    ) {
+        let reply = PointReply::Query(Box::new(look));
+        self.shard.on_request(group, ShardRequest::ReadPoint { consistency, wait_ns, asker: Asker::default(), reply });
+    }
+}

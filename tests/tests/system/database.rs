@@ -1,0 +1,65 @@
+//! The example of a database, used over its sockets.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use synod::{Config, MachineError};
+use synod_sim::Cluster;
+use tokio::runtime::Runtime;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+#[path = "../../../engine/examples/database.rs"]
+#[expect(dead_code, unreachable_pub, reason = "it is a program of its own")]
+mod example;
+
+struct Server {
+    address: SocketAddr,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), MachineError>>,
+}
+
+impl Server {
+    fn start(runtime: &Runtime, config: &Config) -> Self {
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let (address, (stop, stopped)) = (listener.local_addr().unwrap(), oneshot::channel());
+        Self { address, stop, task: runtime.spawn(example::serve(config.clone(), listener, stopped)) }
+    }
+
+    fn ask(&self, line: &str) -> String {
+        let mut client = TcpStream::connect(self.address).unwrap();
+        client.write_all(format!("{line}\n").as_bytes()).unwrap();
+        BufReader::new(client).lines().next().unwrap().unwrap()
+    }
+
+    fn stop(self, runtime: &Runtime) {
+        self.stop.send(()).unwrap();
+        runtime.block_on(self.task).unwrap().unwrap();
+    }
+}
+
+#[test]
+fn any_node_serves_and_one_that_was_away_gets_a_snapshot() {
+    let cluster = Cluster::prepare(3, |config| (config.groups, config.segment_mib, config.retain_mib) = (16, 4, 4));
+    let runtime = Runtime::new().unwrap();
+    let [one, two, three] = [0, 1, 2].map(|at| Server::start(&runtime, &cluster.configs[at]));
+    for key in 0..16 {
+        assert_eq!(one.ask(&format!("set key{key} old value")), "ok ");
+        assert_eq!(two.ask(&format!("set key{key} {key}")), "ok old value");
+        assert_eq!(three.ask(&format!("get key{key}")), format!("ok {key}"));
+    }
+    assert!(one.ask("forget it").starts_with("error say "));
+    three.stop(&runtime);
+    // Until the log that node 3 lacks is gone.
+    let (large, first_segment) = ("x".repeat(500_000), "shard-0/0000000000000001.seg");
+    assert!(cluster.configs[0].dir.join(first_segment).exists());
+    synod_sim::wait_until("a trimmed log", || {
+        assert!(one.ask(&format!("set large {large}")).starts_with("ok "));
+        cluster.configs[..2].iter().all(|config| !config.dir.join(first_segment).exists())
+    });
+    assert_eq!(two.ask("set key7 new"), "ok 7");
+    let three = Server::start(&runtime, &cluster.configs[2]);
+    assert_eq!((three.ask("get key7"), three.ask("get key8")), ("ok new".into(), "ok 8".into()));
+    assert!(three.ask("get large") == format!("ok {large}"));
+    [one, two, three].into_iter().for_each(|server| server.stop(&runtime));
+}
