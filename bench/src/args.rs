@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use synod::limits::ENTRY_BYTES_MAX;
 
-use crate::conditions::{Client, Conditions, Disk, Leaders, Load, SyncMode};
+use crate::conditions::{Client, Conditions, Disk, Leaders, Load, Machine, SyncMode};
 use crate::verify::PAYLOAD_BYTES_MIN;
 
 /// The largest entry that the engine takes, in bytes.
@@ -60,7 +60,6 @@ pub struct Cli {
 
 /// The subcommands; users see `local` only.
 #[derive(Debug, Subcommand)]
-#[expect(clippy::large_enum_variant, reason = "there is one in a process")]
 pub enum Command {
     /// Run replicas on this machine under load, verify their logs, and report.
     #[command(after_long_help = EXAMPLES, after_help = "`--help` shows examples and explains the numbers.")]
@@ -78,6 +77,9 @@ pub enum Command {
 pub struct ChildArgs {
     /// The node's config, or the cluster's.
     pub file: PathBuf,
+    /// Where a replica's state machines run.
+    #[arg(value_enum, default_value_t = Machine::Shard)]
+    pub machine: Machine,
 }
 
 /// The flags of `synod-bench local`, as given; [`LocalArgs::plan`] judges them.
@@ -120,6 +122,9 @@ pub struct LocalArgs {
     /// Where the load runs [default: inside; with --kill-leader-after: process]
     #[arg(long, value_enum)]
     pub client: Option<Client>,
+    /// Where the state machines run
+    #[arg(long, value_enum, default_value_t = Machine::Shard)]
+    pub machine: Machine,
     /// How leaders are placed
     #[arg(long, value_enum, default_value_t = Leaders::One)]
     pub leaders: Leaders,
@@ -205,6 +210,7 @@ impl LocalArgs {
             warmup: in_range("warmup", self.warmup, 0.0, RUN_SECONDS_MAX)?,
             sync: self.sync,
             client: self.client(seconds)?,
+            state_machine: self.machine,
             leaders: self.leaders,
             kill_leader_after: self.kill_leader_after,
             disk: self.disk,
@@ -255,10 +261,18 @@ impl LocalArgs {
     }
 
     fn loads_inside(&self) -> bool {
-        self.kill_leader_after.is_none() && self.client.is_none_or(|client| client == Client::Inside)
+        self.kill_leader_after.is_none()
+            && self.client.is_none_or(|client| matches!(client, Client::Inside | Client::Tasks))
     }
 
     fn client(&self, seconds: f64) -> Result<Client, UsageError> {
+        match self.client {
+            Some(client @ (Client::Tasks | Client::Submit)) if self.rate.is_some() => {
+                return Err(UsageError::TasksAtARate { client });
+            }
+            Some(Client::Submit) if self.copies.is_some() => return Err(UsageError::SubmitWithCopies),
+            _ => {}
+        }
         let Some(after) = self.kill_leader_after else {
             return Ok(self.client.unwrap_or(Client::Inside));
         };
@@ -266,7 +280,7 @@ impl LocalArgs {
             return Err(UsageError::KillOutsideTheRun { after, seconds });
         }
         match self.client {
-            Some(Client::Inside) => Err(UsageError::KillTheLoad),
+            Some(Client::Inside | Client::Tasks | Client::Submit) => Err(UsageError::KillTheLoad),
             Some(Client::Process) | None => Ok(Client::Process),
         }
     }
@@ -325,10 +339,19 @@ pub enum UsageError {
         /// The window given.
         window: u32,
     },
+    /// Each task waits for its entry.
+    #[error("--client {client} makes a closed loop: give --window instead of --rate")]
+    TasksAtARate {
+        /// The load given.
+        client: Client,
+    },
+    /// The node that would submit may not know the group's leader.
+    #[error("--client submit runs at a follower of every group: drop --copies")]
+    SubmitWithCopies,
     /// The load would die with the leader.
     #[error(
-        "--kill-leader-after needs --client process: with --client inside, the load runs in the leader and would die \
-         with it; drop --client inside"
+        "--kill-leader-after needs --client process: any other load runs in a replica and would die with it; drop \
+         --client"
     )]
     KillTheLoad,
     /// The kill would never come.

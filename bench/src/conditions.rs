@@ -31,6 +31,9 @@ pub struct Conditions {
     pub sync: SyncMode,
     /// Where the load runs.
     pub client: Client,
+    /// Where the state machines run.
+    #[serde(default)]
+    pub state_machine: Machine,
     /// How leaders are placed.
     pub leaders: Leaders,
     /// Seconds of measurement after which a leader is killed, if one is.
@@ -182,6 +185,22 @@ keyword_enum! {
         Inside => "inside",
         /// In a separate process, through the client protocol.
         Process => "process",
+        /// In the leader's process: tokio tasks that await `propose`, one for each entry in flight.
+        Tasks => "tasks",
+        /// In a follower's process: tokio tasks that await `submit`.
+        Submit => "submit",
+    }
+}
+
+keyword_enum! {
+    /// Where the state machines run.
+    #[derive(Default)]
+    Machine {
+        /// On their shards.
+        #[default]
+        Shard => "shard",
+        /// On apply threads, one for each shard.
+        Threads => "threads",
     }
 }
 
@@ -217,6 +236,7 @@ pub(crate) fn sample() -> Conditions {
         warmup: 1.0,
         sync: SyncMode::Durable,
         client: Client::Inside,
+        state_machine: Machine::Shard,
         leaders: Leaders::One,
         kill_leader_after: None,
         disk: Disk::Uring,

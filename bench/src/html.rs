@@ -163,6 +163,7 @@ fn conditions(report: &Report) -> String {
         ("sync", run.sync.to_string()),
         ("durability", report.durability.to_string()),
         ("load", run.client.to_string()),
+        ("state machines on", run.state_machine.to_string()),
         ("leaders", run.leaders.to_string()),
         ("leader killed after", run.kill_leader_after.map_or_else(|| ABSENT.to_owned(), seconds)),
         ("disk backend", run.disk.to_string()),

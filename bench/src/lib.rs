@@ -5,7 +5,7 @@
 //! ([`verify`]), and writes the outcome ([`report`], [`live`], [`hgrm`], [`html`]) into a run directory ([`files`]).
 //!
 //! The other half runs it: [`local`] is the controller; its children are [`replica`]s, which [`watch`] what they apply
-//! and run the inside [`load`], and with `--client process` a [`client_load`]. They speak [`messages`].
+//! and run the inside [`load`] or the [`task_load`], and with `--client process` a [`client_load`]. They speak [`messages`].
 //!
 //! Invariants: a number that was not measured is never shown (`null` in JSON, `-` in text); a run is clean only if
 //! every acknowledged entry was found exactly once, in order, on every replica.
@@ -30,5 +30,6 @@ pub mod replica;
 pub mod report;
 pub mod runs;
 pub mod stalls;
+pub mod task_load;
 pub mod verify;
 pub mod watch;

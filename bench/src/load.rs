@@ -27,7 +27,7 @@ thread_local! {
 const LOOK_AGAIN_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
 const LOOK_AGAIN_GROUP_NS: u64 = 50_000;
 /// How long a stopped load waits for what is outstanding.
-const DRAIN_MAX: Duration = Duration::from_secs(30);
+pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// An open loop looks at most this often for entries that are due.
 const PACER_STEP_NS: u64 = 100_000;
 

@@ -19,7 +19,7 @@ fn main() -> ExitCode {
                 Err(error) => eprintln!("synod-bench: {error}"),
             }
         }
-        Command::Replica(child) => replica::run(&child.file),
+        Command::Replica(child) => replica::run(&child.file, child.machine),
         Command::Client(child) => client_load::run(&child.file),
     }
     ExitCode::FAILURE

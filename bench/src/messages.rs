@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::conditions::Load;
+use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::verify::{Acknowledged, Observer};
 
@@ -44,6 +44,8 @@ pub struct LoadPlan {
     pub load: Load,
     /// The upper half of this load's producer numbers; no two loads of a run share it.
     pub origin: u32,
+    /// How the entries are proposed.
+    pub client: Client,
 }
 
 impl LoadPlan {
@@ -145,7 +147,14 @@ mod tests {
 
     #[test]
     fn orders_and_answers_survive_their_line() {
-        let plan = LoadPlan { groups: 8, shards: 2, payload: 128, load: Load::Open { rate: 7 }, origin: 3 };
+        let plan = LoadPlan {
+            groups: 8,
+            shards: 2,
+            payload: 128,
+            load: Load::Open { rate: 7 },
+            origin: 3,
+            client: Client::Tasks,
+        };
         assert_eq!(plan.groups_of(0).collect::<Vec<_>>(), [2, 4, 6, 8]);
         for order in [Order::Load(plan), Order::Measure, Order::Evidence] {
             let line = serde_json::to_string(&order).unwrap();

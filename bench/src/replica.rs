@@ -6,18 +6,20 @@ use std::time::Duration;
 use synod::{Config, Handle, Node, Options};
 
 use crate::child::{answer, log, orders};
+use crate::conditions::{Client, Machine};
 use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
-use crate::messages::{Answer, Applied, GroupStatus, Order, PhaseTimes, Sample};
+use crate::messages::{Answer, Applied, GroupStatus, LoadPlan, Order, PhaseTimes, Sample};
+use crate::task_load::{Call, TaskLoad};
 use crate::watch::Observers;
 
 /// How often the observers are saved.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs the node of a config file until the controller is gone. Returns only when the node cannot start.
-pub fn run(config: &Path) {
+pub fn run(config: &Path, machine: Machine) {
     log();
-    match Replica::start(config) {
+    match Replica::start(config, machine) {
         Ok(mut replica) => {
             answer(&Answer::Ready);
             for order in orders() {
@@ -28,6 +30,11 @@ pub fn run(config: &Path) {
     }
 }
 
+enum Load {
+    Inside(InsideLoad),
+    Tasks(TaskLoad),
+}
+
 struct Replica {
     // Dropping it would stop the node.
     _node: Node,
@@ -35,18 +42,20 @@ struct Replica {
     groups: u64,
     shards: u64,
     observers: Observers,
-    load: Option<InsideLoad>,
+    nodes: u64,
+    load: Option<Load>,
     /// Elections won before the measured time.
     elections: u64,
 }
 
 impl Replica {
-    fn start(path: &Path) -> Result<Self, String> {
+    fn start(path: &Path, machine: Machine) -> Result<Self, String> {
         let config = Config::read(path).map_err(|error| error.to_string())?;
-        let (groups, shards) = (config.groups, config.shards);
+        let (groups, shards, nodes) = (config.groups, config.shards, config.members.len() as u64);
         let observers = Observers::new(&config.dir, shards);
         let machines = observers.machines().map_err(|error| error.to_string())?;
-        let options = Options { machines: Some(machines), ..Options::default() };
+        let apply_threads = if machine == Machine::Threads { shards } else { 0 };
+        let options = Options { machines: Some(machines), apply_threads, ..Options::default() };
         let node = Node::start(config, options).map_err(|error| error.to_string())?;
         let handle = node.handle();
         let (saver, saved) = (observers.clone(), handle.clone());
@@ -58,17 +67,17 @@ impl Replica {
                 }
             }
         });
-        Ok(Self { _node: node, handle, groups, shards: shards as u64, observers, load: None, elections: 0 })
+        Ok(Self { _node: node, handle, groups, shards: shards as u64, observers, nodes, load: None, elections: 0 })
     }
 
     fn carry_out(&mut self, order: Order) -> Answer {
         match order {
-            Order::Load(plan) => match InsideLoad::start(&self.handle, &plan) {
+            Order::Load(plan) => match self.start_load(&plan) {
                 Ok(load) => {
                     self.load = Some(load);
                     Answer::Done
                 }
-                Err(rejection) => Answer::Failed { text: rejection.to_string() },
+                Err(text) => Answer::Failed { text },
             },
             Order::Measure => {
                 self.elections = self.elections_won();
@@ -79,15 +88,35 @@ impl Replica {
                 Answer::Done
             }
             Order::Sample => Answer::Sample(self.sample()),
-            Order::StopLoad => Answer::Outcomes(self.load.as_ref().map(InsideLoad::stop).unwrap_or_default()),
+            Order::StopLoad => match &self.load {
+                None => Answer::Outcomes(Vec::new()),
+                Some(Load::Inside(load)) => Answer::Outcomes(load.stop()),
+                Some(Load::Tasks(load)) => load.stop().map_or_else(|text| Answer::Failed { text }, Answer::Outcomes),
+            },
             Order::Phases => Answer::Phases(self.phases()),
             Order::Status => Answer::Status(self.status()),
             Order::Evidence => Answer::Evidence(self.evidence()),
         }
     }
 
+    fn start_load(&self, plan: &LoadPlan) -> Result<Load, String> {
+        let tasks =
+            |call| TaskLoad::start(&self.handle, plan, call).map(Load::Tasks).map_err(|error| error.to_string());
+        match plan.client {
+            Client::Tasks => tasks(Call::Propose),
+            Client::Submit => tasks(Call::Submit { nodes: self.nodes }),
+            Client::Inside | Client::Process => {
+                InsideLoad::start(&self.handle, plan).map(Load::Inside).map_err(|error| error.to_string())
+            }
+        }
+    }
+
     fn sample(&self) -> Sample {
-        self.load.as_ref().map(InsideLoad::sample).unwrap_or_default()
+        match &self.load {
+            None => Sample::default(),
+            Some(Load::Inside(load)) => load.sample(),
+            Some(Load::Tasks(load)) => load.sample(),
+        }
     }
 
     fn elections_won(&self) -> u64 {

@@ -24,7 +24,7 @@ thread_local! {
 #[derive(Debug)]
 struct Watch {
     group: GroupId,
-    /// Only its shard's thread uses it, so locking never waits.
+    /// Contended only between a save and an apply thread.
     observer: Mutex<Observer>,
     saved: AtomicU64,
 }

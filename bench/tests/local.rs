@@ -50,6 +50,14 @@ fn run(line: &str) -> (Value, Output) {
 }
 
 #[test]
+fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
+    for (client, machine) in [("tasks", "shard"), ("submit", "threads")] {
+        let (report, _) = run(&format!("--seconds 0.5 --groups 3 --window 16 --client {client} --machine {machine}"));
+        assert_eq!((report["client"].as_str(), report["state_machine"].as_str()), (Some(client), Some(machine)));
+    }
+}
+
+#[test]
 fn a_closed_loop_inside_the_leader() {
     let (report, output) = run("--seconds 1.5 --groups 3 --window 16");
     for key in ["commits_per_second", "megabytes_per_second", "cpu_seconds", "measured_seconds"] {

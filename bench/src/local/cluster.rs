@@ -10,7 +10,7 @@ use synod::tls::{Access, DevAuthority, Principal};
 use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, TlsConfig};
 
 use super::process::{Process, ProcessError};
-use crate::conditions::{Client, Conditions, Disk, Leaders, SyncMode};
+use crate::conditions::{Client, Conditions, Disk, Leaders, Machine, SyncMode};
 use crate::files::RunDir;
 use crate::messages::{Answer, Applied, GroupStatus, LoadPlan, Order, PhaseTimes, Sample};
 use crate::verify::Acknowledged;
@@ -86,6 +86,7 @@ pub(super) struct Cluster {
     client: Option<Process>,
     segments: usize,
     shards: u16,
+    machine: Machine,
 }
 
 impl Cluster {
@@ -106,10 +107,11 @@ impl Cluster {
             client: None,
             segments,
             shards: conditions.shards,
+            machine: conditions.state_machine,
         };
         for config in configs {
             Node::init(&config)?;
-            let process = start_replica(dir.path(), &config)?;
+            let process = start_replica(dir.path(), &config, cluster.machine)?;
             cluster.replicas.push(Replica { node: config.node, config, process, down: false });
         }
         for replica in &mut cluster.replicas {
@@ -232,6 +234,7 @@ impl Cluster {
     pub(super) fn load(&mut self, conditions: &Conditions) -> Result<(), ClusterError> {
         for (at, process) in self.loads().into_iter().enumerate() {
             let plan = LoadPlan {
+                client: conditions.client,
                 groups: conditions.groups.into(),
                 shards: conditions.shards.into(),
                 payload: conditions.payload,
@@ -369,7 +372,7 @@ impl Cluster {
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it was there");
         // Its log already has enough files: zeroing more would disturb the measurement.
         replica.config.spare_segments = RESTART_SPARES;
-        replica.process = start_replica(&self.dir, &replica.config)?;
+        replica.process = start_replica(&self.dir, &replica.config, self.machine)?;
         Ok(())
     }
 }
@@ -379,12 +382,16 @@ fn leaders(status: &[(u64, Vec<GroupStatus>)]) -> std::collections::BTreeSet<u64
     status.iter().flat_map(|(_, groups)| groups).filter(|group| group.leads).map(|group| group.group).collect()
 }
 
-fn start_replica(dir: &Path, config: &Config) -> Result<Process, ClusterError> {
+fn start_replica(dir: &Path, config: &Config, machine: Machine) -> Result<Process, ClusterError> {
     let name = format!("node-{}", config.node);
     let path = dir.join(format!("{name}.toml"));
     write_toml(&path, config)?;
     let log = dir.join(format!("{name}.log"));
-    Ok(Process::start(format!("node {}", config.node), &["replica".as_ref(), path.as_os_str()], &log)?)
+    Ok(Process::start(
+        format!("node {}", config.node),
+        &["replica".as_ref(), path.as_os_str(), machine.to_string().as_ref()],
+        &log,
+    )?)
 }
 
 fn hear_ready(process: &mut Process) -> Result<(), ProcessError> {

@@ -11,7 +11,7 @@ fn keys_are_golden_and_do_not_depend_on_what_was_measured() {
     let golden = "acked acked_twice alien clean client command commits commits_per_second copies cpu_seconds \
         disk duplicated durability elections events groups kill_leader_after latency_us leaders lost machine \
         measured_seconds megabytes_per_second memory payload phases_us rate refused reordered replicas replicas_agree \
-        retain_mib seconds shards spin_us stalls sync timeline tls unknown unknown_applied untracked version violations warmup window \
+        retain_mib seconds shards spin_us stalls state_machine sync timeline tls unknown unknown_applied untracked version violations warmup window \
         written_bytes";
     let golden: Vec<_> = golden.split_whitespace().collect();
     for report in [sample::empty(), sample::full()] {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::{Phase, Report};
-use crate::conditions::{Client, Durability, Leaders, Load, SyncMode};
+use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, seconds, thousands};
 use crate::stalls::Stalls;
 
@@ -47,14 +47,17 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     let client = match run.client {
         Client::Inside => "load inside the leader",
         Client::Process => "load from a separate process",
+        Client::Tasks => "tasks propose inside the leader",
+        Client::Submit => "tasks submit inside a follower",
     };
+    let machine = if run.state_machine == Machine::Threads { ", apply threads" } else { "" };
     let leaders = match run.leaders {
         Leaders::One => "one node leads",
         Leaders::Spread => "leaders spread over nodes",
     };
     let kill = run.kill_leader_after.map_or_else(String::new, |at| format!(", leader killed after {}", seconds(at)));
     let time = format!("{} measured after {} of warm-up", seconds(run.seconds), seconds(run.warmup));
-    [format!("{shape}; {load}"), format!("{client}, {leaders}; {time}{kill}"), worth(report)]
+    [format!("{shape}; {load}"), format!("{client}, {leaders}{machine}; {time}{kill}"), worth(report)]
 }
 
 /// What an acknowledgement was worth, and on which machine.
