@@ -127,20 +127,21 @@ fn proposals_wait_for_a_machine_that_prepares_them_but_not_for_ever() {
 }
 
 fn an_entry_that_a_lost_leader_has_committed_is_not_committed_again() {
-    let mut world = cluster(Kind::OnDisk, false);
-    let first = submit(&mut world, 1, 1, b"first", 5000);
-    check_answer(&mut world, &first, 1, b"first");
-    // Nodes 1 and 3 choose it, and node 2 hears nothing.
-    world.held.push((0, 1));
-    let second = submit(&mut world, 1, 1, b"second", 5000);
-    world.run(10);
-    assert_eq!(world.info(0).next_index, 3);
-    world.nodes[0].paused = true;
-    // The next leader is known before it has told node 2 of the entry.
-    world.run_until(3000, |world| world.leads(1) || world.leads(2));
-    check_answer(&mut world, &second, 2, b"second");
-    world.run(1000);
-    assert_eq!(world.info(1).next_index, 3);
+    // One of these becomes the next leader. The other follows it before it has heard of the entry.
+    for at in [1, 2] {
+        let mut world = cluster(Kind::OnDisk, false);
+        let first = submit(&mut world, at, 1, b"first", 5000);
+        check_answer(&mut world, &first, 1, b"first");
+        // The other two nodes choose it.
+        world.held.push((0, at));
+        let second = submit(&mut world, at, 1, b"second", 5000);
+        world.run(10);
+        assert_eq!(world.info(0).next_index, 3);
+        world.nodes[0].paused = true;
+        check_answer(&mut world, &second, 2, b"second");
+        world.run(1000);
+        assert_eq!(world.info(at).next_index, 3);
+    }
 }
 
 fn a_submission_follows_the_lead_away_from_a_frozen_node() {
@@ -263,7 +264,7 @@ pub(super) const SCHEDULES: &[Schedule] = schedules![
     a_leader_refuses_and_a_follower_rereads_what_its_machine_cannot_take,
     the_log_stays_for_a_blocked_machine shows TrimsOutrunApplyThreads,
     proposals_wait_for_a_machine_that_prepares_them_but_not_for_ever,
-    an_entry_that_a_lost_leader_has_committed_is_not_committed_again,
+    an_entry_that_a_lost_leader_has_committed_is_not_committed_again shows ForwardedEntriesRepeat,
     a_submission_follows_the_lead_away_from_a_frozen_node,
     a_submission_without_a_leader_is_rejected_and_one_in_flight_unknown,
     an_entry_that_is_refused_or_grows_fails_no_other_in_its_batch,
