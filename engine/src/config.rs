@@ -826,10 +826,17 @@ mod tests {
             let mut without = full.clone();
             without.remove(key).is_some() && without.try_into::<T>().is_err()
         };
+        // Keys that earlier releases refuse are not written at their defaults: the page's value must then change nothing.
+        let unwritten = |key: &str| {
+            let value = told.iter().find(|(of, _)| of == key)?.1.strip_prefix('`')?.strip_suffix('`')?;
+            let mut with = full.clone();
+            with.insert(key.into(), value.parse().ok()?);
+            (toml::Table::try_from(with.try_into::<T>().ok()?).ok()? == full).then(|| format!("`{value}`"))
+        };
         let default = |key: &str| match full.get(key) {
             _ if is_required(key) => "required".into(),
             Some(value) => format!("`{value}`"),
-            None => "none".into(),
+            None => unwritten(key).unwrap_or("none".into()),
         };
         let mut known: Vec<(String, String)> =
             keys_of::<T>().into_iter().map(|key| (key.clone(), default(&key))).collect();
