@@ -168,7 +168,9 @@ impl Load {
             Some(client.probes[dice.below(client.probes.len())])
         };
         let way = if probe.is_some() { Way::Plain } else { client.way };
-        let submits = way == Way::Plain && plan.submit_percent > 0 && (dice.below(100) as u64) < plan.submit_percent;
+        // A submission at a node that was given up waits for its timeout: too few probes would reach their groups.
+        let may_submit = way == Way::Plain && probe.is_none() && plan.submit_percent > 0;
+        let submits = may_submit && (dice.below(100) as u64) < plan.submit_percent;
         let way = if submits { Way::Submitted } else { way };
         let window = if way == Way::Session { 1 } else { plan.window };
         if client.flying.iter().filter(|flying| flying.way == way).count() >= window {
