@@ -37,6 +37,8 @@ pub(crate) struct Feeding {
     starved: BTreeSet<u32>,
     jobs: Vec<ApplyJob>,
     loans: usize,
+    /// How many jobs have ended.
+    ended: u64,
     stalls: Stalls,
 }
 
@@ -207,7 +209,9 @@ impl Shard {
     /// An apply thread has finished a job.
     pub(crate) fn on_applied_job(&mut self, ApplyDone { at, machine, result }: ApplyDone) {
         self.feeding.loans -= 1;
-        self.feeding.bytes -= self.queue_of(at).end_loan();
+        self.feeding.ended += 1;
+        let number = self.feeding.ended;
+        self.feeding.bytes -= self.queue_of(at).end_loan(number);
         self.groups[at as usize].machine = Some(machine);
         match result {
             Err(reason) => return self.fail(reason),
@@ -226,10 +230,11 @@ impl Shard {
         group.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
     }
 
-    /// Feeds the groups that have found no room, those first whose machines are furthest from having work.
+    /// Feeds the groups that have found no room: idle machines first, and of those the one that has been idle longest.
     fn feed_starved(&mut self) {
         let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
-        starved.sort_by_key(|at| self.groups[*at as usize].is_machine_busy());
+        let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
+        starved.sort_by_key(|at| self.groups[*at as usize].queue.as_deref().map(order));
         starved.into_iter().for_each(|at| self.feed_machine(at));
     }
 

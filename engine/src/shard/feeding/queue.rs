@@ -31,6 +31,8 @@ pub(crate) struct ApplyQueue {
     /// A checkpoint is taken when the machine has reached this state.
     checkpoint: Option<ApplyState>,
     loan: Option<Loan>,
+    /// The number of its last job, among those that have ended on the shard.
+    last_job: u64,
     /// Slots whose proposers wait for the machine: the last index, and the bytes.
     unanswered: VecDeque<(u64, usize)>,
     unanswered_bytes: usize,
@@ -105,8 +107,13 @@ impl ApplyQueue {
         Some(ApplyJob { at, group, machine, answers, queries, batches, checkpoint })
     }
 
-    /// The machine is back. Returns the bytes that its job counted for.
-    pub(super) fn end_loan(&mut self) -> usize {
+    pub(super) fn last_job(&self) -> u64 {
+        self.last_job
+    }
+
+    /// The machine is back from the job with this number. Returns the bytes that the job counted for.
+    pub(super) fn end_loan(&mut self, number: u64) -> usize {
+        self.last_job = number;
         self.loan.take().expect("a job is done once").bytes
     }
 
