@@ -253,6 +253,9 @@ pub struct Config {
     /// A session that is unused for this many seconds is ended by the leader, at the latest after twice that time.
     #[serde(default = "defaults::session_idle_seconds")]
     pub session_idle_seconds: u64,
+    /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and at most twice as long.
+    #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_request_id_seconds")]
+    pub request_id_seconds: u64,
     /// By how many percent the clock rates of two nodes may differ. Only reads under a leader's lease depend on it.
     #[serde(default = "defaults::clock_drift_percent")]
     pub clock_drift_percent: u64,
@@ -362,6 +365,12 @@ mod defaults {
     pub(super) fn is_leader_timeout_ms(ms: &u64) -> bool {
         *ms == leader_timeout_ms()
     }
+    pub(super) fn request_id_seconds() -> u64 {
+        60
+    }
+    pub(super) fn is_request_id_seconds(seconds: &u64) -> bool {
+        *seconds == request_id_seconds()
+    }
     pub(super) fn queue_ms_max() -> u64 {
         2000
     }
@@ -448,6 +457,7 @@ impl Config {
             leader_timeout_ms: defaults::leader_timeout_ms(),
             sessions_max: defaults::sessions_max(),
             session_idle_seconds: defaults::session_idle_seconds(),
+            request_id_seconds: defaults::request_id_seconds(),
             clock_drift_percent: defaults::clock_drift_percent(),
             checkpoint_entries: defaults::checkpoint_entries(),
             checkpoint_mib: defaults::checkpoint_mib(),
@@ -535,6 +545,10 @@ impl Config {
         check(
             (1..=SESSION_IDLE_SECONDS_MAX).contains(&self.session_idle_seconds),
             "`session_idle_seconds` must be between 1 and 31536000, a year",
+        )?;
+        check(
+            (1..=SESSION_IDLE_SECONDS_MAX).contains(&self.request_id_seconds),
+            "`request_id_seconds` must be between 1 and 31536000, a year",
         )?;
         check((1..=50).contains(&self.clock_drift_percent), "`clock_drift_percent` must be between 1 and 50")?;
         check(
@@ -766,6 +780,7 @@ mod tests {
         check(|c| c.wal_mib_max = 1024, "wal_mib_max");
         check(|c| c.sessions_max = 1025, "sessions_max");
         check(|c| c.session_idle_seconds = 0, "session_idle_seconds");
+        check(|c| c.request_id_seconds = 0, "request_id_seconds");
         check(|c| c.preferred_leader = Some(8), "preferred_leader");
         check(|c| c.witnesses = vec![9], "witnesses");
         check(|c| c.witnesses = vec![1, 2, 3], "witnesses");

@@ -82,7 +82,7 @@ pub use api::outcome::{
 };
 pub use api::reads::{Consistency, ReadPoint};
 pub use api::router::Router;
-pub use api::submit::SubmitError;
+pub use api::submit::{RequestId, SubmitError};
 pub use clock::{now_ns, time_text};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 pub use config::{

@@ -189,5 +189,7 @@ synod_core::marks!(
         SubmissionRejected,
         /// A replica keeps its answers for a submitter.
         SubmissionWatched,
+        /// A leader finds that a request id has taken effect.
+        RequestRepeated,
     }
 );

@@ -11,4 +11,5 @@ pub(crate) mod kept;
 pub(crate) mod large;
 pub(crate) mod payload;
 pub(crate) mod placements;
+pub(crate) mod requests;
 pub(crate) mod sessions;

@@ -14,6 +14,7 @@ mod growth;
 mod idle;
 mod lane;
 mod load;
+mod request_ids;
 mod slow_disks;
 mod space;
 mod stops;
@@ -48,7 +49,13 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
     parts
         .into_iter()
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
-        .chain([embedding::SCHEDULES, slow_disks::SCHEDULES, space::SCHEDULES, stops::SCHEDULES])
+        .chain([
+            embedding::SCHEDULES,
+            request_ids::SCHEDULES,
+            slow_disks::SCHEDULES,
+            space::SCHEDULES,
+            stops::SCHEDULES,
+        ])
         .chain([crate::leases::SCHEDULES, crate::lone::SCHEDULES, crate::moved::SCHEDULES, crate::placed::SCHEDULES])
         .flatten()
 }

@@ -248,6 +248,8 @@ bugs! {
     TrimsOutrunApplyThreads,
     /// Entries that were forwarded to one leader are forwarded to the next under new numbers.
     ForwardedEntriesRepeat,
+    /// A request whose id has taken effect is taken for new.
+    RequestIdsAreIgnored,
 }
 
 #[cfg(feature = "planted")]

@@ -74,6 +74,12 @@ pub const EARLIER_POSITIONS_MAX: usize = 256;
 /// The size of a group's sessions in the log: six numbers for a session with one position, and three for an earlier position,
 /// each of at most nine bytes; the count of positions takes one byte.
 pub const SESSIONS_BYTES_MAX: usize = SESSIONS_MAX * (6 * 9 + 1) + EARLIER_POSITIONS_MAX * 3 * 9;
+/// Clients whose last [request id](crate::RequestId) a group remembers.
+pub const REQUEST_CLIENTS_MAX: usize = 16 << 10;
+/// Bytes of answers that a replica keeps for requests that may be repeated, per group.
+pub const KEPT_ANSWERS_BYTES_MAX: usize = 4 << 20;
+/// What such a client adds to a summary.
+pub(crate) const REQUEST_BYTES: u64 = 32;
 /// The summary of a group of three voters without sessions, rounded up.
 pub(crate) const SUMMARY_BYTES: u64 = 320;
 /// What a session usually adds to it, rounded up.

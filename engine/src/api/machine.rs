@@ -47,8 +47,8 @@ impl<'a> CommittedBatch<'a> {
     }
 
     /// Answers the caller that proposed the entry at this index with [`Handle::execute`](crate::Handle::execute). The closure
-    /// is called only on the node where someone waits for the answer, so nothing that must be the same on all nodes may
-    /// depend on it.
+    /// is called only where someone waits for the answer or [may ask again](crate::Handle::submit_once), so nothing that must be
+    /// the same on all nodes may depend on it.
     pub fn answer(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         if let Some(answers) = self.answers {
             answers.give(index, answer);

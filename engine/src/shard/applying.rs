@@ -12,6 +12,7 @@ use crate::metrics::RecordWeighted;
 use crate::state::apply::Effect;
 use crate::state::payload::Payload;
 use crate::state::placements::Piece;
+use crate::state::requests::{RequestKey, Standing};
 
 impl Shard {
     pub(super) fn on_chosen(&mut self, at: u32, up_to: Slot) {
@@ -52,6 +53,11 @@ impl Shard {
         let entry = group.replica.log().get(slot).expect("what is chosen and not applied is in memory");
         let value: Value<Payload> = entry.value.clone();
         let made = group.apply.directory.len();
+        let request = match &value.body {
+            Body::Batch(batch) => RequestKey::of(batch.header().client, batch.header().sequence),
+            _ => None,
+        };
+        let standing = request.map(|key| group.apply.standing(key));
         let effect = group.apply.apply(slot, &value);
         match effect {
             Effect::Void => mark(Mark::BatchVoid),
@@ -67,7 +73,18 @@ impl Shard {
                 }
                 self.note_placements(at, false);
             }
-            Effect::Sessions => self.expiry.note(at, slot, now_ns),
+            Effect::Sessions => {
+                self.expiry.note_session(at, slot, now_ns);
+                if let Some(requests) = &group.apply.requests {
+                    group.answers.release(0..requests.oldest().map_or(u64::MAX, |(_, index)| index));
+                }
+            }
+            Effect::Entries { .. } if request.is_some() => {
+                self.expiry.note_request(at, slot, now_ns);
+                if let Some(Standing::Follows(index)) = standing {
+                    group.answers.release(index..index + 1);
+                }
+            }
             Effect::UnknownSession => mark(Mark::SessionUnknown),
             _ => {}
         }

@@ -139,6 +139,10 @@ impl Shard {
             return;
         }
         group.machine_next = next;
+        let is_request = group.apply.requests.as_ref().is_some_and(|requests| requests.is_at(delivery.slot));
+        if is_request && delivery.needed_index == delivery.first_index {
+            group.answers.keep(delivery.first_index, entries.len());
+        }
         if let (false, Some(machine)) = (self.feeding.has_threads(), &mut group.machine) {
             let (id, batch) = (group.names.id, delivery.batch(entries, &**machine, &group.answers));
             let applied = batch.and_then(|batch| self.feeding.stalls.watch(id, || machine.apply(&batch)));

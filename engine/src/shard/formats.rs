@@ -16,9 +16,9 @@ use crate::api::formats::{Format, Formats};
 use crate::codec::persist::base_record;
 use crate::state::apply::ApplyState;
 use crate::state::directory::Order;
-use crate::state::formats::{of_command, of_state};
+use crate::state::formats::{of_header, of_state};
 use crate::state::payload::{BatchHeader, Payload};
-use crate::state::sessions::command::{Command, is_session};
+use crate::state::sessions::command::{Command, is_command, is_session};
 
 /// The uid in a fence. No group has it.
 pub(crate) const FENCE_UID: u128 = 0;
@@ -71,8 +71,9 @@ impl Shard {
                 let Body::Batch(payload) = &value.body else { return };
                 let header = payload.header();
                 if header.client != 0 && !is_session(header.client) {
-                    self.guard_command(header);
-                } else if self.groups[at as usize].has_unused_formats && !value.is_stub() {
+                    self.guard_header(header);
+                }
+                if self.groups[at as usize].has_unused_formats && !value.is_stub() && !is_command(header.client) {
                     self.guard_entries(at, payload, received);
                 }
             }
@@ -86,8 +87,8 @@ impl Shard {
         }
     }
 
-    fn guard_command(&mut self, BatchHeader { client, sequence, .. }: BatchHeader) {
-        of_command(client, sequence).into_iter().for_each(|format| self.require_format(format));
+    fn guard_header(&mut self, BatchHeader { client, sequence, .. }: BatchHeader) {
+        of_header(client, sequence).into_iter().for_each(|format| self.require_format(format));
         let sets_retention = matches!(Command::of(client, sequence), Some(Command::Keep(_)));
         self.fence_if(sets_retention || matches!(Order::of(client, sequence), Some(Order::Piece(_))));
     }

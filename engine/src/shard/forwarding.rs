@@ -1,12 +1,14 @@
 //! Entries that are submitted at any node: `docs/internals/forwarding.md`.
 //!
-//! A [`submitter`] for each group sends batches to the leader, in a session of its own. The answers come from this node's replica
+//! A [`submitter`] for each group sends batches to the leader, in a session of its own or under [request ids](identified). The answers come from this node's replica
 //! as it applies them or, where there is none, from the replicas that watch the session ([`serving`]). This file finds the leader
 //! and carries the messages.
 //!
 //! Invariant: any message may be lost. That delays a submission or loses its answer, and never repeats its effect.
 
+mod identified;
 pub(crate) mod serving;
+pub(crate) mod submission;
 pub(crate) mod submitter;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_transport::frame::append_frame_with;
 use synod_transport::outbox::Chunk;
 
-use self::submitter::{Route, Submission, Submitter};
+use self::submission::Submission;
+use self::submitter::{Route, Submitter};
 use super::Shard;
 use crate::api::batch::Entries;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, PEER_OUTBOX_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
@@ -136,7 +139,13 @@ impl Forwarding {
 
 impl Shard {
     pub(super) fn submit_entries(&mut self, group: GroupId, mut submission: Submission) {
-        let idle_ns = self.made.maker.config.session_idle_seconds.saturating_mul(1_000_000_000);
+        let config = &self.made.maker.config;
+        let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
+        if submission.id.is_some() {
+            // An attempt must not arrive after the group has forgotten an earlier one.
+            let last_ns = self.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
+            submission.deadline_ns = submission.deadline_ns.min(last_ns);
+        }
         let Forwarding { submitters, active, due, bytes, .. } = &mut self.forwarding;
         let submitter = submitters.entry((group, 0)).or_default();
         if submitter.is_idle() {
@@ -191,7 +200,12 @@ impl Shard {
         if self.group_at(group).is_none() && self.not_here(group) == Rejection::UnknownGroup {
             return submitter.fail_all(Rejection::UnknownGroup.into());
         }
-        let copy = self.group_at(group).filter(|_| !self.is_witness()).map(|at| &self.groups[at as usize]);
+        let at = self.group_at(group).filter(|_| !self.is_witness());
+        submitter.identified.finish(
+            |committed| at.is_none_or(|at| self.has_applied(at, committed)),
+            |committed| self.recall_answers(at?, committed),
+        );
+        let copy = at.map(|at| &self.groups[at as usize]);
         let has_copy = copy.is_some();
         submitter.end_lost(|session, sequence, since_ns| match copy {
             Some(copy) => copy.apply.sessions.has_committed(session ^ copy.kind.session_mark(), sequence, 1),
@@ -265,12 +279,15 @@ impl Shard {
         };
         let of = &self.peers[peer];
         let connection = of.connection.filter(|_| of.is_up())?;
-        if of.fitness.takes_forwarding() {
-            Some(Ok(Route { peer: Some((peer, connection)), epoch }))
-        } else {
-            // Its first heartbeat on this connection says what it takes.
-            (of.beat_sent_ns > 0).then_some(Err(SubmitError::NeedsUpgrade(of.node)))
-        }
+        let route = Route { peer: Some((peer, connection)), epoch };
+        self.is_upgraded(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
+    }
+
+    /// Whether a peer's release takes submissions. Its first heartbeat on a connection tells.
+    fn is_upgraded(&self, peer: usize) -> Option<bool> {
+        let of = &self.peers[peer];
+        let is_upgraded = of.fitness.takes_forwarding();
+        (is_upgraded || of.is_up() && of.beat_sent_ns > 0).then_some(is_upgraded)
     }
 
     fn locate(&mut self, group: GroupId, submitter: &mut Submitter) -> Option<(usize, u64)> {

@@ -24,7 +24,7 @@ use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::state::anchors::padding;
 use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
-use crate::state::sessions::command::is_session;
+use crate::state::sessions::command::is_command;
 
 /// With thousands of busy groups, followers work on one frame while the leader fills the next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
@@ -64,9 +64,9 @@ impl Shard {
         session: Option<(u64, u64)>,
         run: Run,
     ) -> Result<(), (Run, Rejection)> {
-        let is_command = session.is_some_and(frees_space);
+        let uses_reserve = session.is_some_and(frees_space);
         let admitted =
-            if is_command { self.admit_command(at) } else { self.admit(at, entries.body_bytes(), run.submitted_ns) };
+            if uses_reserve { self.admit_command(at) } else { self.admit(at, entries.body_bytes(), run.submitted_ns) };
         if let Err(rejection) = admitted {
             return Err((run, rejection));
         }
@@ -318,7 +318,7 @@ impl Shard {
     /// The batch of a session shares its slot with no other entries. So that the sessions of a group do not take a frame each,
     /// the batches next to one get their slots in the same frame.
     fn close_neighbours(&mut self, at: u32, mut previous: Option<(u64, u64)>) {
-        let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| is_session(id));
+        let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
         for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
             let group = &mut self.groups[at as usize];
             let Some(next) = group.open.front().filter(|next| is_users(previous) || is_users(next.session)) else {

@@ -17,7 +17,7 @@ use crate::config::Member;
 use crate::config::introductions::{IntroduceOutcome, Introduction};
 use crate::monitoring::ShardMetrics;
 use crate::shard::checkpoints::CheckpointReply;
-use crate::shard::forwarding::submitter::Submission;
+use crate::shard::forwarding::submission::Submission;
 use crate::shard::group::Reply;
 use crate::shard::pins::PlaceStep;
 use crate::shard::points::PointReply;

@@ -3,7 +3,8 @@
 //!
 //! The leader notes now and then which slot it has applied. A session was idle for the whole idle time if its last use is not
 //! after the slot noted that long ago; one entry ends all such sessions. A group gets at most one such entry per idle time, and
-//! none when nothing is due, so idle groups stay silent. The clock only decides when the entry is proposed.
+//! none when nothing is due, so idle groups stay silent. The clock only decides when the entry is proposed. Request ids are forgotten
+//! in the same way, after a time of their own.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,7 +14,9 @@ use super::Shard;
 use super::group::{Reply, Run};
 use crate::api::batch::Entries;
 use crate::api::keep::Keep;
+use crate::api::limits::SESSION_BYTES;
 use crate::api::outcome::{Overload, Rejection};
+use crate::config::Config;
 use crate::state::sessions::command::Command;
 
 /// What a client asks for besides appending.
@@ -34,36 +37,68 @@ struct Noted {
     due_ns: u64,
 }
 
-/// When each group's idle sessions may end.
+/// When groups' idle sessions end, and when their request ids are forgotten.
 #[derive(Debug)]
 pub(crate) struct Expiry {
     sessions_max: u64,
+    sessions: Periods,
+    requests: Periods,
+}
+
+impl Expiry {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            sessions_max: config.sessions_max as u64,
+            sessions: Periods::new(config.session_idle_seconds),
+            requests: Periods::new(config.request_id_seconds),
+        }
+    }
+
+    /// A group has applied a command about its sessions in `slot`.
+    pub(super) fn note_session(&mut self, at: u32, slot: Slot, now_ns: u64) {
+        self.sessions.note(at, slot, now_ns);
+    }
+
+    /// A group has applied a request with an id in `slot`.
+    pub(super) fn note_request(&mut self, at: u32, slot: Slot, now_ns: u64) {
+        self.requests.note(at, slot, now_ns);
+    }
+
+    /// This node has become a group's leader.
+    pub(super) fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
+        self.sessions.begin(at, slot, now_ns);
+        self.requests.begin(at, slot, now_ns);
+    }
+
+    pub(super) fn forget(&mut self, at: u32) {
+        self.sessions.forget(at);
+        self.requests.forget(at);
+    }
+}
+
+/// For each group, the slot that was applied at the beginning of its current idle time.
+#[derive(Debug)]
+struct Periods {
     idle_ns: u64,
     noted: HashMap<u32, Noted>,
     /// The groups of `noted`, by the time at which they are due.
     due: BTreeSet<(u64, u32)>,
 }
 
-impl Expiry {
-    /// `sessions_max` is per group; each session may be idle for `idle_seconds`.
-    pub(crate) fn new(sessions_max: usize, idle_seconds: u64) -> Self {
-        Self {
-            sessions_max: sessions_max as u64,
-            idle_ns: idle_seconds.saturating_mul(1_000_000_000),
-            noted: HashMap::new(),
-            due: BTreeSet::new(),
-        }
+impl Periods {
+    fn new(idle_seconds: u64) -> Self {
+        Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), noted: HashMap::new(), due: BTreeSet::new() }
     }
 
-    /// A group has sessions; `slot` is applied.
-    pub(super) fn note(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    /// Begins a group's idle time, unless one runs.
+    fn note(&mut self, at: u32, slot: Slot, now_ns: u64) {
         if !self.noted.contains_key(&at) {
             self.begin(at, slot, now_ns);
         }
     }
 
-    /// The idle times of a group's sessions count from now on.
-    pub(super) fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    /// A group's idle time counts from now on.
+    fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.set(at, Noted { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
     }
 
@@ -73,7 +108,7 @@ impl Expiry {
         self.due.insert((noted.due_ns, at));
     }
 
-    pub(super) fn forget(&mut self, at: u32) {
+    fn forget(&mut self, at: u32) {
         if let Some(noted) = self.noted.remove(&at) {
             self.due.remove(&(noted.due_ns, at));
         }
@@ -92,7 +127,7 @@ impl Shard {
         let group = &self.groups[at as usize];
         // At `sessions_max` a new session replaces another.
         let adds = ask == Ask::Open && (group.apply.sessions.len() as u64) < self.expiry.sessions_max;
-        if adds && group.replica.epoch().is_some() && !self.admit_session() {
+        if adds && group.replica.epoch().is_some() && !self.admit_to_summary(SESSION_BYTES) {
             return Err((run, Overload::Log.rejection()));
         }
         let command = match ask {
@@ -103,25 +138,37 @@ impl Shard {
         self.propose(at, &Entries::one(b"").expect("nothing fits everywhere"), Some(command.header()), run)
     }
 
-    /// Proposes to end the sessions that were idle for too long, in the groups that this node leads.
+    /// Proposes to end idle sessions and to forget old request ids, in the groups that this node leads.
     pub(super) fn expire_sessions(&mut self) {
-        while let Some((at, unused_since)) = self.expiry.first_due(self.now_ns) {
-            let group = &self.groups[at as usize];
-            let applied = group.apply.slot;
-            if group.apply.sessions.len() == 0 {
-                self.expiry.forget(at);
-                continue;
+        while let Some((at, unused_since)) = self.expiry.sessions.first_due(self.now_ns) {
+            let apply = &self.groups[at as usize].apply;
+            match apply.sessions.len() {
+                0 => self.expiry.sessions.forget(at),
+                _ => self.expiry.sessions.begin(at, apply.slot, self.now_ns),
             }
-            let idle = group.apply.sessions.any_idle_since(unused_since);
-            if group.replica.epoch().is_some() && idle {
-                let command = Command::Expire { unused_since };
-                let reply = Reply::Callback(Box::new(|_| ()));
-                let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
-                let entries = Entries::one(b"").expect("nothing fits everywhere");
-                // If it is refused, or lost with the leadership, the sessions end one idle time later.
-                let _ = self.propose(at, &entries, Some(command.header()), run);
+            if apply.sessions.any_idle_since(unused_since) {
+                self.propose_expiry(at, Command::Expire { unused_since });
             }
-            self.expiry.begin(at, applied, self.now_ns);
+        }
+        while let Some((at, through)) = self.expiry.requests.first_due(self.now_ns) {
+            let apply = &self.groups[at as usize].apply;
+            let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
+            match oldest {
+                None => self.expiry.requests.forget(at),
+                Some(_) => self.expiry.requests.begin(at, apply.slot, self.now_ns),
+            }
+            if oldest.is_some_and(|(slot, _)| slot <= through) {
+                self.propose_expiry(at, Command::ForgetRequests { through });
+            }
+        }
+    }
+
+    /// If the command is refused, or lost with the leadership, another follows one idle time later.
+    fn propose_expiry(&mut self, at: u32, command: Command) {
+        if self.epoch_of(at).is_some() {
+            let reply = Reply::Callback(Box::new(|_| ()));
+            let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
+            let _ = self.propose(at, &Entries::one(b"").expect("nothing fits everywhere"), Some(command.header()), run);
         }
     }
 }
@@ -132,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_group_is_due_once_in_an_idle_time() {
-        let mut expiry = Expiry::new(8, 1);
+        let mut expiry = Periods::new(1);
         expiry.note(3, Slot(5), 100);
         expiry.note(3, Slot(6), 200);
         assert_eq!(expiry.first_due(1_000_000_099), None);
@@ -147,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_change_of_leader_counts_anew() {
-        let mut expiry = Expiry::new(8, 1);
+        let mut expiry = Periods::new(1);
         expiry.note(3, Slot(5), 100);
         expiry.begin(3, Slot(7), 900_000_000);
         assert_eq!(expiry.first_due(1_100_000_000), None);

@@ -11,7 +11,7 @@ use super::Shard;
 use super::group::Group;
 use super::trim::Window;
 use crate::api::keep::Keep;
-use crate::api::limits::{SESSION_BYTES, SUMMARIES_PART, SUMMARY_BYTES, SUMMARY_SPACING};
+use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_PART, SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::state::anchors::{Anchor, WRITTEN_AT_START};
 
 /// Segments that stay free for votes and for copies of what must stay.
@@ -32,8 +32,8 @@ pub(super) struct Space {
     until_trimmed_left: u64,
     /// The size of the log at that time.
     log_bytes: u64,
-    /// Sessions that may still be opened.
-    sessions_left: u64,
+    /// By how much sessions and request ids may still enlarge the summaries.
+    summary_bytes_left: u64,
     /// Bytes of groups that have left the shard, less the segments released since.
     departed_bytes: u64,
     /// Segments before this one are deleted as soon as they can be.
@@ -48,7 +48,7 @@ impl Default for Space {
         Self {
             until_trimmed_left: u64::MAX,
             log_bytes: 0,
-            sessions_left: 0,
+            summary_bytes_left: 0,
             departed_bytes: 0,
             shrink_before: 0,
             full_since_ns: None,
@@ -173,23 +173,26 @@ impl Shard {
         self.space.full_since_ns.map_or(0, |since| self.now_ns.saturating_sub(since))
     }
 
-    /// Whether the summaries have room for one more session. All groups are counted only when the last count is used up.
-    pub(super) fn admit_session(&mut self) -> bool {
-        if self.space.sessions_left == 0 {
-            let bytes = |group: &Group| SUMMARY_BYTES + SESSION_BYTES * group.apply.sessions.len() as u64;
-            let taken: u64 = self.visible().map(bytes).sum();
-            let left = (self.writer.bytes_max() / SUMMARIES_PART).saturating_sub(taken) / SESSION_BYTES;
+    /// Whether the summaries may grow by a session or a request id. All groups are counted only when the last count is used up.
+    pub(super) fn admit_to_summary(&mut self, bytes: u64) -> bool {
+        if self.space.summary_bytes_left < bytes {
+            let size = |Group { apply, .. }: &Group| {
+                SUMMARY_BYTES
+                    + SESSION_BYTES * apply.sessions.len() as u64
+                    + REQUEST_BYTES * apply.request_clients() as u64
+            };
+            let left = (self.writer.bytes_max() / SUMMARIES_PART).saturating_sub(self.visible().map(size).sum());
             // Sessions are opened at other leaders too.
-            self.space.sessions_left = left.min(self.groups.len() as u64);
-            if left == 0 && self.now_ns >= self.space.report_ns {
+            self.space.summary_bytes_left = left.min(bytes * self.groups.len() as u64);
+            if left < bytes && self.now_ns >= self.space.report_ns {
                 self.space.report_ns = self.now_ns + REPORT_NS;
                 tracing::error!(
                     sessions = self.visible().map(|group| group.apply.sessions.len()).sum::<usize>(),
-                    "new sessions are refused: groups and their sessions take a fifth of wal_mib_max. Close sessions, \
-                     lower sessions_max or session_idle_seconds, raise wal_mib_max, or use more shards"
+                    "new sessions are refused, and so are request ids of new clients: with the groups they take a fifth of \
+                     wal_mib_max. Close sessions, lower sessions_max, session_idle_seconds or request_id_seconds, raise wal_mib_max, or use more shards"
                 );
             }
         }
-        self.space.sessions_left.checked_sub(1).map(|left| self.space.sessions_left = left).is_some()
+        self.space.summary_bytes_left.checked_sub(bytes).map(|left| self.space.summary_bytes_left = left).is_some()
     }
 }

@@ -5,10 +5,10 @@ use crate::api::batch::Entries;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, GroupId};
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
-use crate::api::submit::SubmitError;
+use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::feeding::Feeding;
 use crate::shard::feeding::job::ApplyJob;
-use crate::shard::forwarding::submitter::{Submission, SubmitReply};
+use crate::shard::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::points::PointReply;
 use crate::shard::reads::Asker;
 use crate::shard::request::ShardRequest;
@@ -39,16 +39,17 @@ impl SimShard {
         self.shard.on_applied_job(job.0.run());
     }
 
-    /// Like [`Handle::submit`](crate::Handle::submit).
+    /// Like [`Handle::submit`](crate::Handle::submit), or with an id like [`Handle::submit_once`](crate::Handle::submit_once).
     pub fn submit(
         &mut self,
         group: GroupId,
+        id: Option<RequestId>,
         entries: Entries,
         timeout_ns: u64,
         reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
     ) {
         let submission = Submission::new(entries, self.shard.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
-        self.shard.on_request(group, ShardRequest::Submit(submission));
+        self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id)));
     }
 
     /// Like [`SimShard::query`], with the point or the error.

@@ -14,8 +14,13 @@ use crate::state::configuration;
 use crate::state::directory::{GroupDirectory, Order};
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload};
+use crate::state::requests::{RequestKey, Requests, Standing};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{Judgement, NUMBER_MAX, Sessions};
+
+/// Flags of an encoded state: its epoch is open; a table of requests follows at its end.
+const OPEN: u64 = 1;
+const HAS_REQUESTS: u64 = 2;
 
 /// The state of one group after slot [`ApplyState::slot`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,6 +37,8 @@ pub(crate) struct ApplyState {
     /// A large entry of which only the first parts have been applied.
     unfinished: Option<Unfinished>,
     pub(crate) sessions: Sessions,
+    /// From the first request with an id on. Earlier releases cannot read a state that has it.
+    pub(crate) requests: Option<Box<Requests>>,
     /// The last configuration that was chosen, if any was.
     pub(crate) configuration: Option<Configuration>,
     /// The groups created at run time, if this is a directory. Another group has at most the placement that it follows.
@@ -68,7 +75,7 @@ pub(crate) enum Effect {
     Part,
     /// A batch that its session has already seen: its slot and first index, if they are still known.
     Duplicate(Option<(Slot, u64)>),
-    /// A batch whose sequence number does not follow on from its session's.
+    /// A batch whose sequence number does not follow on from its session's, or a request whose id cannot be taken.
     OutOfSession,
     /// A batch of a session that has ended or never existed.
     UnknownSession,
@@ -90,6 +97,7 @@ impl Default for ApplyState {
             epoch: EpochRun::default(),
             unfinished: None,
             sessions: Sessions::default(),
+            requests: None,
             configuration: None,
             directory: GroupDirectory::default(),
             keep: None,
@@ -218,7 +226,18 @@ impl ApplyState {
         if batch.client == 0 {
             return Effect::Entries { first_index };
         }
+        if let Some(key) = RequestKey::of(batch.client, batch.sequence) {
+            return match self.requests.get_or_insert_default().append(key, slot, first_index) {
+                Ok(()) => Effect::Entries { first_index },
+                Err(Standing::Repeated(slot, first_index)) => Effect::Duplicate(Some((slot, first_index))),
+                Err(_) => Effect::OutOfSession,
+            };
+        }
         match Command::of(batch.client, batch.sequence) {
+            Some(Command::ForgetRequests { through }) => {
+                self.requests.iter_mut().for_each(|requests| requests.forget_through(through));
+                return Effect::Sessions;
+            }
             Some(Command::Keep(keep)) => {
                 self.keep = Some(keep);
                 return Effect::Sessions;
@@ -241,6 +260,16 @@ impl ApplyState {
         }
     }
 
+    /// What the group knows about a request.
+    pub(crate) fn standing(&self, key: RequestKey) -> Standing {
+        self.requests.as_ref().map_or(Standing::First, |requests| requests.standing(key))
+    }
+
+    /// The number of clients whose last request it remembers.
+    pub(crate) fn request_clients(&self) -> usize {
+        self.requests.as_deref().map_or(0, Requests::len)
+    }
+
     /// Appends the state's bytes.
     ///
     /// # Panics
@@ -251,11 +280,13 @@ impl ApplyState {
         {
             out.extend_from_slice(&number.to_le_bytes());
         }
-        out.extend_from_slice(&u64::from(self.epoch.open).to_le_bytes());
+        let flags = (OPEN * u64::from(self.epoch.open)) | (HAS_REQUESTS * u64::from(self.requests.is_some()));
+        out.extend_from_slice(&flags.to_le_bytes());
         self.sessions.encode(self.slot, self.next_index, out);
         let configuration = self.configuration.clone().unwrap_or_default();
         out.extend(configuration::numbers(&configuration).flat_map(u64::to_le_bytes));
         out.extend(self.directory.numbers().flat_map(u64::to_le_bytes));
+        out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
     }
 
     /// Reads a state back from the numbers written by [`ApplyState::encode`]; `None` if they are not valid.
@@ -264,7 +295,8 @@ impl ApplyState {
         let next_index = numbers.next()?;
         let chain = u32::try_from(numbers.next()?).ok()?;
         let void_batches = numbers.next()?;
-        let epoch = EpochRun { origin: Ballot::unpack(numbers.next()?), open: numbers.next()? == 1 };
+        let (origin, flags) = (Ballot::unpack(numbers.next()?), numbers.next()?);
+        let epoch = EpochRun { origin, open: flags & OPEN != 0 };
         let small = |number: u64| number <= NUMBER_MAX;
         if next_index == 0 || ![slot.0, next_index, void_batches].into_iter().all(small) {
             return None;
@@ -272,6 +304,10 @@ impl ApplyState {
         let sessions = Sessions::decode(slot, next_index, numbers)?;
         let configuration = Some(configuration::take(numbers)?).filter(|c| *c != Configuration::default());
         let directory = GroupDirectory::take(slot, numbers)?;
+        let requests = match flags & HAS_REQUESTS {
+            0 => None,
+            _ => Some(Box::new(Requests::take(slot, next_index, numbers)?)),
+        };
         Some(Self {
             slot,
             next_index,
@@ -280,6 +316,7 @@ impl ApplyState {
             epoch,
             unfinished: None,
             sessions,
+            requests,
             configuration,
             directory,
             keep: None,

@@ -2,16 +2,20 @@
 
 use crate::api::formats::Format;
 use crate::state::apply::ApplyState;
+use crate::state::requests::RequestKey;
+
+/// Batches with a request id, and states with a table of them.
+const REQUESTS: Format = Format::new("synod.requests", 1);
 
 /// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[];
+pub(crate) const KNOWN: &[Format] = &[REQUESTS];
 
-/// The format of a command, by the session and sequence of its batch.
-pub(crate) fn of_command(_session: u64, _sequence: u64) -> Option<Format> {
-    None
+/// The format of a batch, by its session and sequence.
+pub(crate) fn of_header(session: u64, sequence: u64) -> Option<Format> {
+    RequestKey::of(session, sequence).map(|_| REQUESTS)
 }
 
 /// The format of a group's state, in a summary or a checkpoint.
-pub(crate) fn of_state(_state: &ApplyState) -> Option<Format> {
-    None
+pub(crate) fn of_state(state: &ApplyState) -> Option<Format> {
+    state.requests.as_ref().map(|_| REQUESTS)
 }

@@ -111,8 +111,8 @@ impl Sessions {
                     self.end(*id);
                 }
             }
-            // It does not concern sessions.
-            Command::Keep(_) => {}
+            // These do not concern sessions.
+            Command::Keep(_) | Command::ForgetRequests { .. } => {}
         }
     }
 

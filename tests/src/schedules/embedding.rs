@@ -11,10 +11,10 @@ use super::{Schedule, schedules};
 use crate::shards::{MS, Setup, Shards, Told, answer};
 use crate::sim::machine::{Kind, answer_to};
 
-type Submitted = Told<Result<Executed, SubmitError>>;
+pub(super) type Submitted = Told<Result<Executed, SubmitError>>;
 
 /// Three nodes with two groups, which node 1 leads.
-fn cluster(machines: Kind, apply_threads: bool) -> Shards {
+pub(super) fn cluster(machines: Kind, apply_threads: bool) -> Shards {
     let setup = Setup { machines: Some(machines), apply_threads, segment_bytes: 4 << 20, ..Setup::default() };
     let mut world = Shards::new(setup).configured(|config| config.groups = 2).led();
     world.run_until(3000, |world| world.leads_in(2, 0));
@@ -23,11 +23,11 @@ fn cluster(machines: Kind, apply_threads: bool) -> Shards {
 
 pub(crate) fn submit(world: &mut Shards, at: usize, group: GroupId, entry: &[u8], ms: u64) -> Submitted {
     let (told, tell) = answer();
-    world.shard(at).submit(group, Entries::one(entry).unwrap(), ms * MS, tell);
+    world.shard(at).submit(group, None, Entries::one(entry).unwrap(), ms * MS, tell);
     told
 }
 
-fn outcome<T: Clone>(world: &mut Shards, told: &Told<T>) -> T {
+pub(super) fn outcome<T: Clone>(world: &mut Shards, told: &Told<T>) -> T {
     world.run_until(20_000, |_| told.lock().unwrap().is_some());
     told.lock().unwrap().clone().expect("every call is answered")
 }
@@ -36,7 +36,7 @@ fn is_open<T>(told: &Told<T>) -> bool {
     told.lock().unwrap().is_none()
 }
 
-fn check_answer(world: &mut Shards, told: &Submitted, index: u64, entry: &[u8]) {
+pub(super) fn check_answer(world: &mut Shards, told: &Submitted, index: u64, entry: &[u8]) {
     let Executed { committed, answer } = outcome(world, told).unwrap();
     assert_eq!((committed.first_index, answer), (index, Some(answer_to(index, entry))));
 }

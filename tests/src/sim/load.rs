@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use synod::limits::POSITIONS_MAX;
 use synod::simulation::SimShard;
-use synod::{Entries, Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, Rejection, SubmitError};
+use synod::{Entries, Epoch, Executed, GroupId, NodeId, Outcome, ProposeError, Rejection, RequestId, SubmitError};
 
 use super::machine::answer_to;
 use super::observe::{Observer, entry_of, payload};
@@ -19,6 +19,9 @@ const SETTLED_MAX: usize = 10;
 pub(super) const PARTS: usize = 12;
 /// How long a client waits for an outcome that it cannot go on without.
 const PATIENCE_NS: u64 = 3 * S;
+
+/// How long a client repeats a request with an id: much less than a group remembers it.
+const REPEATS_NS: u64 = 10 * S;
 
 /// How a client proposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -49,6 +52,8 @@ struct Flying {
     sequence: u64,
     /// It was committed at this index long ago, and is only repeated.
     settled_at: Option<u64>,
+    /// It has a request id, and was first submitted at this time.
+    identified_ns: Option<u64>,
 }
 
 /// The state of a client's session.
@@ -84,6 +89,8 @@ struct Client {
     handle: Option<(u64, Epoch, usize)>,
     /// Groups that it also visits at random, outside its session or handle.
     probes: Vec<GroupId>,
+    /// Requests with ids that it will submit again.
+    requests: Vec<Flying>,
 }
 
 /// An outcome, as a shard reported it.
@@ -130,6 +137,7 @@ impl Load {
             settled: Vec::new(),
             handle: None,
             probes: Vec::new(),
+            requests: Vec::new(),
         };
         Self {
             clients: (0..plan.clients).map(client).collect(),
@@ -183,7 +191,11 @@ impl Load {
             }
             return Ok(Step::Waits);
         }
-        let group = match (probe, way) {
+        for late in client.requests.extract_if(.., |of| of.identified_ns.is_some_and(|ns| ns + REPEATS_NS < now_ns)) {
+            late.append.into_iter().for_each(|of| observer.appended(late.group, now_ns, of, history::Outcome::Unknown));
+        }
+        let repeated_in = client.requests.last().filter(|_| submits).map(|request| request.group);
+        let group = match (probe.or(repeated_in), way) {
             (Some(group), _) => group,
             (None, Way::Plain | Way::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
             (None, Way::Session | Way::Ordered) => client.group,
@@ -227,12 +239,24 @@ impl Load {
         let handle = client.handle.filter(|_| way == Way::Ordered).map(|(handle, epoch, _)| (handle, epoch));
         let repeats =
             way == Way::Session && client.again.is_none() && !client.settled.is_empty() && dice.below(12) == 0;
-        let flying = match client.again.take_if(|_| way == Way::Session) {
+        let flying = match client.again.take_if(|_| way == Way::Session).or_else(|| client.requests.pop_if(|_| submits))
+        {
             Some(flying) => Flying { node, ticket: self.next_ticket, since_ns: now_ns, ..flying },
             None if repeats => {
                 let (sequence, index, entry) = client.settled[dice.below(client.settled.len())].clone();
                 let (ticket, settled_at) = (self.next_ticket, Some(index));
-                Flying { ticket, way, group, append: None, node, entry, since_ns: now_ns, sequence, settled_at }
+                Flying {
+                    ticket,
+                    way,
+                    group,
+                    append: None,
+                    node,
+                    entry,
+                    since_ns: now_ns,
+                    sequence,
+                    settled_at,
+                    identified_ns: None,
+                }
             }
             None => {
                 let payload = self.next_payload;
@@ -248,7 +272,9 @@ impl Load {
                 let append = Some(append.map_err(|full| full.to_string())?);
                 client.sequence += u64::from(way == Way::Session);
                 let (ticket, sequence) = (self.next_ticket, client.sequence);
-                Flying { ticket, way, group, append, node, entry, since_ns: now_ns, sequence, settled_at: None }
+                let has_id = submits && plan.id_percent > 0 && (dice.below(100) as u64) < plan.id_percent;
+                let (since_ns, identified_ns) = (now_ns, has_id.then_some(now_ns));
+                Flying { ticket, way, group, append, node, entry, since_ns, sequence, settled_at: None, identified_ns }
             }
         };
         self.next_ticket += 1;
@@ -258,7 +284,8 @@ impl Load {
         let tell = move |outcome| told.lock().expect("no holder panics").push((ticket, outcome));
         if submits {
             let (entry, timeout_ns) = (flying.entry.clone(), pick(dice, &[20 * MS, S, 2 * S]));
-            shard.submit(group, entries, timeout_ns, move |submitted| tell(as_outcome(&entry, submitted)));
+            let id = flying.identified_ns.map(|_| RequestId { client: payload(&entry).into(), sequence: 0 });
+            shard.submit(group, id, entries, timeout_ns, move |submitted| tell(as_outcome(&entry, submitted)));
         } else {
             shard.propose(group, entries, session, handle, tell);
         }
@@ -431,6 +458,18 @@ impl Load {
             };
         }
         let expired = outcome == Err(ProposeError::SessionExpired);
+        let is_open = !matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
+        let is_repeated = flying.identified_ns.is_some_and(|first_ns| first_ns < flying.since_ns);
+        if flying.identified_ns.is_some() && flying.append.is_some() && is_open {
+            // A rejection speaks of one call, so only that of the first settles the request.
+            if is_repeated || outcome == Err(ProposeError::Unknown) {
+                return client.requests.push(flying);
+            }
+        } else if let (Some(_), Ok(committed)) = (flying.identified_ns, outcome)
+            && dice.below(4) == 0
+        {
+            client.requests.push(Flying { append: None, settled_at: Some(committed.first_index), ..flying.clone() });
+        }
         let Some(append) = flying.append else {
             if expired {
                 client.seat = Seat::None;
@@ -469,22 +508,24 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
         }
         Err(SubmitError::Rejected(rejection)) => Err(rejection.into()),
         Err(SubmitError::AnswerLost(_)) => Err(ProposeError::Duplicate),
+        // A group's first request id waits for all replicas.
+        Err(SubmitError::NeedsUpgrade(_)) => Err(Rejection::Stopping.into()),
         Err(SubmitError::Unknown) => Err(ProposeError::Unknown),
         Err(error) => panic!("{error}"),
     }
 }
 
 impl Client {
-    /// What is wrong with the answer to a session's batch.
+    /// What is wrong with the outcome of a session's batch, or of a repeated request.
     fn wrong(&self, flying: &Flying, outcome: Outcome) -> Option<String> {
         let behind = self.sequence - flying.sequence.min(self.sequence);
         let known = behind < POSITIONS_MAX as u64;
         match (outcome, flying.settled_at) {
-            _ if flying.way != Way::Session => None,
-            (Err(ProposeError::OutOfSession), _) => Some("it follows what was committed".into()),
             (Ok(committed), Some(index)) if committed.first_index != index => {
                 Some(format!("it was committed at index {index}, not at {}", committed.first_index))
             }
+            _ if flying.way != Way::Session => None,
+            (Err(ProposeError::OutOfSession), _) => Some("it follows what was committed".into()),
             (Ok(_), Some(_)) if !known => Some("so old a position is not remembered".into()),
             (Err(ProposeError::Duplicate), _) if known => Some("its position is remembered".into()),
             _ => None,

@@ -196,6 +196,8 @@ plan! {
     submit_percent: u64,
     /// By how many milliseconds each node's `leader_timeout_ms` is longer than that of the node before it.
     timeout_step_ms: u64,
+    /// How many of 100 submissions have a request id, and may be repeated.
+    id_percent: u64,
 }
 
 /// Kinds of faults, by the names used to switch them off.
@@ -349,6 +351,9 @@ impl Plan {
         }
         if self.drill == 0 && d.below(12) == 0 {
             self.timeout_step_ms = pick(d, &[50, 200]);
+        }
+        if self.submit_percent > 0 && d.below(2) == 0 {
+            self.id_percent = pick(d, &[30, 100]);
         }
         self
     }

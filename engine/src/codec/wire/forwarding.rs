@@ -9,8 +9,10 @@ use serde::{Deserialize, Serialize};
 use super::Malformed;
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::ENTRY_BYTES_MAX;
-use crate::api::outcome::{Committed, GroupId};
+use crate::api::outcome::{Committed, GroupId, NodeId, Overload, Rejection};
+use crate::api::submit::SubmitError;
 use crate::state::compact;
+use crate::state::requests::RequestKey;
 use crate::state::sessions::command::is_session;
 
 /// Wire frame kind: a [`ForwardMessage`].
@@ -31,7 +33,7 @@ pub(crate) enum ForwardMessage {
     Outcome { attempt: u64, verdict: Verdict },
     /// To all replicas: send the answers to this session's batches, in place of any other session's.
     Watch { session: u64 },
-    /// A batch of a watched session is applied. The answers follow, unless they are too large.
+    /// A batch of a watched session, or a request with an id, is applied. The answers follow, unless they are too large or lost.
     Applied { session: u64, sequence: u64, position: Position },
 }
 
@@ -44,6 +46,13 @@ pub(crate) struct Attempt {
     pub(crate) epoch: u64,
     pub(crate) session: u64,
     pub(crate) sequence: u64,
+}
+
+impl Attempt {
+    /// The request id that it has in the place of a session.
+    pub(crate) fn request(self) -> Option<RequestKey> {
+        RequestKey::of(self.session, self.sequence)
+    }
 }
 
 /// A slot, and the index of its first entry.
@@ -65,6 +74,10 @@ pub(crate) enum Verdict {
     SessionExpired,
     /// No attempt at this epoch or an earlier one has taken effect, and none that has arrived will.
     Rejected(Obstacle),
+    /// The request id has taken effect with other entries.
+    IdReused,
+    /// A later request of the client has taken effect.
+    IdOutdated,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -76,6 +89,28 @@ pub(crate) enum Obstacle {
     /// The entries that the state machine has prepared do not fit into a batch.
     TooLarge,
     GroupDropped,
+    /// A replica's release knows no request ids.
+    OldReplica(NodeId),
+    /// The group has had no request id yet, and a replica's release is unknown.
+    UnseenReplica(NodeId),
+}
+
+impl Obstacle {
+    /// The error for a submission that it stops, and how long to pause if it may pass.
+    pub(crate) fn meaning(&self) -> (SubmitError, Option<u64>) {
+        match *self {
+            Self::Overloaded(what, retry_after_ms) => {
+                let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
+                let pause_ns = u64::from(retry_after_ms.min(1000)) * 1_000_000;
+                (Rejection::Overloaded { what, retry_after_ms }.into(), Some(pause_ns))
+            }
+            Self::Refused(_) => (Rejection::Refused.into(), None),
+            Self::TooLarge => (Rejection::TooLarge.into(), None),
+            Self::GroupDropped => (Rejection::GroupDropped.into(), None),
+            Self::OldReplica(node) => (SubmitError::NeedsUpgrade(node), None),
+            Self::UnseenReplica(node) => (SubmitError::NeedsUpgrade(node), Some(100_000_000)),
+        }
+    }
 }
 
 impl ForwardMessage {
@@ -108,8 +143,9 @@ impl ForwardMessage {
     fn may_have(&self, tail: &Entries) -> bool {
         match *self {
             Self::Propose(Attempt { session: 0, .. }) => tail.is_empty(),
-            Self::Propose(Attempt { session, sequence, .. }) => {
-                is_session(session) && sequence > 0 && !tail.is_empty() && tail.body_bytes() <= ENTRY_BYTES_MAX + 8
+            Self::Propose(attempt) => {
+                let is_named = is_session(attempt.session) && attempt.sequence > 0 || attempt.request().is_some();
+                is_named && !tail.is_empty() && tail.body_bytes() <= ENTRY_BYTES_MAX + 8
             }
             Self::Applied { .. } => true,
             _ => tail.is_empty(),
@@ -161,6 +197,10 @@ mod tests {
             (rejected(Obstacle::Refused(vec![7])), &[4, 1, 4, 1, 1, 7]),
             (rejected(Obstacle::TooLarge), &[4, 1, 4, 2]),
             (rejected(Obstacle::GroupDropped), &[4, 1, 4, 3]),
+            (rejected(Obstacle::OldReplica(7)), &[4, 1, 4, 4, 7]),
+            (rejected(Obstacle::UnseenReplica(7)), &[4, 1, 4, 5, 7]),
+            (outcome(Verdict::IdReused), &[4, 1, 5]),
+            (outcome(Verdict::IdOutdated), &[4, 1, 6]),
             (ForwardMessage::Watch { session: 3 }, &[5, 3]),
             (ForwardMessage::Applied { session: 3, sequence: 4, position: (5, 6) }, &[6, 3, 4, 5, 6]),
         ] {

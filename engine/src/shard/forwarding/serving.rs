@@ -5,7 +5,8 @@ use synod_core::{Body, Slot};
 
 use super::Origin;
 use crate::api::batch::Entries;
-use crate::api::outcome::{Committed, GroupId, Outcome, ProposeError, Rejection};
+use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
+use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
@@ -13,6 +14,8 @@ use crate::shard::group::{Reply, Run};
 use crate::shard::request::ShardRequest;
 use crate::shard::sessions::Ask;
 use crate::state::payload::BatchHeader;
+use crate::state::requests::Standing;
+use crate::state::sessions::command::is_session;
 
 /// An attempt that this node has taken as leader.
 pub(crate) struct Forwarded {
@@ -24,6 +27,7 @@ pub(crate) struct Forwarded {
 }
 
 /// A batch whose answers a submitter waits for.
+#[derive(Clone, Copy)]
 pub(crate) struct Watched {
     origin: Origin,
     session: u64,
@@ -41,6 +45,25 @@ impl Shard {
             return self.send_verdict(origin, group, attempt.number, Verdict::NotLeader);
         }
         let reply = Reply::Forwarded(Box::new(Forwarded { origin, group, attempt, refused: Vec::new() }));
+        if let Some((key, at)) = attempt.request().zip(self.group_at(group)) {
+            let standing = self.groups[at as usize].apply.standing(key);
+            let verdict = match standing {
+                Standing::Repeated(slot, first_index) => {
+                    mark(Mark::RequestRepeated);
+                    let count = entries.len() as u32;
+                    let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
+                    return self.note_outcome(at, run, Ok(Committed { slot: slot.0, first_index, count }));
+                }
+                Standing::Reused => Some(Verdict::IdReused),
+                Standing::Outdated => Some(Verdict::IdOutdated),
+                Standing::First | Standing::Follows(_) => {
+                    self.obstacle_to_request(at, standing).map(|obstacle| self.rejection(group, attempt, obstacle))
+                }
+            };
+            if let Some(verdict) = verdict {
+                return self.send_verdict(origin, group, attempt.number, verdict);
+            }
+        }
         let (submitted_ns, session) = (self.now_ns, Some((attempt.session, attempt.sequence)));
         let request = match attempt.session {
             0 => ShardRequest::Session { ask: Ask::Open, submitted_ns, reply },
@@ -49,11 +72,35 @@ impl Shard {
         self.on_request(group, request);
     }
 
+    /// What keeps a group from taking a new request id. A replica of an earlier release would skip the entries.
+    fn obstacle_to_request(&mut self, at: u32, standing: Standing) -> Option<Obstacle> {
+        let apply = &self.groups[at as usize].apply;
+        let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
+        let releases = self.sharers(at).into_iter().map(|peer| (self.is_upgraded(peer), self.peers[peer].node));
+        match releases.filter(|(is_upgraded, _)| !is_upgraded.unwrap_or(!is_first)).max() {
+            Some((Some(_), node)) => return Some(Obstacle::OldReplica(node)),
+            Some((None, node)) => return Some(Obstacle::UnseenReplica(node)),
+            None => {}
+        }
+        let has_room = standing != Standing::First || !is_full && self.admit_to_summary(REQUEST_BYTES);
+        let what = if is_full { Overload::Group } else { Overload::Log };
+        (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
+    }
+
+    /// The verdict on an attempt that this leader does not propose.
+    fn rejection(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle) -> Verdict {
+        if self.may_take_effect(group, attempt) { Verdict::Retry } else { Verdict::Rejected(obstacle) }
+    }
+
     /// An attempt has its outcome.
     pub(in crate::shard) fn judge_attempt(&mut self, forwarded: Forwarded, outcome: Outcome) {
         let Forwarded { origin, group, attempt, refused } = forwarded;
-        let rejected =
-            |obstacle| if self.may_take_effect(group, attempt) { Verdict::Retry } else { Verdict::Rejected(obstacle) };
+        if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
+            let answers = self.group_at(group).and_then(|at| self.recall_answers(at, committed));
+            let watched = Watched { origin, session: attempt.session, sequence: attempt.sequence };
+            return self.send_answers(group, &watched, committed, answers.unwrap_or_default());
+        }
+        let rejected = |obstacle| self.rejection(group, attempt, obstacle);
         let verdict = match outcome {
             Ok(committed) => Verdict::Committed(Some(position(committed))),
             Err(ProposeError::Duplicate) => Verdict::Committed(None),
@@ -82,7 +129,8 @@ impl Shard {
 
     /// Whether this leader knows that an attempt's session is over.
     fn has_expired(&self, group: GroupId, attempt: Attempt) -> bool {
-        let at = self.group_at(group).filter(|_| attempt.session > 0 && self.leads_at(group) == Some(attempt.epoch));
+        let at =
+            self.group_at(group).filter(|_| is_session(attempt.session) && self.leads_at(group) == Some(attempt.epoch));
         at.is_some_and(|at| {
             let group = &self.groups[at as usize];
             !group.apply.sessions.contains(attempt.session ^ group.kind.session_mark())
@@ -95,7 +143,12 @@ impl Shard {
         let Some(at) = self.group_at(id).filter(|_| self.leads_at(id) == Some(attempt.epoch)) else { return true };
         let group = &self.groups[at as usize];
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
-        let (session, sequence) = (attempt.session ^ group.kind.session_mark(), attempt.sequence);
+        let (session, sequence) =
+            self.session_here(at, Some((attempt.session, attempt.sequence))).expect("it was given");
+        let is_settled = match attempt.request() {
+            Some(key) => !matches!(group.apply.standing(key), Standing::First | Standing::Follows(_)),
+            None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
+        };
         let is_proposed = |slot| {
             let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
             matches!(body, Some(Body::Batch(of)) if (of.header().client, of.header().sequence) == (session, sequence))
@@ -105,8 +158,7 @@ impl Shard {
             _ => false,
         };
         attempt.session > 0
-            && (!sessions.contains(session)
-                || sessions.has_committed(session, sequence, 1)
+            && (is_settled
                 || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
                 || group.open.iter().any(|batch| batch.session == Some((session, sequence)))
                 || self.deferred.of(id).any(is_deferred))
@@ -123,10 +175,11 @@ impl Shard {
         }
     }
 
-    /// A batch of a session has taken effect in a slot. Returns a run for its submitter, if that waits for answers from here.
+    /// A batch with a session or a request id has taken effect in a slot. Returns a run for its submitter, if that waits for answers from here.
     pub(in crate::shard) fn watch_batch(&mut self, at: u32, header: BatchHeader, committed: Committed) -> Option<Run> {
         let group = &self.groups[at as usize];
-        let (id, session, sequence) = (group.names.id, header.client ^ group.kind.session_mark(), header.sequence);
+        let (id, (session, sequence)) =
+            (group.names.id, self.session_here(at, Some((header.client, header.sequence)))?);
         let origin = self.forwarding.watcher_of(id, session, sequence, position(committed))?;
         mark(Mark::SubmissionWatched);
         (0..u64::from(committed.count)).for_each(|next| group.answers.expect(committed.first_index + next));
@@ -136,13 +189,16 @@ impl Shard {
 
     /// The state machine has applied a watched batch.
     pub(in crate::shard) fn report_answers(&mut self, at: u32, watched: &Watched, committed: Committed) {
-        let Watched { origin, session, sequence } = *watched;
         let group = &self.groups[at as usize];
-        let (id, position) = (group.names.id, position(committed));
         let mut answers = group.answers.take_all(committed);
         if self.has_skipped(at, committed) {
             answers.clear();
         }
+        self.send_answers(group.names.id, watched, committed, answers);
+    }
+
+    fn send_answers(&mut self, id: GroupId, to: &Watched, committed: Committed, answers: Vec<Option<Vec<u8>>>) {
+        let (Watched { origin, session, sequence }, position) = (*to, position(committed));
         match origin {
             Origin::Here => self.forwarding.on_answers(id, (session, sequence), position, answers),
             Origin::Peer(connection) => {
@@ -152,6 +208,22 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// Whether this replica and its machine have come past these entries.
+    pub(super) fn has_applied(&self, at: u32, committed: Committed) -> bool {
+        let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
+        self.groups[at as usize].apply.next_index > last_index && !self.awaits_machine(at, last_index)
+    }
+
+    /// The answers that this replica has kept for a request whose outcome is due.
+    pub(super) fn recall_answers(&self, at: u32, committed: Committed) -> Option<Vec<Option<Vec<u8>>>> {
+        let group = &self.groups[at as usize];
+        if !group.has_machine() {
+            return (!self.is_witness()).then(|| vec![None; committed.count as usize]);
+        }
+        let answers = group.answers.recall(committed.first_index).filter(|_| !self.has_skipped(at, committed));
+        answers.filter(|answers| answers.len() == committed.count as usize)
     }
 
     /// Whether a group's machine has not applied these entries, although their outcome is due.

@@ -9,69 +9,22 @@ use std::collections::VecDeque;
 
 use synod_core::planted::{AnyBug, is_any};
 
+use super::identified::Identified;
+use super::submission::Submission;
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, POSITIONS_MAX};
-use crate::api::outcome::{Committed, Executed, ExecutedBatch, NodeId, Overload, Rejection};
+use crate::api::outcome::{Committed, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
-use crate::shard::request::Callback;
+use crate::state::requests::RequestKey;
 
 /// Half of what a slot holds, so that a state machine may make the entries longer when it prepares them.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
 /// Batches in flight, unless they are full. Submissions that come meanwhile share the next one.
 const PARTIAL_BATCHES_MAX: usize = 2;
 /// The pause after an attempt that has failed for a passing reason.
-const RETRY_NS: u64 = 20_000_000;
-/// What a submission takes besides its entries, about.
-const OVERHEAD_BYTES: usize = 192;
-
-/// Who gets the outcome of a submission.
-pub(crate) enum SubmitReply {
-    One(Callback<Result<Executed, SubmitError>>),
-    Batch(Callback<Result<ExecutedBatch, SubmitError>>),
-}
-
-impl SubmitReply {
-    fn fail(self, error: SubmitError) {
-        match self {
-            Self::One(reply) => reply(Err(error)),
-            Self::Batch(reply) => reply(Err(error)),
-        }
-    }
-
-    fn succeed(self, committed: Committed, mut answers: impl Iterator<Item = Option<Vec<u8>>>) {
-        match self {
-            Self::One(reply) => reply(Ok(Executed { committed, answer: answers.next().flatten() })),
-            Self::Batch(reply) => reply(Ok(ExecutedBatch { committed, answers: answers.collect() })),
-        }
-    }
-}
-
-/// The entries of one call, which take effect together.
-pub(crate) struct Submission {
-    entries: Entries,
-    deadline_ns: u64,
-    /// `None` once the caller has been told that the time is up.
-    reply: Option<SubmitReply>,
-    /// It shares no batch, since its batch has grown too large at the leader.
-    is_alone: bool,
-}
-
-impl Submission {
-    pub(crate) fn new(entries: Entries, deadline_ns: u64, reply: SubmitReply) -> Self {
-        Self { entries, deadline_ns, reply: Some(reply), is_alone: false }
-    }
-
-    /// The memory that it takes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.entries.body_bytes() + OVERHEAD_BYTES
-    }
-
-    pub(crate) fn fail(&mut self, error: SubmitError) {
-        self.reply.take().into_iter().for_each(|reply| reply.fail(error));
-    }
-}
+pub(super) const RETRY_NS: u64 = 20_000_000;
 
 /// Where a leader is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -166,15 +119,17 @@ pub(crate) struct Submitter {
     pub(super) locate_ns: u64,
     /// The connections to replicas that watch the session.
     pub(super) watching: Vec<u64>,
+    /// The submissions with request ids, which need no session.
+    pub(super) identified: Identified,
 }
 
 impl Submitter {
     pub(super) fn bytes(&self) -> usize {
-        self.queued_bytes + self.flying_bytes
+        self.queued_bytes + self.flying_bytes + self.identified.bytes()
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.queue.is_empty() && self.flying.is_empty()
+        self.queue.is_empty() && self.flying.is_empty() && self.identified.is_empty()
     }
 
     pub(super) fn session(&self) -> Option<u64> {
@@ -183,7 +138,10 @@ impl Submitter {
 
     /// A session that was not used for `idle_ns` may have expired, which would leave a repeated batch unknown.
     pub(super) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
-        if self.is_idle() {
+        if let Some(key) = submission.id {
+            return self.identified.push(key, submission);
+        }
+        if self.queue.is_empty() && self.flying.is_empty() {
             (self.deadline_ns, self.obstacle) = (u64::MAX, None);
             if now_ns - self.used_ns >= idle_ns {
                 self.forget_session();
@@ -206,11 +164,13 @@ impl Submitter {
         self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
         self.flying.iter_mut().for_each(|batch| batch.attempt = 0);
         self.watching.clear();
+        self.identified.note_moved();
     }
 
     /// No leader can be reached.
     pub(super) fn note_no_route(&mut self) {
         self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
+        self.identified.note_no_route();
     }
 
     /// The next attempt to send, with its entries. One that gets no response is repeated after `timeout_ns`.
@@ -221,6 +181,9 @@ impl Submitter {
         now_ns: u64,
         timeout_ns: u64,
     ) -> Option<(Attempt, Entries)> {
+        if let Some(attempt) = self.identified.next_attempt(route, number, now_ns, timeout_ns) {
+            return Some(attempt);
+        }
         if self.route.replace(route) != Some(route) {
             (self.paused_until_ns, self.obstacle) = (0, None);
             self.flying.iter_mut().for_each(|batch| batch.due_ns = 0);
@@ -289,6 +252,9 @@ impl Submitter {
             return;
         } else if attempt == self.opening {
             return self.on_opened(verdict, now_ns);
+        } else if self.identified.on_verdict(attempt, verdict, now_ns) {
+            self.located.take_if(|_| *verdict == Verdict::NotLeader);
+            return;
         }
         let is_open = |batch: &Batch| batch.progress == Progress::Open;
         let Some(at) = self.flying.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else { return };
@@ -299,6 +265,7 @@ impl Submitter {
                 self.on_rejected(at, obstacle, now_ns);
             }
             Verdict::SessionExpired if at == 0 => self.on_expired(),
+            Verdict::IdReused | Verdict::IdOutdated => {}
             Verdict::Rejected(_) | Verdict::SessionExpired | Verdict::Retry | Verdict::NotLeader => {
                 self.located.take_if(|_| *verdict == Verdict::NotLeader);
                 let batch = &mut self.flying[at];
@@ -317,7 +284,7 @@ impl Submitter {
             }
             Verdict::Rejected(obstacle) => self.note_obstacle(obstacle, now_ns),
             Verdict::NotLeader => self.located = None,
-            Verdict::Committed(None) | Verdict::Retry | Verdict::SessionExpired => {}
+            _ => {}
         }
     }
 
@@ -344,21 +311,17 @@ impl Submitter {
             }
             (Obstacle::TooLarge, [only]) => only.fail(Rejection::TooLarge.into()),
             (Obstacle::TooLarge, all) => all.iter_mut().for_each(|submission| submission.is_alone = true),
-            (Obstacle::Overloaded(..) | Obstacle::GroupDropped, _) => {}
+            _ => {}
         }
         self.requeue(at);
         self.note_obstacle(obstacle, now_ns);
     }
 
     fn note_obstacle(&mut self, obstacle: &Obstacle, now_ns: u64) {
-        match *obstacle {
-            Obstacle::Overloaded(what, retry_after_ms) => {
-                let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
-                self.obstacle = Some(Rejection::Overloaded { what, retry_after_ms }.into());
-                self.paused_until_ns = now_ns + u64::from(retry_after_ms.min(1000)) * 1_000_000;
-            }
-            Obstacle::GroupDropped => self.fail_queue(Rejection::GroupDropped.into()),
-            Obstacle::Refused(_) | Obstacle::TooLarge => {}
+        match obstacle.meaning() {
+            (error, Some(pause_ns)) => (self.obstacle, self.paused_until_ns) = (Some(error), now_ns + pause_ns),
+            (error, None) if *obstacle == Obstacle::GroupDropped => self.fail_queue(error),
+            (_, None) => {}
         }
     }
 
@@ -395,7 +358,12 @@ impl Submitter {
 
     /// A batch has taken effect in this node's log. Returns whether it is one of these, which then waits for its answers.
     pub(super) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
-        self.find(session, sequence).map(|at| self.note_progress(at, Progress::Applying(position))).is_some()
+        match RequestKey::of(session, sequence) {
+            Some(key) => self.identified.has(key),
+            None => {
+                self.find(session, sequence).map(|at| self.note_progress(at, Progress::Applying(position))).is_some()
+            }
+        }
     }
 
     /// A replica has applied a batch. Its answers are missing if they were too large. If the batch is one of these, takes the
@@ -406,6 +374,10 @@ impl Submitter {
         position: Position,
         answers: &mut Vec<Option<Vec<u8>>>,
     ) -> Option<(u32, u64)> {
+        if let Some(key) = RequestKey::of(session, sequence) {
+            self.identified.on_answers(key, position, answers);
+            return None;
+        }
         let at = self.find(session, sequence)?;
         self.note_progress(at, Progress::Applying(position));
         let mut batch = self.remove(at);
@@ -443,6 +415,7 @@ impl Submitter {
 
     /// Answers the submissions whose time is up.
     pub(super) fn expire(&mut self, now_ns: u64) {
+        self.identified.expire(now_ns);
         if now_ns < self.deadline_ns {
             return;
         }
@@ -467,11 +440,13 @@ impl Submitter {
     pub(super) fn fail_queue(&mut self, error: SubmitError) {
         self.queue.drain(..).for_each(|mut submission| submission.fail(error));
         self.queued_bytes = 0;
+        self.identified.fail_unsent(error);
     }
 
     /// Answers all submissions: none can go on.
     pub(super) fn fail_all(&mut self, error: SubmitError) {
         self.fail_queue(error);
         self.abandon_flying();
+        self.identified.give_up(|_| true);
     }
 }

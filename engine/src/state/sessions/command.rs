@@ -8,14 +8,16 @@ use synod_core::Slot;
 use crate::api::keep::Keep;
 use crate::state::payload::{BATCH, PART};
 
-/// Sessions from this number on are commands.
-const COMMANDS_FROM: u64 = 1 << 63;
+/// The numbers from here on are [request ids](crate::state::requests), and then commands.
+const SESSIONS_END: u64 = 1 << 63;
+const COMMANDS_FROM: u64 = 3 << 62;
 const OPEN: u64 = u64::MAX;
 const CLOSE: u64 = u64::MAX - 1;
 const EXPIRE: u64 = u64::MAX - 2;
 const KEEP: u64 = u64::MAX - 3;
+const FORGET_REQUESTS: u64 = u64::MAX - 4;
 
-/// A change to a group's sessions, or to how long its log keeps entries.
+/// A change to a group's sessions or request ids, or to how long its log keeps entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Command {
     /// Opens a session. If there would then be more than `sessions_max`, the least recently used ones end.
@@ -35,6 +37,11 @@ pub(crate) enum Command {
     },
     /// Sets how the group's log keeps its entries from now on. Nodes that do not know this command ignore it.
     Keep(Keep),
+    /// Forgets the request ids that took effect up to a slot.
+    ForgetRequests {
+        /// The slot.
+        through: Slot,
+    },
 }
 
 impl Command {
@@ -45,6 +52,7 @@ impl Command {
             Self::Close { session } => (CLOSE, session),
             Self::Expire { unused_since } => (EXPIRE, unused_since.0),
             Self::Keep(keep) => (KEEP, keep.number()),
+            Self::ForgetRequests { through } => (FORGET_REQUESTS, through.0),
         }
     }
 
@@ -55,6 +63,7 @@ impl Command {
             CLOSE => Some(Self::Close { session: sequence }),
             EXPIRE => Some(Self::Expire { unused_since: Slot(sequence) }),
             KEEP => Keep::of_number(sequence).map(Self::Keep),
+            FORGET_REQUESTS => Some(Self::ForgetRequests { through: Slot(sequence) }),
             _ => None,
         }
     }
@@ -62,10 +71,15 @@ impl Command {
 
 /// Whether a value holds users' entries: a batch or a part of one, in a session or not, and not a command.
 pub(crate) fn is_of_users(flags: u8, client: u64) -> bool {
-    matches!(flags, BATCH | PART) && client < COMMANDS_FROM
+    matches!(flags, BATCH | PART) && !is_command(client)
+}
+
+/// Whether a batch with this number in the place of a session is a command, to sessions or to a directory.
+pub(crate) fn is_command(client: u64) -> bool {
+    client >= COMMANDS_FROM
 }
 
 /// Whether a number can be a client's session at all.
 pub(crate) fn is_session(id: u64) -> bool {
-    (1..COMMANDS_FROM).contains(&id)
+    (1..SESSIONS_END).contains(&id)
 }

@@ -1,0 +1,196 @@
+//! One node's submissions with request ids, to one group. The group's log drops repetitions of these, so each is a batch of its
+//! own that may be attempted at any time, in any order.
+//!
+//! Invariants: a submission is rejected only if none of its attempts can take effect; every submission is answered once.
+
+use std::collections::VecDeque;
+
+use super::submission::Submission;
+use super::submitter::{RETRY_NS, Route};
+use crate::api::batch::Entries;
+use crate::api::outcome::{Committed, Overload, Rejection};
+use crate::api::submit::SubmitError;
+use crate::codec::wire::forwarding::{Attempt, Position, Verdict};
+use crate::state::requests::RequestKey;
+
+/// The others wait for their turn.
+const IN_FLIGHT_MAX: usize = 64;
+
+type Answers = Vec<Option<Vec<u8>>>;
+
+struct Request {
+    key: RequestKey,
+    submission: Submission,
+    /// The number and epoch of its last attempt; 0 once that has its verdict.
+    attempt: (u64, u64),
+    highest_epoch: u64,
+    /// Attempts that may have taken effect, or still may.
+    open_attempts: u32,
+    due_ns: u64,
+    /// It has taken effect. The answers may be missing.
+    outcome: Option<(Committed, Option<Answers>)>,
+}
+
+#[derive(Default)]
+pub(super) struct Identified {
+    /// The first ones are in flight.
+    requests: VecDeque<Request>,
+    bytes: usize,
+    route: Option<Route>,
+    /// Why requests wait.
+    obstacle: Option<SubmitError>,
+    /// No deadline is earlier.
+    deadline_ns: u64,
+}
+
+impl Identified {
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    pub(super) fn push(&mut self, key: RequestKey, submission: Submission) {
+        self.obstacle.take_if(|_| self.requests.is_empty());
+        self.bytes += submission.bytes();
+        self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
+        let (attempt, outcome) = ((0, 0), None);
+        let request = Request { key, submission, attempt, highest_epoch: 0, open_attempts: 0, due_ns: 0, outcome };
+        self.requests.push_back(request);
+    }
+
+    fn in_flight(&mut self) -> impl Iterator<Item = &mut Request> {
+        self.requests.iter_mut().take(IN_FLIGHT_MAX)
+    }
+
+    pub(super) fn has(&mut self, key: RequestKey) -> bool {
+        self.in_flight().any(|request| request.key == key)
+    }
+
+    /// It is on another shard now. Attempts from the old one may still arrive, after those from here.
+    pub(super) fn note_moved(&mut self) {
+        self.route = None;
+        for request in self.in_flight().filter(|request| request.open_attempts > 0) {
+            (request.attempt, request.highest_epoch) = ((0, 0), request.highest_epoch + 1);
+        }
+    }
+
+    pub(super) fn note_no_route(&mut self) {
+        self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
+    }
+
+    /// Like [`Submitter::next_attempt`](super::submitter::Submitter::next_attempt).
+    pub(super) fn next_attempt(
+        &mut self,
+        route: Route,
+        number: u64,
+        now_ns: u64,
+        timeout_ns: u64,
+    ) -> Option<(Attempt, Entries)> {
+        if self.route.replace(route) != Some(route) {
+            self.obstacle = None;
+            self.in_flight().for_each(|request| request.due_ns = 0);
+        }
+        let request = self.in_flight().find(|request| request.outcome.is_none() && request.due_ns <= now_ns)?;
+        (request.attempt, request.highest_epoch) = ((number, route.epoch), request.highest_epoch.max(route.epoch));
+        (request.open_attempts, request.due_ns) = (request.open_attempts + 1, now_ns + timeout_ns);
+        let (session, sequence) = request.key.header();
+        Some((Attempt { number, epoch: route.epoch, session, sequence }, request.submission.entries.clone()))
+    }
+
+    /// Returns whether the attempt is the last of one of these requests.
+    pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
+        let is_meant = |request: &mut Request| request.attempt.0 == attempt && request.outcome.is_none();
+        let Some(at) = self.in_flight().position(is_meant) else { return false };
+        let request = &mut self.requests[at];
+        let is_latest_epoch = std::mem::take(&mut request.attempt).1 == request.highest_epoch;
+        request.due_ns = now_ns + RETRY_NS;
+        match verdict {
+            Verdict::IdReused => self.remove(at).submission.fail(SubmitError::IdReused),
+            Verdict::IdOutdated => self.remove(at).submission.fail(SubmitError::IdOutdated),
+            Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.meaning() {
+                (error, None) => self.remove(at).submission.fail(error),
+                (error, Some(pause_ns)) => {
+                    (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));
+                    self.obstacle = Some(error);
+                }
+            },
+            Verdict::Rejected(_) | Verdict::NotLeader => request.open_attempts -= 1,
+            Verdict::Retry | Verdict::Committed(_) | Verdict::SessionExpired => {}
+        }
+        true
+    }
+
+    fn remove(&mut self, at: usize) -> Request {
+        let request = self.requests.remove(at).expect("the caller has found it");
+        self.bytes -= request.submission.bytes();
+        request
+    }
+
+    /// A replica has applied a request. `answers` is empty if the replica cannot give them.
+    pub(super) fn on_answers(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Answers) {
+        self.obstacle = None;
+        for request in self.in_flight().filter(|request| request.key == key) {
+            let count = request.submission.entries.len();
+            let (_, known) =
+                request.outcome.get_or_insert((Committed { slot, first_index, count: count as u32 }, None));
+            if known.is_none() && answers.len() == count {
+                *known = Some(answers.clone());
+            }
+        }
+    }
+
+    /// Answers the requests that have taken effect, once they are applied here. `recall` gives the answers that this node has.
+    pub(super) fn finish(
+        &mut self,
+        is_applied: impl Fn(Committed) -> bool,
+        recall: impl Fn(Committed) -> Option<Answers>,
+    ) {
+        let is_done =
+            |request: &mut Request| request.outcome.as_ref().is_some_and(|(committed, _)| is_applied(*committed));
+        loop {
+            let Some(at) = self.in_flight().position(is_done) else { return };
+            let Request { mut submission, outcome, .. } = self.remove(at);
+            let (committed, answers) = outcome.expect("it is done");
+            match answers.or_else(|| recall(committed)) {
+                Some(answers) => submission.reply.expect("it is answered once").succeed(committed, answers.into_iter()),
+                None => submission.fail(SubmitError::AnswerLost(Some(committed))),
+            }
+        }
+    }
+
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        if now_ns >= self.deadline_ns {
+            self.give_up(|submission| submission.deadline_ns <= now_ns);
+            self.deadline_ns = self.requests.iter().map(|of| of.submission.deadline_ns).min().unwrap_or(u64::MAX);
+        }
+    }
+
+    /// Answers the submissions that have `ended`, with what is known.
+    pub(super) fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
+        let obstacle = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
+        self.fail_where(|request| {
+            ended(&request.submission).then_some(match request.outcome {
+                Some((committed, _)) => SubmitError::AnswerLost(Some(committed)),
+                None if request.open_attempts > 0 => SubmitError::Unknown,
+                None => obstacle,
+            })
+        });
+    }
+
+    /// Refuses the requests of which no attempt can take effect.
+    pub(super) fn fail_unsent(&mut self, error: SubmitError) {
+        self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
+    }
+
+    fn fail_where(&mut self, error_of: impl Fn(&Request) -> Option<SubmitError>) {
+        self.requests.retain_mut(|request| {
+            let Some(error) = error_of(request) else { return true };
+            self.bytes -= request.submission.bytes();
+            request.submission.fail(error);
+            false
+        });
+    }
+}

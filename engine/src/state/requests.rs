@@ -1,0 +1,206 @@
+//! The last request of each client that has submitted with a [`RequestId`]: part of the apply state, so equal on every replica.
+//!
+//! A request is a batch of its own, whose header has a [`RequestKey`] in the place of session and sequence. It takes effect if its
+//! client is unknown or its sequence is higher than the client's last. Only a command in the log forgets clients.
+//!
+//! Encoded as words: the number of clients, then for each, by ascending slot, the two words of its key, the slot and the first
+//! index.
+
+use std::collections::BTreeMap;
+
+use synod_core::Slot;
+use synod_core::planted::{AnyBug, is_any};
+use synod_wal::record::body_crc;
+
+use crate::api::batch::Entries;
+use crate::api::limits::REQUEST_CLIENTS_MAX;
+use crate::api::submit::RequestId;
+
+/// The top two bits of a key's client. Sessions have lower numbers, and commands higher ones.
+const TAG: u64 = 0b10;
+const CLIENT_BITS: u32 = 62;
+
+/// A request id as the log has it, with a checksum of the entries as they were submitted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RequestKey {
+    client: u64,
+    sequence: u32,
+    checksum: u32,
+}
+
+impl RequestKey {
+    pub(crate) fn new(id: RequestId, entries: &Entries) -> Self {
+        // Clients that differ only in their low bits, such as counted ones, never share a number.
+        let high = mix(mix((id.client >> 64) as u64).wrapping_add(id.client as u64 >> CLIENT_BITS));
+        let client = TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
+        Self { client, sequence: id.sequence, checksum: entries.with_parts(body_crc) }
+    }
+
+    /// The key in a batch's header, if it has one.
+    pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
+        let key = Self { client, sequence: (sequence >> 32) as u32, checksum: sequence as u32 };
+        (client >> CLIENT_BITS == TAG).then_some(key)
+    }
+
+    /// The session and sequence of its batch.
+    pub(crate) fn header(self) -> (u64, u64) {
+        (self.client, u64::from(self.sequence) << 32 | u64::from(self.checksum))
+    }
+}
+
+/// The finalizer of SplitMix64. It is part of the format.
+fn mix(number: u64) -> u64 {
+    let number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+    number ^ number >> 31
+}
+
+/// What a group knows about a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Standing {
+    /// Its client is unknown.
+    First,
+    /// It follows its client's request at this index.
+    Follows(u64),
+    /// It has taken effect at this slot and index.
+    Repeated(Slot, u64),
+    /// Its id has taken effect with other entries.
+    Reused,
+    /// A later request of its client has taken effect.
+    Outdated,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Last {
+    key: RequestKey,
+    first_index: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Requests {
+    by_slot: BTreeMap<Slot, Last>,
+    slots: BTreeMap<u64, Slot>,
+}
+
+impl Requests {
+    /// The number of clients.
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Whether the batch in `slot` is a client's last request.
+    pub(crate) fn is_at(&self, slot: Slot) -> bool {
+        self.by_slot.contains_key(&slot)
+    }
+
+    /// The slot and index of the oldest request.
+    pub(crate) fn oldest(&self) -> Option<(Slot, u64)> {
+        self.by_slot.first_key_value().map(|(slot, last)| (*slot, last.first_index))
+    }
+
+    pub(crate) fn standing(&self, key: RequestKey) -> Standing {
+        let Some(slot) = self.slots.get(&key.client).filter(|_| !is_any(AnyBug::RequestIdsAreIgnored)) else {
+            return Standing::First;
+        };
+        let last = self.by_slot[slot];
+        match key.sequence.cmp(&last.key.sequence) {
+            std::cmp::Ordering::Greater => Standing::Follows(last.first_index),
+            std::cmp::Ordering::Equal if key == last.key => Standing::Repeated(*slot, last.first_index),
+            std::cmp::Ordering::Equal => Standing::Reused,
+            std::cmp::Ordering::Less => Standing::Outdated,
+        }
+    }
+
+    /// Records the request in `slot`, unless it takes no effect. A full table takes no further client: to displace another
+    /// would let that client's request take effect twice.
+    pub(crate) fn append(&mut self, key: RequestKey, slot: Slot, first_index: u64) -> Result<(), Standing> {
+        match self.standing(key) {
+            Standing::First if self.len() < REQUEST_CLIENTS_MAX => {}
+            Standing::Follows(_) => {}
+            standing => return Err(standing),
+        }
+        if let Some(previous) = self.slots.insert(key.client, slot) {
+            self.by_slot.remove(&previous);
+        }
+        self.by_slot.insert(slot, Last { key, first_index });
+        Ok(())
+    }
+
+    /// Forgets the clients whose last request is in this slot or before.
+    pub(crate) fn forget_through(&mut self, slot: Slot) {
+        while let Some(oldest) = self.by_slot.first_entry().filter(|oldest| *oldest.key() <= slot) {
+            self.slots.remove(&oldest.remove().key.client);
+        }
+    }
+
+    pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> {
+        let words = |(slot, last): (&Slot, &Last)| {
+            let (client, sequence) = last.key.header();
+            [client, sequence, slot.0, last.first_index]
+        };
+        [self.len() as u64].into_iter().chain(self.by_slot.iter().flat_map(words))
+    }
+
+    /// Reads back [`Requests::numbers`]; `None` if they cannot belong to a state at `slot` with this next index.
+    pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
+        let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
+        let (mut requests, mut before) = (Self::default(), (0, 0));
+        for _ in 0..count {
+            let key = RequestKey::of(numbers.next()?, numbers.next()?)?;
+            let at = numbers.next().filter(|at| *at > before.0 && *at <= slot.0)?;
+            let first_index = numbers.next().filter(|index| *index > before.1 && *index < next_index)?;
+            if requests.slots.insert(key.client, Slot(at)).is_some() {
+                return None;
+            }
+            requests.by_slot.insert(Slot(at), Last { key, first_index });
+            before = (at, first_index);
+        }
+        Some(requests)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(client: u128, sequence: u32, entry: &[u8]) -> RequestKey {
+        RequestKey::new(RequestId { client, sequence }, &Entries::one(entry).unwrap())
+    }
+
+    #[test]
+    fn only_a_higher_sequence_takes_effect() {
+        let mut requests = Requests::default();
+        assert_eq!(requests.append(key(1, 5, b"a"), Slot(2), 1), Ok(()));
+        assert_eq!(requests.append(key(1, 5, b"a"), Slot(3), 2), Err(Standing::Repeated(Slot(2), 1)));
+        assert_eq!(requests.append(key(1, 5, b"b"), Slot(4), 2), Err(Standing::Reused));
+        assert_eq!(requests.append(key(1, 4, b"a"), Slot(5), 2), Err(Standing::Outdated));
+        assert_eq!(requests.append(key(2, 0, b"a"), Slot(6), 2), Ok(()));
+        assert_eq!(requests.append(key(1, 9, b"a"), Slot(7), 3), Ok(()));
+        requests.forget_through(Slot(6));
+        assert_eq!((requests.len(), requests.standing(key(2, 0, b"a"))), (1, Standing::First));
+    }
+
+    #[test]
+    fn a_full_table_forgets_nobody_and_serves_the_clients_that_it_has() {
+        let (mut requests, full) = (Requests::default(), REQUEST_CLIENTS_MAX as u64);
+        (1..=full).for_each(|at| requests.append(key(at.into(), 0, b""), Slot(at), at).unwrap());
+        assert_eq!(requests.append(key(0, 0, b""), Slot(full + 1), full + 1), Err(Standing::First));
+        assert_eq!(requests.append(key(1, 1, b""), Slot(full + 2), full + 1), Ok(()));
+        assert_eq!(Requests::take(Slot(full + 2), full + 2, &mut requests.clone().numbers()), Some(requests));
+    }
+
+    #[test]
+    fn keys_and_tables_keep_their_bytes() {
+        let mut requests = Requests::default();
+        requests.append(key(7, 1, b"x"), Slot(3), 2).unwrap();
+        requests.append(key(u128::MAX, 0, b""), Slot(4), 3).unwrap();
+        let golden = [0u64; 9];
+        assert_eq!(Vec::from_iter(requests.numbers()), golden);
+        assert_eq!(Requests::take(Slot(4), 4, &mut golden.into_iter()), Some(requests));
+        for (at, wrong) in [(0, 3), (1, 7), (5, golden[1]), (7, 3), (7, 5), (8, 2), (8, 4)] {
+            let mut numbers = golden;
+            numbers[at] = wrong;
+            assert_eq!(Requests::take(Slot(4), 4, &mut numbers.into_iter()), None, "word {at}");
+        }
+    }
+}
