@@ -74,6 +74,10 @@ impl StateMachine for Keys {
         true
     }
 
+    fn checkpoints_on_demand(&self) -> bool {
+        true
+    }
+
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>> {
         Ok(Box::new(Snapshot(self.0.begin_read()?)))
     }

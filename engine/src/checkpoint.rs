@@ -2,21 +2,27 @@
 //! there.
 //!
 //! `format` defines a checkpoint's bytes, and `packs` puts small ones into one file. `files` is the directory, and `contents`
-//! says what is where in it. `store` carries out what shards ask for. The store blocks: in production it runs on a helper
+//! says what is where in it; `sets` stores those that are a set of files. `store` carries out what shards ask for. The store blocks: in production it runs on a helper
 //! thread, and in a simulation when the simulator says so.
 
 pub(crate) mod contents;
 pub(crate) mod files;
 pub(crate) mod format;
 pub(crate) mod hand_over;
+mod layout;
+mod manifest;
 pub(crate) mod packs;
+mod reading;
+pub(crate) mod sets;
 pub(crate) mod store;
+pub(crate) mod writing;
 
 use synod_core::Slot;
 
 use self::format::FormatError;
 use self::hand_over::Exported;
-use crate::api::machine::{Checkpoint, StateMachine};
+use self::writing::{WriteRequest, Written};
+use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;
 
 /// How many small checkpoints a shard has written at a time: the store makes them durable together.
@@ -33,6 +39,8 @@ pub(crate) struct Kept {
     pub(crate) bytes: u64,
     /// Identifies the file's content: two files with the same id, length and slot are equal.
     pub(crate) id: u64,
+    /// Earlier releases cannot read the file. An offer does not tell.
+    pub(crate) is_extended: bool,
 }
 
 impl Kept {
@@ -58,7 +66,11 @@ pub(crate) struct Part {
 /// What a shard asks of its store. Every operation except `Remove` is answered.
 pub(crate) enum StoreOp {
     /// Write a checkpoint and make it durable.
-    Write { group: u32, uid: u128, state: ApplyState, view: Box<dyn Checkpoint> },
+    Write(WriteRequest),
+    /// The second half of a write whose first was [detached](store::Store::detach).
+    Name(Written),
+    /// Pass on the result of a detached operation.
+    Answer(StoreDone),
     /// Read bytes of a checkpoint's file for a peer.
     Read { request: u64, uid: u128, slot: u64, offset: u64, bytes: u32 },
     /// Start receiving a checkpoint, or continue.
@@ -143,7 +155,8 @@ impl StoreOp {
     #[cfg(feature = "simulation")]
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Self::Write { .. } => "write",
+            Self::Write(_) | Self::Name(_) => "write",
+            Self::Answer(_) => "answer",
             Self::Read { .. } => "read",
             Self::Begin { .. } => "begin",
             Self::Append { .. } => "append",

@@ -594,7 +594,7 @@ impl Client {
                     Err(ReplyV1::Trimmed { first_index }) => return Err(ClientError::Trimmed { group, first_index }),
                     Err(reply) => return Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
                 };
-                let entries = Entries { ends: vec![bytes.len() as u32], bytes };
+                let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
                 Ok(CommittedEntries { first_index: index, entries, next_index, parts: 0 })
             }
             ReplyV1::Entries { first_index, next_index, ends, bytes } => {

@@ -369,7 +369,7 @@ pub fn checkpoint_specimens() -> Vec<Vec<u8>> {
         .map(|bytes| {
             let origin = Ballot { round: 1, member: MemberId(1) };
             state.apply(state.slot.next(), &Value { origin, body: Body::EpochStart });
-            encode_checkpoint(&Head { cluster: CLUSTER, uid: UID, state: state.clone() }, &vec![7; bytes])
+            encode_checkpoint(&Head::new(CLUSTER, UID, state.clone()), &vec![7; bytes])
         })
         .into()
 }

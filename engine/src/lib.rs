@@ -71,6 +71,7 @@ pub mod tls {
 
 pub use crate::api::reads::{CommittedEntries, ReadError};
 pub use api::batch::{Batch, Entries};
+pub use api::checkpoint_files::{CheckpointFiles, ReceivedFiles};
 pub use api::formats::{Format, Formats};
 pub use api::groups::{GroupError, GroupOutcome, MadeGroup, directory_group};
 pub use api::keep::Keep;

@@ -191,5 +191,7 @@ synod_core::marks!(
         SubmissionWatched,
         /// A leader finds that a request id has taken effect.
         RequestRepeated,
+        /// A peer needs a checkpoint of a machine that takes them on demand.
+        CheckpointDemanded,
     }
 );

@@ -14,6 +14,7 @@ mod growth;
 mod idle;
 mod lane;
 mod load;
+mod on_demand;
 mod request_ids;
 mod slow_disks;
 mod space;
@@ -51,6 +52,7 @@ pub fn all() -> impl Iterator<Item = &'static Schedule> {
         .chain([epochs::SCHEDULES, lane::SCHEDULES, load::SCHEDULES, transfers::SCHEDULES, voters::SCHEDULES])
         .chain([
             embedding::SCHEDULES,
+            on_demand::SCHEDULES,
             request_ids::SCHEDULES,
             slow_disks::SCHEDULES,
             space::SCHEDULES,

@@ -250,6 +250,10 @@ bugs! {
     ForwardedEntriesRepeat,
     /// A request whose id has taken effect is taken for new.
     RequestIdsAreIgnored,
+    /// A machine that is ahead of its log takes no checkpoint on demand.
+    CheckpointsWaitForTheLog,
+    /// A checkpoint on demand is deleted although the machine has not made its effects durable.
+    CheckpointsGoBeforeTheMachineSyncs,
 }
 
 #[cfg(feature = "planted")]

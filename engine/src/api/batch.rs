@@ -3,12 +3,15 @@
 //! `[count u32][end u32 x count][bytes]`, little-endian; an end is relative to the first byte of the entries. An entry
 //! therefore costs 4 bytes, and the entries of an open batch are only ever copied as a single run.
 
+use smallvec::SmallVec;
+
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
 
 /// Entries on their way into a batch: their ends and their bytes.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
-    pub(crate) ends: Vec<u32>,
+    /// Those of a few entries take no allocation.
+    pub(crate) ends: SmallVec<[u32; 4]>,
     pub(crate) bytes: Vec<u8>,
 }
 
@@ -49,7 +52,7 @@ impl Entries {
     /// Entries whose ends and bytes came from elsewhere; `None` if they do not match.
     pub(crate) fn from_parts(ends: Vec<u32>, bytes: Vec<u8>) -> Option<Self> {
         let ordered = ends.is_sorted() && ends.last().map_or(0, |end| *end as usize) == bytes.len();
-        ordered.then_some(Self { ends, bytes })
+        ordered.then_some(Self { ends: ends.into(), bytes })
     }
 
     /// How many entries.

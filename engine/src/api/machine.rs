@@ -1,10 +1,12 @@
 //! The interface that users implement: what applies the log.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::api::answers::Answers;
 use crate::api::batch::Batch;
+use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::formats::{Format, Formats};
 use crate::api::outcome::GroupId;
 
@@ -63,8 +65,8 @@ impl<'a> CommittedBatch<'a> {
 /// time for each group, and may block; the shard calls the other methods in between.
 ///
 /// A machine in memory returns 0 as its durable index and takes checkpoints. A machine on disk stores the index of the last
-/// applied entry in the same transaction as its data, and takes checkpoints for replicas that lag so far that the log no longer
-/// has what they need.
+/// applied entry in the same transaction as its data, and takes checkpoints [on demand](StateMachine::checkpoints_on_demand), for
+/// replicas that lag so far that the log no longer has what they need.
 pub trait StateMachine: std::any::Any + Send {
     /// The last index whose effect this machine holds durably: the entries after it are handed over again after a restart,
     /// and the log up to it may be trimmed. A machine in memory returns 0. The index may be past the end of the log, when a
@@ -116,6 +118,13 @@ pub trait StateMachine: std::any::Any + Send {
         false
     }
 
+    /// Whether a machine that takes checkpoints is asked for one only when a replica needs entries that the log no longer has.
+    /// For a machine on disk, which is durable by itself: the log is trimmed up to [`StateMachine::durable_index`], and a
+    /// checkpoint is deleted about 10 s after its last use. Asked once, when the group is created or recovered.
+    fn checkpoints_on_demand(&self) -> bool {
+        false
+    }
+
     /// Returns a frozen view of the whole state, which another thread writes while this machine goes on. It must be cheap to
     /// take.
     ///
@@ -134,6 +143,16 @@ pub trait StateMachine: std::any::Any + Send {
     fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let _ = input;
         Err(format!("this state machine takes no checkpoints, so not that of index {index} either").into())
+    }
+
+    /// Like [`StateMachine::restore`], for a checkpoint that was taken as [`CheckpointFiles`](crate::CheckpointFiles).
+    ///
+    /// # Errors
+    /// An error stops the node.
+    fn restore_files(&mut self, index: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
+        let _ = files;
+        Err(format!("the checkpoint of index {index} is a set of files, and this state machine has no `restore_files`")
+            .into())
     }
 
     /// The entries after the last one applied, up to `index`, were for other machines of the group: see
@@ -177,6 +196,12 @@ pub trait Checkpoint: Send {
     /// # Errors
     /// Those of `out`, or why there is nothing to write.
     fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()>;
+
+    /// The directory whose files are the state, in place of [`Checkpoint::write`]: see
+    /// [`CheckpointFiles`](crate::CheckpointFiles).
+    fn directory(&self) -> Option<&Path> {
+        None
+    }
 }
 
 /// A state that is already serialized.

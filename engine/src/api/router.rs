@@ -190,6 +190,10 @@ impl StateMachine for Router {
         self.machines.values().all(|routed| routed.machine.takes_checkpoints())
     }
 
+    fn checkpoints_on_demand(&self) -> bool {
+        self.machines.values().all(|routed| routed.machine.checkpoints_on_demand())
+    }
+
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
         let mut sections = Vec::new();
         for (number, routed) in &mut self.machines {

@@ -9,7 +9,8 @@
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use synod_wal::disk::{PIECE_BYTES, write_smoothly};
 
@@ -41,6 +42,14 @@ pub trait Files: Send {
     fn sync_names(&mut self) -> io::Result<()>;
     /// Another handle on the same directory.
     fn again(&self) -> Box<dyn Files>;
+    /// Gives the file at `path` a new name here. Returns false if the two places cannot share a file.
+    fn link_in(&mut self, _path: &Path, _name: &str) -> io::Result<bool> {
+        Ok(false)
+    }
+    /// The same in the other direction.
+    fn link_out(&mut self, _name: &str, _path: &Path) -> io::Result<bool> {
+        Ok(false)
+    }
 }
 
 /// The suffix of files that are useless after a crash. Each is created and completed by the same process.
@@ -56,8 +65,8 @@ pub(crate) struct SystemFiles {
     path: PathBuf,
     /// The temporary files being written.
     writing: Vec<Writing>,
-    /// Whether there is a spare.
-    spare: bool,
+    /// Whether there is a spare. All handles on the directory share it.
+    spare: Arc<Mutex<bool>>,
 }
 
 /// A temporary file. Until it is synced, it may have bytes of an older file after those that were written.
@@ -106,14 +115,19 @@ impl SystemFiles {
 
     /// The same, for reading only: nothing is created.
     pub(crate) fn look(path: PathBuf) -> Self {
-        Self { path, writing: Vec::new(), spare: false }
+        Self { path, writing: Vec::new(), spare: Arc::default() }
     }
 
     /// Opens a temporary file, reusing the spare if there is one.
     fn begin(&mut self, name: &str) -> io::Result<()> {
         let path = self.path.join(name);
-        let file = if std::mem::take(&mut self.spare) {
+        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reused = std::mem::take(&mut *spare);
+        if is_reused {
             fs::rename(self.path.join(SPARE), &path)?;
+        }
+        drop(spare);
+        let file = if is_reused {
             self.sync_names()?;
             OpenOptions::new().write(true).open(path)?
         } else {
@@ -178,11 +192,13 @@ impl Files for SystemFiles {
         let path = self.path.join(name);
         // An unfinished file is deleted, because it takes up space, perhaps on a full disk.
         let was_finished = name.ends_with(".checkpoint") || name.ends_with(".pack");
-        if was_finished && !self.spare && fs::metadata(&path)?.len() >= SPARE_BYTES_MIN {
+        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        if was_finished && !*spare && fs::metadata(&path)?.len() >= SPARE_BYTES_MIN {
             fs::rename(path, self.path.join(SPARE))?;
-            self.spare = true;
+            *spare = true;
             return Ok(());
         }
+        drop(spare);
         fs::remove_file(path)
     }
 
@@ -191,7 +207,25 @@ impl Files for SystemFiles {
     }
 
     fn again(&self) -> Box<dyn Files> {
-        Box::new(Self::look(self.path.clone()))
+        Box::new(Self { spare: Arc::clone(&self.spare), ..Self::look(self.path.clone()) })
+    }
+
+    fn link_in(&mut self, path: &Path, name: &str) -> io::Result<bool> {
+        link(path, &self.path.join(name))
+    }
+
+    fn link_out(&mut self, name: &str, path: &Path) -> io::Result<bool> {
+        link(&self.path.join(name), path)
+    }
+}
+
+fn link(from: &Path, to: &Path) -> io::Result<bool> {
+    use io::ErrorKind::{CrossesDevices, PermissionDenied, TooManyLinks, Unsupported};
+    match fs::hard_link(from, to) {
+        Err(error) if matches!(error.kind(), CrossesDevices | PermissionDenied | TooManyLinks | Unsupported) => {
+            Ok(false)
+        }
+        linked => linked.map(|()| true),
     }
 }
 

@@ -7,21 +7,29 @@
 use std::io::{self, Read, Write};
 
 use crc32c::{crc32c, crc32c_append};
+use serde::{Deserialize, Serialize};
 use synod_core::planted::{Bug, is};
 
+use super::manifest::Manifest;
 use crate::state::apply::ApplyState;
+use crate::state::compact;
+use crate::state::sessions::NUMBER_MAX;
 
 const MAGIC: [u8; 8] = *b"SYNODCKP";
 /// The version of the layout.
 pub(crate) const VERSION: u32 = 5;
+/// The version of a file whose head has an [`Extension`].
+pub(crate) const EXTENDED_VERSION: u32 = 6;
 const HEADER_BYTES: usize = 96;
 /// The size of a chunk's header.
-const CHUNK_HEADER_BYTES: usize = 8;
+pub(super) const CHUNK_HEADER_BYTES: usize = 8;
 /// The data in one chunk; the last one may have less.
 pub(crate) const CHUNK_BYTES: usize = 64 << 10;
 const END_BYTES: usize = 32;
 /// The longest apply state: a thousand sessions and fifteen voters are far less.
 const STATE_BYTES_MAX: usize = 1 << 20;
+/// The longest extension: the names of about a hundred thousand files.
+pub(super) const EXTENSION_BYTES_MAX: usize = 4 << 20;
 
 /// The head of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -29,6 +37,25 @@ pub(crate) struct Head {
     pub(crate) cluster: u128,
     pub(crate) uid: u128,
     pub(crate) state: ApplyState,
+    pub(crate) extension: Extension,
+}
+
+/// What only some checkpoints have. The others stay readable for earlier releases.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Extension {
+    /// The entries after the apply state whose effects the machine held too.
+    pub(crate) ahead: u64,
+    /// The data is these files, one after the other.
+    pub(crate) files: Option<Manifest>,
+}
+
+/// How many bytes a head with an extension has, by its first bytes. `Ok(None)`: the file has no extension. `Err`: too few
+/// bytes to tell.
+pub(super) fn extended_head_bytes(bytes: &[u8]) -> Result<Option<usize>, ()> {
+    let header = bytes.get(..HEADER_BYTES).ok_or(())?;
+    let (state, extension) = (u32_at(header, 64) as usize, u32_at(header, 68) as usize);
+    let is_extended = u32_at(header, 8) == EXTENDED_VERSION && state <= STATE_BYTES_MAX;
+    Ok((is_extended && extension <= EXTENSION_BYTES_MAX).then_some(HEADER_BYTES + state + extension))
 }
 
 /// Why bytes are not a checkpoint that can be used here.
@@ -40,7 +67,9 @@ pub(crate) enum FormatError {
     Lost(io::Error),
     #[error("it is no checkpoint")]
     Magic,
-    #[error("it has version {0}, and this release reads version {VERSION}: run the release that wrote it")]
+    #[error(
+        "it has version {0}, and this release reads versions {VERSION} and {EXTENDED_VERSION}: run the release that wrote it"
+    )]
     Version(u32),
     #[error("its header is damaged")]
     Header,
@@ -82,13 +111,30 @@ fn u128_at(bytes: &[u8], at: usize) -> u128 {
 }
 
 impl Head {
+    /// A head without an extension.
+    pub(crate) fn new(cluster: u128, uid: u128, state: ApplyState) -> Self {
+        Self { cluster, uid, state, extension: Extension::default() }
+    }
+
+    pub(crate) fn is_extended(&self) -> bool {
+        self.extension != Extension::default()
+    }
+
+    /// The last index whose effects the machine's state has.
+    pub(crate) fn machine_index(&self) -> u64 {
+        self.state.next_index - 1 + self.extension.ahead
+    }
+
     /// The bytes before the first chunk.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; HEADER_BYTES];
         self.state.encode(&mut out);
         let state_bytes = (out.len() - HEADER_BYTES) as u32;
+        let extension = if self.is_extended() { compact::encode(&self.extension) } else { Vec::new() };
+        out.extend_from_slice(&extension);
         out[..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        out[8..12].copy_from_slice(&if self.is_extended() { EXTENDED_VERSION } else { VERSION }.to_le_bytes());
+        out[68..72].copy_from_slice(&(extension.len() as u32).to_le_bytes());
         out[16..32].copy_from_slice(&self.cluster.to_le_bytes());
         out[32..48].copy_from_slice(&self.uid.to_le_bytes());
         out[48..56].copy_from_slice(&self.state.slot.0.to_le_bytes());
@@ -99,22 +145,24 @@ impl Head {
         out
     }
 
-    fn decode(input: &mut dyn Read) -> Result<(Self, u32), FormatError> {
+    pub(super) fn decode(input: &mut dyn Read) -> Result<(Self, u32), FormatError> {
         let mut bytes = vec![0; HEADER_BYTES];
         fill(input, &mut bytes)?.then_some(()).ok_or(FormatError::Magic)?;
         if bytes[..8] != MAGIC {
             return Err(FormatError::Magic);
         }
         let version = u32_at(&bytes, 8);
-        if version != VERSION {
+        if version != VERSION && version != EXTENDED_VERSION {
             return Err(FormatError::Version(version));
         }
         let state_bytes = u32_at(&bytes, 64) as usize;
-        if state_bytes > STATE_BYTES_MAX || !state_bytes.is_multiple_of(8) {
+        let extension_bytes = if version == VERSION { 0 } else { u32_at(&bytes, 68) as usize };
+        if state_bytes > STATE_BYTES_MAX || !state_bytes.is_multiple_of(8) || extension_bytes > EXTENSION_BYTES_MAX {
             return Err(FormatError::Header);
         }
         // Read only what is there, so that a large number alone does not allocate memory.
-        if (&mut *input).take(state_bytes as u64).read_to_end(&mut bytes)? < state_bytes {
+        let rest = state_bytes + extension_bytes;
+        if (&mut *input).take(rest as u64).read_to_end(&mut bytes)? < rest {
             return Err(FormatError::Header);
         }
         let crc = u32_at(&bytes, 12);
@@ -122,12 +170,20 @@ impl Head {
         if crc32c(&bytes) != crc {
             return Err(FormatError::Header);
         }
-        let mut numbers = bytes[HEADER_BYTES..].chunks_exact(8).map(|n| u64_at(n, 0));
+        let (state, extension) = bytes[HEADER_BYTES..].split_at(state_bytes);
+        let is_valid = |of: &Extension| {
+            *of != Extension::default() && of.ahead <= NUMBER_MAX && of.files.as_ref().is_none_or(Manifest::is_valid)
+        };
+        let extension = match version {
+            VERSION => Extension::default(),
+            _ => compact::decode(extension).filter(is_valid).ok_or(FormatError::Header)?,
+        };
+        let mut numbers = state.chunks_exact(8).map(|n| u64_at(n, 0));
         let state = ApplyState::decode(&mut numbers).filter(|_| numbers.next().is_none()).ok_or(FormatError::Header)?;
         if (state.slot.0, state.next_index - 1) != (u64_at(&bytes, 48), u64_at(&bytes, 56)) {
             return Err(FormatError::Header);
         }
-        Ok((Self { cluster: u128_at(&bytes, 16), uid: u128_at(&bytes, 32), state }, crc))
+        Ok((Self { cluster: u128_at(&bytes, 16), uid: u128_at(&bytes, 32), state, extension }, crc))
     }
 }
 
@@ -296,6 +352,9 @@ impl<R: Read> Decoder<R> {
             if fill(&mut self.input, &mut [0])? {
                 return Err(FormatError::Behind);
             }
+            if self.head.extension.files.as_ref().is_some_and(|files| files.bytes() != self.totals.bytes) {
+                return Err(FormatError::End);
+            }
             self.intact += END_BYTES as u64;
             self.ended = true;
             return Ok(());
@@ -350,7 +409,7 @@ mod tests {
     use super::*;
 
     fn file(uid: u128, data: &[u8]) -> (Vec<u8>, u64) {
-        let head = Head { cluster: 3, uid, state: ApplyState::default() };
+        let head = Head::new(3, uid, ApplyState::default());
         let mut bytes = Vec::new();
         let mut out = |piece: &[u8]| {
             bytes.extend_from_slice(piece);

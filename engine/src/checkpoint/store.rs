@@ -6,9 +6,9 @@
 
 use std::collections::HashMap;
 use std::io::{self, Read};
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
@@ -16,42 +16,31 @@ use synod_wal::recover::is_lost;
 
 use super::contents::{Contents, Place, whole_name};
 use super::files::{Files, TEMPORARY};
-use super::format::{Decoder, Encoder, FormatError, Head};
+use super::format::{Decoder, FormatError};
 use super::packs::{self, Member, pack_name};
-use super::{Kept, Part, SMALL_BYTES, StoreDone, StoreOp};
-use crate::api::machine::{Checkpoint, StateMachine};
-use crate::state::apply::ApplyState;
+use super::reading::{self, Reading};
+use super::sets::Sets;
+use super::writing::{Unnamed, Writer, Written};
+use super::{Kept, Part, StoreDone, StoreOp};
+use crate::api::machine::StateMachine;
 
 /// The checkpoints of one shard.
 pub(crate) struct Store {
-    files: Box<dyn Files>,
+    files: Sets,
     contents: Contents,
-    cluster: u128,
-    /// The longest checkpoint that is packed with others.
-    packed_bytes_max: usize,
+    writer: Writer,
     /// Checkpoints that were checked for a peer which has not read them to the end yet, by group and slot, with their sizes.
     checked: HashMap<(u128, u64), u64>,
-    /// The node is stopping: long operations are abandoned.
-    stopping: Arc<AtomicBool>,
 }
 
-/// Where a checkpoint is that was written but is not durable yet.
-enum Unnamed {
-    /// Under a temporary name.
-    Alone(String),
-    /// In memory.
-    Small(Vec<u8>),
-}
+/// The suffix of a checkpoint that is being received.
+pub(super) const PART: &str = ".part";
 
-/// A group's checkpoint that is being written, or why that failed.
-struct Written {
-    group: u32,
-    uid: u128,
-    result: io::Result<(Kept, Unnamed)>,
-}
+/// Work that may take long, and needs no store. Its result goes back to the store.
+pub(crate) type LongWork = Box<dyn FnOnce() -> StoreOp + Send>;
 
 fn part_name(part: &Part) -> String {
-    format!("{:032x}-{:016x}-{:016x}.part", part.uid, part.slot, part.id)
+    format!("{:032x}-{:016x}-{:016x}{PART}", part.uid, part.slot, part.id)
 }
 
 /// A pack that has been written.
@@ -61,44 +50,10 @@ struct NewPack {
     members: Vec<Member>,
 }
 
-/// Reads a checkpoint from beginning to end.
-pub(crate) struct Reading<'a> {
-    files: &'a mut dyn Files,
-    name: String,
-    offset: u64,
-    /// Where it ends; a checkpoint in its own file ends with the file.
-    end: u64,
-    piece: Vec<u8>,
-    taken: usize,
-}
-
-const PIECE_BYTES: usize = 256 << 10;
-
-impl<'a> Reading<'a> {
-    fn new(files: &'a mut dyn Files, (name, range): (String, Range<u64>)) -> Self {
-        Self { files, name, offset: range.start, end: range.end, piece: Vec::new(), taken: 0 }
-    }
-}
-
-impl Read for Reading<'_> {
-    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.taken == self.piece.len() {
-            let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
-            self.piece = self.files.read(&self.name, self.offset, PIECE_BYTES.min(left))?;
-            self.offset += self.piece.len() as u64;
-            self.taken = 0;
-        }
-        let bytes = out.len().min(self.piece.len() - self.taken);
-        out[..bytes].copy_from_slice(&self.piece[self.taken..self.taken + bytes]);
-        self.taken += bytes;
-        Ok(bytes)
-    }
-}
-
 /// Reads a checkpoint to its end.
 fn kept_of<R: Read>(mut decoder: Decoder<R>) -> Result<Kept, FormatError> {
     let (bytes, id) = decoder.check_rest()?;
-    Ok(Kept { state: decoder.head.state, bytes, id })
+    Ok(Kept { is_extended: decoder.head.is_extended(), state: decoder.head.state, bytes, id })
 }
 
 impl Store {
@@ -106,8 +61,11 @@ impl Store {
     ///
     /// # Errors
     /// When the directory cannot be read or written.
-    pub(crate) fn open(mut files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
-        for name in files.list()? {
+    pub(crate) fn open(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
+        let mut files = Sets::new(files);
+        let names = files.list()?;
+        files.remove_orphans(&names)?;
+        for name in names {
             if name.ends_with(TEMPORARY) {
                 files.remove(&name)?;
             }
@@ -115,29 +73,26 @@ impl Store {
         // A process that was killed may have named a checkpoint without syncing the name. The log will be trimmed up to it, and
         // older checkpoints deleted.
         files.sync_names()?;
-        Self::look(files, cluster)
+        Self::of(files, cluster)
     }
 
     /// The same, for reading only.
     ///
     /// # Errors
     /// When the directory cannot be read.
-    pub(crate) fn look(mut files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
-        let contents = Contents::find(&mut *files)?;
-        Ok(Self {
-            files,
-            contents,
-            cluster,
-            packed_bytes_max: SMALL_BYTES as usize,
-            checked: HashMap::new(),
-            stopping: Arc::default(),
-        })
+    pub(crate) fn look(files: Box<dyn Files>, cluster: u128) -> io::Result<Self> {
+        Self::of(Sets::new(files), cluster)
+    }
+
+    fn of(mut files: Sets, cluster: u128) -> io::Result<Self> {
+        let contents = Contents::find(&mut files)?;
+        Ok(Self { files, contents, writer: Writer::new(cluster), checked: HashMap::new() })
     }
 
     /// Packs only checkpoints of at most this many bytes.
     #[cfg(feature = "simulation")]
     pub(crate) fn pack_up_to(mut self, bytes: usize) -> Self {
-        self.packed_bytes_max = bytes;
+        self.writer.packed_bytes_max = bytes;
         self
     }
 
@@ -148,21 +103,21 @@ impl Store {
     pub(crate) fn remove_all_of(&mut self, is_over: impl Fn(u128) -> bool) -> io::Result<()> {
         for uid in self.contents.groups().into_iter().filter(|uid| is_over(*uid)) {
             for slot in self.contents.slots(uid) {
-                self.contents.remove(&mut *self.files, uid, slot)?;
+                self.contents.remove(&mut self.files, uid, slot)?;
             }
         }
-        for name in self.files.list()?.into_iter().filter(|name| name.ends_with(".part")) {
+        for name in self.files.list()?.into_iter().filter(|name| name.ends_with(PART)) {
             let uid = name.get(..32).and_then(|uid| u128::from_str_radix(uid, 16).ok());
             if uid.is_some_and(&is_over) {
                 self.files.remove(&name)?;
             }
         }
-        self.contents.clean(&mut *self.files)
+        self.contents.clean(&mut self.files)
     }
 
     /// A flag to set when the node stops.
     pub(crate) fn stopping(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.stopping)
+        Arc::clone(&self.writer.stopping)
     }
 
     /// The slots of all checkpoints of a group, the newest first, intact or not.
@@ -171,7 +126,7 @@ impl Store {
     }
 
     pub(super) fn files(&self) -> &dyn Files {
-        &*self.files
+        &self.files
     }
 
     /// The file that a checkpoint is in, and its range there.
@@ -188,7 +143,7 @@ impl Store {
     /// Why it cannot be used.
     pub(crate) fn decoder(&mut self, uid: u128, slot: u64) -> Result<Decoder<Reading<'_>>, FormatError> {
         let place = self.place(uid, slot);
-        Decoder::open(Reading::new(&mut *self.files, place), self.cluster, uid)
+        Decoder::open(Reading::new(&mut self.files, place), self.writer.cluster, uid)
     }
 
     /// Reads a whole checkpoint.
@@ -213,7 +168,7 @@ impl Store {
 
     /// Whether the disk takes a new file. A read would prove nothing: it may be answered from memory.
     fn disk_works(&mut self) -> bool {
-        let (files, name) = (&mut *self.files, format!("probe{TEMPORARY}"));
+        let (files, name) = (&mut self.files, format!("probe{TEMPORARY}"));
         let synced = files.create(&name).and_then(|()| files.append(&name, &[1])).and_then(|()| files.sync(&name));
         let _ = files.remove(&name);
         synced.is_ok()
@@ -241,7 +196,7 @@ impl Store {
                     }
                 }
             }
-            self.contents.remove(&mut *self.files, uid, slot)?;
+            self.contents.remove(&mut self.files, uid, slot)?;
         }
         Ok(newest)
     }
@@ -251,10 +206,27 @@ impl Store {
     /// # Errors
     /// Why that is not possible.
     pub(crate) fn restore(&mut self, uid: u128, slot: u64, machine: &mut dyn StateMachine) -> Result<u64, String> {
-        let mut decoder = self.decoder(uid, slot).map_err(|error| error.to_string())?;
-        let index = decoder.head.state.next_index - 1;
-        machine.restore(index, &mut decoder).map_err(|error| error.to_string())?;
-        Ok(index)
+        let place = self.place(uid, slot);
+        reading::restore(&mut self.files, place, (self.writer.cluster, uid), machine)
+    }
+
+    /// Separates the long part of an operation, for another thread; returns the operation if it has none. A state machine's code
+    /// may take any time, and a restore from a pack is short.
+    pub(crate) fn detach(&self, op: StoreOp) -> ControlFlow<LongWork, StoreOp> {
+        match op {
+            StoreOp::Write(request) => {
+                let (writer, mut files) = (self.writer.clone(), self.files.plain());
+                ControlFlow::Break(Box::new(move || StoreOp::Name(writer.write(&mut *files, request))))
+            }
+            StoreOp::Restore { group, uid, slot, mut machine } if self.contents.place(uid, slot) == Place::Alone => {
+                let (mut files, place, cluster) = (self.files.share(), self.place(uid, slot), self.writer.cluster);
+                ControlFlow::Break(Box::new(move || {
+                    let result = reading::restore(&mut files, place, (cluster, uid), &mut *machine);
+                    StoreOp::Answer(StoreDone::Restored { group, machine, result })
+                }))
+            }
+            op => ControlFlow::Continue(op),
+        }
     }
 
     /// Carries out operations in order, and calls `done` with each answer. Consecutive checkpoints are made durable together,
@@ -263,9 +235,8 @@ impl Store {
         let mut writes = Vec::new();
         for op in ops {
             match op {
-                StoreOp::Write { group, uid, state, view } => {
-                    writes.push(Written { group, uid, result: self.write(uid, state, view) });
-                }
+                StoreOp::Write(request) => writes.push(self.writer.write(&mut *self.files.plain(), request)),
+                StoreOp::Name(written) => writes.push(written),
                 // A checkpoint is removed only after it was durably replaced, so it is not one of those being written.
                 StoreOp::Remove { uid, slot } => self.remove(uid, slot),
                 op => {
@@ -280,7 +251,10 @@ impl Store {
     fn answer(&mut self, op: StoreOp) -> StoreDone {
         let text = |error: io::Error| error.to_string();
         match op {
-            StoreOp::Write { .. } | StoreOp::Remove { .. } => unreachable!("they are carried out on their own"),
+            StoreOp::Write(_) | StoreOp::Name(_) | StoreOp::Remove { .. } => {
+                unreachable!("they are carried out on their own")
+            }
+            StoreOp::Answer(done) => done,
             StoreOp::Read { request, uid, slot, offset, bytes } => {
                 let result = self.judge(|store| store.read(uid, slot, offset, bytes as usize));
                 StoreDone::Read { request, result }
@@ -313,7 +287,7 @@ impl Store {
 
     fn remove(&mut self, uid: u128, slot: u64) {
         self.checked.remove(&(uid, slot));
-        if let Err(error) = self.contents.remove(&mut *self.files, uid, slot)
+        if let Err(error) = self.contents.remove(&mut self.files, uid, slot)
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(%error, slot, "an old checkpoint cannot be deleted");
@@ -332,50 +306,15 @@ impl Store {
         let at = start.saturating_add(offset).min(end);
         let left = usize::try_from(end - at).unwrap_or(usize::MAX);
         let read = self.files.read(&name, at, bytes.min(left))?;
-        if self.checked.get(&(uid, slot)).is_some_and(|end| offset.saturating_add(read.len() as u64) >= *end) {
+        let end = self.checked.get(&(uid, slot)).copied();
+        if end.is_some_and(|end| offset.saturating_add(read.len() as u64) >= end) {
             self.checked.remove(&(uid, slot));
+        } else if end.is_some() && read.len() < bytes {
+            // It has become shorter since it was checked.
+            self.checked.remove(&(uid, slot));
+            return Err(FormatError::Io(io::ErrorKind::UnexpectedEof.into()));
         }
         Ok(read)
-    }
-
-    /// Writes a checkpoint under a temporary name, or to memory; it is not durable yet.
-    fn write(&mut self, uid: u128, state: ApplyState, view: Box<dyn Checkpoint>) -> io::Result<(Kept, Unnamed)> {
-        let temporary = whole_name(uid, state.slot.0) + TEMPORARY;
-        let mut small = Vec::new();
-        let mut alone = false;
-        let (files, stopping, most) = (&mut self.files, &self.stopping, self.packed_bytes_max);
-        let mut out = |bytes: &[u8]| {
-            if stopping.load(Ordering::Relaxed) {
-                return Err(io::Error::other("the node stops"));
-            }
-            if alone {
-                return files.append(&temporary, bytes);
-            }
-            small.extend_from_slice(bytes);
-            if small.len() > most {
-                alone = true;
-                files.create(&temporary)?;
-                files.append(&temporary, &std::mem::take(&mut small))?;
-            }
-            Ok(())
-        };
-        let head = Head { cluster: self.cluster, uid, state: state.clone() };
-        let written = Encoder::new(&head, &mut out).and_then(|mut encoder| {
-            view.write(&mut encoder)?;
-            encoder.finish()
-        });
-        match written {
-            Ok((bytes, id)) => {
-                let unnamed = if alone { Unnamed::Alone(temporary) } else { Unnamed::Small(small) };
-                Ok((Kept { state, bytes, id }, unnamed))
-            }
-            Err(error) => {
-                if alone {
-                    let _ = self.files.remove(&temporary);
-                }
-                Err(error)
-            }
-        }
     }
 
     /// Makes written checkpoints durable, those in memory as a pack.
@@ -386,8 +325,11 @@ impl Store {
         let (mut small, mut written) = (Vec::new(), Vec::new());
         for Written { group, uid, result } in writes {
             let result = result.and_then(|(kept, unnamed)| match unnamed {
-                Unnamed::Alone(temporary) => {
-                    self.name(&temporary, &whole_name(uid, kept.slot().0))?;
+                Unnamed::Alone { temporary, members } => {
+                    if members > 0 {
+                        self.files.note(&temporary, members);
+                    }
+                    self.rename(&temporary, &whole_name(uid, kept.slot().0))?;
                     Ok((kept, true))
                 }
                 Unnamed::Small(bytes) => {
@@ -415,19 +357,15 @@ impl Store {
         if let Ok(Some(NewPack { number, bytes, members })) = pack {
             self.contents.add_pack(number, bytes, &members);
             // Members that were moved into this pack are durable here.
-            if let Err(error) = self.contents.clean(&mut *self.files) {
+            if let Err(error) = self.contents.clean(&mut self.files) {
                 tracing::warn!(%error, "a pack of checkpoints that nobody needs cannot be deleted");
             }
         }
     }
 
-    /// Makes a file durable and renames it; the new name is not durable yet.
-    fn name(&mut self, temporary: &str, name: &str) -> io::Result<()> {
-        let renamed = self.files.sync(temporary).and_then(|()| self.files.rename(temporary, name));
-        if renamed.is_err() {
-            let _ = self.files.remove(temporary);
-        }
-        renamed
+    /// Gives a durable file its name, which is not durable yet.
+    fn rename(&mut self, temporary: &str, name: &str) -> io::Result<()> {
+        self.files.rename(temporary, name).inspect_err(|_| drop(self.files.remove(temporary)))
     }
 
     /// Writes checkpoints as a pack, and adds what is still needed of an older pack that has hardly anything else.
@@ -452,10 +390,11 @@ impl Store {
         let temporary = pack_name(number) + TEMPORARY;
         let write = |files: &mut dyn Files| {
             files.create(&temporary)?;
-            files.append(&temporary, &pack)
+            files.append(&temporary, &pack)?;
+            files.sync(&temporary)
         };
-        write(&mut *self.files).inspect_err(|_| drop(self.files.remove(&temporary)))?;
-        self.name(&temporary, &pack_name(number))?;
+        write(&mut self.files).inspect_err(|_| drop(self.files.remove(&temporary)))?;
+        self.rename(&temporary, &pack_name(number))?;
         Ok(NewPack { number, bytes: pack.len() as u64, members })
     }
 
@@ -466,7 +405,7 @@ impl Store {
         for other in self.files.list()? {
             if other == name {
                 found = true;
-            } else if other.starts_with(&format!("{:032x}-", part.uid)) && other.ends_with(".part") {
+            } else if other.starts_with(&format!("{:032x}-", part.uid)) && other.ends_with(PART) {
                 self.files.remove(&other)?;
             }
         }
@@ -474,7 +413,11 @@ impl Store {
             self.files.create(&name)?;
             return Ok(0);
         }
-        let len = self.files.len(&name)?;
+        let len = match self.files.len(&name) {
+            // A crash has taken one of the files of a set.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.files.create(&name).map(|()| 0),
+            len => len?,
+        };
         let intact = match self.part_decoder(part) {
             Ok(mut decoder) => {
                 // The end is checked once everything is there.
@@ -483,15 +426,16 @@ impl Store {
             }
             Err(_) => 0,
         };
-        if intact < len {
+        // The files of a set may have bytes after a gap.
+        if intact < len || intact == 0 || self.files.has_members(&name) {
             self.files.truncate(&name, intact)?;
         }
         Ok(intact)
     }
 
     fn part_decoder(&mut self, part: &Part) -> Result<Decoder<Reading<'_>>, FormatError> {
-        let reading = Reading::new(&mut *self.files, (part_name(part), 0..u64::MAX));
-        Decoder::open(reading, self.cluster, part.uid)
+        let reading = Reading::new(&mut self.files, (part_name(part), 0..u64::MAX));
+        Decoder::open(reading, self.writer.cluster, part.uid)
     }
 
     pub(super) fn append(&mut self, part: &Part, offset: u64, bytes: &[u8]) -> io::Result<u64> {

@@ -9,7 +9,7 @@ use crate::state::apply::ApplyState;
 
 /// Offers a checkpoint: slot, id, size of the file in bytes; the body is the apply state.
 const OFFER: u8 = 50;
-/// Asks for an offer.
+/// Asks for an offer: the index that it must reach, or 0 from earlier releases.
 const WANT: u8 = 51;
 /// Asks for bytes of a file: slot, id, offset, how many.
 const PULL: u8 = 52;
@@ -25,7 +25,7 @@ pub(crate) const PULL_BYTES_MAX: u32 = 256 << 10;
 #[expect(clippy::large_enum_variant, reason = "one at a time, and never stored")]
 pub(crate) enum CheckpointMessage {
     Offer(Kept),
-    Want,
+    Want { index: u64 },
     Pull { part: Part, offset: u64, bytes: u32 },
     Chunk { part: Part, offset: u64, bytes: Vec<u8> },
 }
@@ -39,7 +39,7 @@ impl CheckpointMessage {
                 kept.state.encode(&mut body);
                 (OFFER, [kept.slot().0, kept.id, kept.bytes, 0, 0, 0, 0], body)
             }
-            Self::Want => (WANT, [0; 7], Vec::new()),
+            Self::Want { index } => (WANT, [*index, 0, 0, 0, 0, 0, 0], Vec::new()),
             Self::Pull { part, offset, bytes } => {
                 (PULL, [part.slot, part.id, *offset, u64::from(*bytes), 0, 0, 0], Vec::new())
             }
@@ -62,9 +62,9 @@ impl CheckpointMessage {
                 if !rest.is_empty() || numbers.next().is_some() || state.slot != Slot(slot) {
                     return Err(Malformed("the state of a checkpoint"));
                 }
-                Ok(Self::Offer(Kept { state, bytes: c, id }))
+                Ok(Self::Offer(Kept { state, bytes: c, id, is_extended: false }))
             }
-            WANT => Ok(Self::Want),
+            WANT => Ok(Self::Want { index: slot }),
             PULL => match u32::try_from(d) {
                 Ok(bytes) if bytes <= PULL_BYTES_MAX => Ok(Self::Pull { part, offset: c, bytes }),
                 _ => Err(Malformed("how much of a checkpoint is asked for")),
@@ -86,8 +86,8 @@ mod tests {
     fn every_message_comes_back() {
         let part = Part { uid: 7, slot: 4, id: 9 };
         for message in [
-            CheckpointMessage::Offer(Kept { state: ApplyState::default(), bytes: 400, id: 5 }),
-            CheckpointMessage::Want,
+            CheckpointMessage::Offer(Kept { state: ApplyState::default(), bytes: 400, id: 5, is_extended: false }),
+            CheckpointMessage::Want { index: 8 },
             CheckpointMessage::Pull { part, offset: 3, bytes: PULL_BYTES_MAX },
             CheckpointMessage::Chunk { part, offset: 3, bytes: b"bytes".to_vec() },
         ] {

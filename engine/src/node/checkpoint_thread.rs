@@ -1,65 +1,95 @@
-//! The thread on which a shard's store may block. A panic on it, perhaps in a user's state machine, ends the shard: there
-//! would be no more checkpoints, and the log would grow until it is full.
+//! The thread on which a shard's store may block. Each checkpoint is written, and each large one restored, on a further thread
+//! of its own, so that none waits for another.
+//!
+//! A panic on any of them, perhaps in a user's state machine, ends the shard: there would be no more checkpoints, and the log
+//! would grow until it is full.
 
 use std::cell::RefCell;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
+use std::thread::{Builder, JoinHandle};
 
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreOp, WRITES_MAX};
 use crate::node::mailbox::{Mail, Post};
 use crate::node::panic_text;
 
+/// `None` ends the thread.
+type Sender = mpsc::Sender<Option<StoreOp>>;
+
 /// The way to a shard's store.
 #[derive(Debug)]
 pub(crate) struct Helper {
-    running: RefCell<Option<(mpsc::Sender<StoreOp>, JoinHandle<()>)>>,
+    running: RefCell<Option<(Sender, JoinHandle<()>)>>,
     stopping: Arc<AtomicBool>,
 }
 
 impl Helper {
     /// Starts the thread; answers arrive as mail.
     pub(crate) fn start(shard: usize, mut store: Store, post: Post) -> Self {
-        let (send, receive) = mpsc::channel::<StoreOp>();
-        let stopping = store.stopping();
-        let run = move || {
-            synod_wal::disk::yield_to_shards();
-            let carry_out = || {
-                while let Ok(op) = receive.recv() {
-                    let ops = std::iter::once(op).chain(receive.try_iter());
-                    store.carry_out(ops.take(WRITES_MAX), |done| post.send_wait(Mail::Store(done)));
-                }
-            };
+        let (send, receive) = mpsc::channel();
+        let (stopping, results, name) = (store.stopping(), send.clone(), format!("synod-ckpt-{shard}"));
+        let thread = super::spawn(&name.clone(), move || {
             // The store is not used after a panic.
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(carry_out)) {
-                let text = panic_text(&*panic);
-                post.send_wait(Mail::Failed(format!(
-                    "a panic while a checkpoint was written, fetched or restored: {text}"
-                )));
-            }
-        };
-        let thread = super::spawn(&format!("synod-ckpt-{shard}"), run);
+            report_panic(&post, || serve(&mut store, &receive, &results, &post, &name));
+        });
         Self { running: RefCell::new(Some((send, thread))), stopping }
     }
 
     /// Hands over an operation. The shard limits how many there are.
     pub(crate) fn submit(&self, op: StoreOp) {
         if let Some((send, _)) = &*self.running.borrow() {
-            // The thread ends only when this end of the channel does.
-            let _ = send.send(op);
+            // The thread is gone only after a panic, which ends the shard.
+            let _ = send.send(Some(op));
         }
     }
 
-    /// Ends the thread: whatever it is writing is abandoned. After that another process may use the files.
+    /// Ends the threads: whatever they are writing is abandoned. After that another process may use the files.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         if let Some((send, thread)) = self.running.borrow_mut().take() {
-            drop(send);
+            let _ = send.send(None);
             let _ = thread.join();
         }
     }
+}
+
+impl Drop for Helper {
+    fn drop(&mut self) {
+        if let Some((send, _)) = self.running.get_mut() {
+            let _ = send.send(None);
+        }
+    }
+}
+
+fn report_panic(post: &Post, work: impl FnOnce()) {
+    synod_wal::disk::yield_to_shards();
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
+        let text = panic_text(&*panic);
+        post.send_wait(Mail::Failed(format!("a panic while a checkpoint was written, fetched or restored: {text}")));
+    }
+}
+
+fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sender, post: &Post, name: &str) {
+    std::thread::scope(|scope| {
+        let mut is_last = false;
+        while !is_last {
+            let mut short = Vec::new();
+            for op in ops.recv().into_iter().chain(ops.try_iter()).take(WRITES_MAX) {
+                match op.map(|op| store.detach(op)) {
+                    Some(ControlFlow::Continue(op)) => short.push(op),
+                    Some(ControlFlow::Break(work)) => {
+                        let run = move || report_panic(post, || drop(results.send(Some(work()))));
+                        Builder::new().name(name.into()).spawn_scoped(scope, run).expect("the system starts a thread");
+                    }
+                    None => is_last = true,
+                }
+            }
+            store.carry_out(short, |done| post.send_wait(Mail::Store(done)));
+        }
+    });
 }
 
 #[cfg(test)]
@@ -72,6 +102,7 @@ mod tests {
     use super::*;
     use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
     use crate::checkpoint::files::SystemFiles;
+    use crate::checkpoint::writing::WriteRequest;
     use crate::node::mailbox::mailbox;
     use crate::state::apply::ApplyState;
 
@@ -101,17 +132,15 @@ mod tests {
     fn a_panic_of_a_state_machine_is_told() {
         let mut state = ApplyState::default();
         (state.slot, state.next_index) = (Slot(5), 6);
-        let write = |view| StoreOp::Write { group: 0, uid: 7, state: state.clone(), view };
+        let write = |view| StoreOp::Write(WriteRequest { group: 0, uid: 7, state: state.clone(), ahead: 0, view });
         let restore = StoreOp::Restore { group: 0, uid: 7, slot: 5, machine: Box::new(Panics) };
-        for (ops, said) in [
-            (vec![write(Box::new(Panics))], "no view"),
-            (vec![write(Box::new(b"state".to_vec())), restore], "no state"),
-        ] {
+        for (op, said) in [(write(Box::new(Panics)), "no view"), (restore, "no state")] {
             let dir = tempfile::tempdir().unwrap();
-            let store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();
+            let mut store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();
+            store.carry_out([write(Box::new(b"state".to_vec()))], drop);
             let (post, mailbox) = mailbox().unwrap();
             let helper = Helper::start(0, store, post);
-            ops.into_iter().for_each(|op| helper.submit(op));
+            helper.submit(op);
             let end = Instant::now() + Duration::from_secs(60);
             let told = loop {
                 match mailbox.take() {

@@ -80,8 +80,7 @@ impl Shard {
         if !of.taken || self.replica_of(at, peer as usize).is_witness() {
             return self.send_state(at, peer);
         }
-        if of.slot().0 < from {
-            self.want_checkpoint(at);
+        if !self.demand_checkpoint(at, peer as usize, of.slot().0 >= from) {
             return;
         }
         // A peer that is already reading one must not start over with a newer one while the log still continues from the old
@@ -123,11 +122,11 @@ impl Shard {
         }
         match message {
             CheckpointMessage::Offer(offer) => self.on_offer(at, peer, offer),
-            CheckpointMessage::Want => {
-                if self.groups[at as usize].checkpoints.newest().is_none() {
-                    self.want_checkpoint(at);
+            CheckpointMessage::Want { index } => {
+                let reaches = self.groups[at as usize].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
+                if self.demand_checkpoint(at, peer, reaches) {
+                    self.offer_newest(at, peer);
                 }
-                self.offer_newest(at, peer);
             }
             CheckpointMessage::Pull { part, offset, bytes } => self.on_pull(at, peer, part, offset, bytes),
             CheckpointMessage::Chunk { part, offset, bytes } => self.on_chunk(at, peer, part, offset, bytes),
@@ -463,7 +462,8 @@ impl Shard {
                 if self.groups[at as usize].checkpoints.lacks
                     && let Some(peer) = self.counterpart(at, node).filter(|peer| self.shares(at, *peer))
                 {
-                    self.send_checkpoint(at, peer, &CheckpointMessage::Want);
+                    let index = self.groups[at as usize].first_index() - 1;
+                    self.send_checkpoint(at, peer, &CheckpointMessage::Want { index });
                 }
             }
         }

@@ -1,7 +1,10 @@
 //! When a group's state machine takes a checkpoint, and what becomes of it.
 //!
 //! Invariants: a checkpoint is taken only while the machine has applied exactly what the apply state beside it has; a shard
-//! writes a few at a time, and fewer large ones; a group keeps two, and older ones that a peer is still reading.
+//! writes a few at a time, and fewer large ones; a group keeps two, and older ones that a peer is still reading. Checkpoints
+//! [on demand](demand) differ in the first and the last.
+
+mod demand;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,15 +18,20 @@ use super::events::Event;
 use super::feeding::job::{View, freeze};
 use super::pins::Pin;
 use crate::api::limits::MIB;
+use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::checkpoint::format::FormatError;
+use crate::checkpoint::writing::WriteRequest;
 use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
 use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
+use crate::state::formats::EXTENDED_CHECKPOINTS;
 
 /// Checkpoints that may be written at a time, small ones aside: each is a frozen view that takes memory.
 const LARGE_WRITES_MAX: usize = 2;
+/// How many waiting large checkpoints a small one may overtake. It bounds the work of a tick.
+const OVERTAKEN_MAX: usize = 256;
 /// Checkpoints that a group keeps, besides those that peers read.
 pub(super) const KEPT_MAX: usize = 2;
 /// For this long after its last request, a peer counts as still fetching a checkpoint, or the log after it.
@@ -96,6 +104,8 @@ pub(crate) struct GroupCheckpoints {
     // First what each slot needs, in one cache line.
     /// Its machine takes checkpoints.
     pub(crate) taken: bool,
+    /// Only when a replica needs one.
+    on_demand: bool,
     /// Applied since the last one was taken.
     entries: u64,
     bytes: u64,
@@ -114,6 +124,8 @@ pub(crate) struct GroupCheckpoints {
     /// How many of the waiters, from the first on, asked before the checkpoint that is now being written was taken.
     asked_before: usize,
     taken_ns: u64,
+    /// When the newest became durable.
+    kept_ns: u64,
     not_before_ns: u64,
     /// The peers that catch up from one of them.
     served: BTreeMap<usize, Served>,
@@ -142,14 +154,21 @@ impl std::fmt::Debug for GroupCheckpoints {
 impl GroupCheckpoints {
     /// When the last checkpoint was taken, or 0 if not since the start; `None` if nothing was applied since.
     pub(super) fn outdated_since_ns(&self) -> Option<u64> {
-        (self.taken && self.entries > 0).then_some(self.taken_ns)
+        (self.is_periodic() && self.entries > 0).then_some(self.taken_ns)
     }
 
-    /// The checkpoints of the group with this uid.
-    pub(crate) fn new(uid: u128, taken: bool, newest: Option<Kept>) -> Self {
+    /// Whether checkpoints are taken as entries come, so that the newest covers all that the log no longer has.
+    pub(super) fn is_periodic(&self) -> bool {
+        self.taken && !self.on_demand
+    }
+
+    /// The checkpoints of the group with this uid and this machine.
+    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<Kept>) -> Self {
+        let taken = machine.is_some_and(StateMachine::takes_checkpoints);
+        let on_demand = taken && machine.is_some_and(StateMachine::checkpoints_on_demand);
         // Any even spread will do.
         let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
-        Self { kept: newest.into_iter().collect(), taken, scale, ..Self::default() }
+        Self { kept: newest.into_iter().collect(), taken, on_demand, scale, ..Self::default() }
     }
 
     /// Whether one is being written, or restored from.
@@ -238,7 +257,7 @@ impl Shard {
     pub(super) fn note_applied(&mut self, at: u32, entries: u64, bytes: u64) {
         let policy = self.checkpoints.policy;
         let of = &mut self.groups[at as usize].checkpoints;
-        if of.taken {
+        if of.is_periodic() {
             of.entries += entries;
             of.bytes += bytes;
             if of.entries >= of.scaled(policy.entries) || of.bytes >= of.scaled(policy.bytes) {
@@ -291,28 +310,37 @@ impl Shard {
             for at in 0..self.groups.len() as u32 {
                 let (now_ns, policy) = (self.now_ns, self.checkpoints.policy);
                 let of = &self.groups[at as usize].checkpoints;
-                let old = of.entries > 0 && now_ns.saturating_sub(of.taken_ns) >= of.scaled(policy.age_ns);
+                let old =
+                    of.outdated_since_ns().is_some_and(|ns| now_ns.saturating_sub(ns) >= of.scaled(policy.age_ns));
                 if old || !of.waiters.is_empty() {
                     self.want_checkpoint(at);
                 }
                 self.expire_pins(at);
                 self.drop_old_checkpoints(at);
+                self.drop_unused_checkpoints(at);
             }
         }
         self.take_due_checkpoints();
     }
 
     fn take_due_checkpoints(&mut self) {
-        for _ in 0..self.checkpoints.due.len() {
-            let writing = &self.checkpoints.writing;
-            let large = writing.values().filter(|large| **large).count();
-            if writing.len() == WRITES_MAX || large == LARGE_WRITES_MAX {
-                return;
-            }
-            let Some(at) = self.checkpoints.due.pop_front() else { return };
+        while self.checkpoints.writing.len() < WRITES_MAX {
+            let large = self.checkpoints.writing.values().filter(|large| **large).count();
+            // Small ones do not wait for large ones. Nor do those of unknown size, which go one at a time.
+            let may_begin = |at: &u32| {
+                let is_first = self.groups[*at as usize].checkpoints.newest().is_none();
+                !self.may_be_large(*at) || large < LARGE_WRITES_MAX + usize::from(is_first)
+            };
+            let Some(place) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
+            let at = self.checkpoints.due.remove(place).expect("it was just found");
             self.groups[at as usize].checkpoints.wanted = false;
             self.take_checkpoint(at);
         }
+    }
+
+    fn may_be_large(&self, at: u32) -> bool {
+        self.groups[at as usize].checkpoints.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes)
+            > SMALL_BYTES
     }
 
     /// Has checkpoints taken before the log needs them to stay within its budget: those of groups with entries in the segments
@@ -341,7 +369,7 @@ impl Shard {
             let at = *self.by_uid.get(&uid)?;
             let group = &self.groups[at as usize];
             let begin = || group.anchors.first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot);
-            (group.checkpoints.taken && group.checkpoints.slot() < begin()).then_some(at)
+            (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(at)
         };
         let lacks: Vec<u32> = goes
             .into_iter()
@@ -351,12 +379,13 @@ impl Shard {
     }
 
     fn take_checkpoint(&mut self, at: u32) {
+        let (large, is_ahead) = (self.may_be_large(at), self.may_checkpoint_ahead(at));
         let group = &mut self.groups[at as usize];
         let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
         // On an apply thread the machine is frozen when it gets here, however far behind it is.
         let gets_here = self.feeding.has_threads() && group.machine_next < group.apply.next_index && !of.lacks;
-        let is_ready = group.machine_next == group.apply.next_index || gets_here;
+        let is_ready = group.machine_next == group.apply.next_index || gets_here || is_ahead;
         if !has_machine || !is_ready || group.still || of.away || of.restore.is_some() {
             // It has yet to catch up with the log, or is about to be restored: try another time.
             mark(Mark::CheckpointPutOff);
@@ -369,7 +398,6 @@ impl Shard {
         }
         of.writing = true;
         of.asked_before = of.waiters.len();
-        let large = of.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes) > SMALL_BYTES;
         self.checkpoints.writing.insert(at, large);
         let state = group.apply.settled();
         match group.machine.as_deref_mut().filter(|_| !self.feeding.has_threads()) {
@@ -395,12 +423,13 @@ impl Shard {
             return;
         }
         let group = &mut self.groups[at as usize];
+        let ahead = group.applied_next().saturating_sub(state.next_index);
         let of = &mut group.checkpoints;
         // Entries after the state stay counted.
         of.entries = group.apply.next_index - state.next_index;
         (of.bytes, of.taken_ns) = (0, self.now_ns);
         tracing::debug!(group = group.names.id, slot = %state.slot, "a checkpoint is taken");
-        self.checkpoints.ops.push(StoreOp::Write { group: at, uid: group.names.uid, state, view });
+        self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: at, uid: group.names.uid, state, ahead, view }));
     }
 
     /// A group's checkpoint is written, or will not be.
@@ -469,11 +498,15 @@ impl Shard {
 
     /// A checkpoint is durable: the oldest ones may go.
     pub(super) fn keep_checkpoint(&mut self, at: u32, kept: Kept) {
+        if kept.is_extended {
+            self.require_format(EXTENDED_CHECKPOINTS);
+        }
         let group = &mut self.groups[at as usize];
         if kept.slot() <= group.checkpoints.slot() {
             return;
         }
         group.checkpoints.kept.push_back(kept);
+        group.checkpoints.kept_ns = self.now_ns;
         self.drop_old_checkpoints(at);
     }
 

@@ -190,7 +190,7 @@ impl Shard {
             return self.reply(connection, request, &ReplyV1::Done);
         }
         let Upload { bytes, permit, .. } = self.clients.uploads.remove(&connection).expect("it was just there");
-        let entries = Entries { ends: vec![total], bytes };
+        let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.placement.shard(group) == self.shard.0 {
             let (permit, reply, submitted_ns) = (Some(permit), Reply::Client(connection, request), now_ns);
             let entry = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };

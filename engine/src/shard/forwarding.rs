@@ -283,8 +283,8 @@ impl Shard {
         self.is_upgraded(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
     }
 
-    /// Whether a peer's release takes submissions. Its first heartbeat on a connection tells.
-    fn is_upgraded(&self, peer: usize) -> Option<bool> {
+    /// Whether a peer's release is later than 3b0b169, and so takes submissions. Its first heartbeat on a connection tells.
+    pub(super) fn is_upgraded(&self, peer: usize) -> Option<bool> {
         let of = &self.peers[peer];
         let is_upgraded = of.fitness.takes_forwarding();
         (is_upgraded || of.is_up() && of.beat_sent_ns > 0).then_some(is_upgraded)

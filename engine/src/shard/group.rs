@@ -529,8 +529,13 @@ impl Group {
 
     /// The last index that a restart finds without the log: in the machine, or in a checkpoint.
     pub(crate) fn restored_index(&self) -> u64 {
+        self.durable_index().max(self.checkpoints.index())
+    }
+
+    /// The last index that its machine holds durably.
+    pub(crate) fn durable_index(&self) -> u64 {
         let lent = || self.queue.as_deref().map_or(0, ApplyQueue::durable_index);
-        self.machine.as_ref().map_or_else(lent, |machine| machine.durable_index()).max(self.checkpoints.index())
+        self.machine.as_ref().map_or_else(lent, |machine| machine.durable_index())
     }
 
     /// The last slot whose entries the local consumers no longer need.

@@ -494,7 +494,7 @@ impl Shard {
             }
             Goal::Reader(request) => {
                 let next_index = group.apply.next_index;
-                let entries = Entries { ends: vec![bytes.len() as u32], bytes };
+                let entries = Entries { ends: smallvec::smallvec![bytes.len() as u32], bytes };
                 let answer = CommittedEntries { first_index: index, entries, next_index, parts: 0 };
                 self.answer(request.reply, Ok(answer));
             }

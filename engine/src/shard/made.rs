@@ -406,8 +406,7 @@ impl Shard {
             _ => self.birth_of(home, slot).and_then(|birth| birth.genesis().or(founders.map(|of| birth.sized(of)))),
         };
         let replica = maker.replica(replica_in(maker.name(uid, home), stay), genesis, Recovered::default());
-        let taken = machine.as_ref().is_some_and(|machine| machine.takes_checkpoints());
-        let checkpoints = GroupCheckpoints::new(uid, taken, None);
+        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), None);
         let log = Default::default();
         let names = GroupNames { id, uid, home };
         let mut group = Group::new(names, replica, ApplyState::default(), log, machine, checkpoints, 0);

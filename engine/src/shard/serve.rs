@@ -434,7 +434,7 @@ impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {
                 Self::InParts { index: first_index, parts, next_index }
             }
             Ok(CommittedEntries { first_index, entries, next_index, .. }) => {
-                Self::Entries { first_index, next_index, ends: entries.ends, bytes: entries.bytes }
+                Self::Entries { first_index, next_index, ends: entries.ends.into_vec(), bytes: entries.bytes }
             }
             Err(ReadError::Trimmed { first_index }) => Self::Trimmed { first_index },
             Err(error) => Self::Failed { text: error.to_string() },

@@ -48,7 +48,7 @@ pub(super) enum Keeps {
 }
 
 impl Keeps {
-    /// The reason in words. `takes_checkpoints`: whether the group's state machine does. `keep`: what the group promises.
+    /// The reason in words. `takes_checkpoints`: whether the group's state machine does so periodically. `keep`: what the group promises.
     fn text(self, takes_checkpoints: bool, keep: Option<Keep>) -> &'static str {
         match self {
             Self::Voter => "a voter that is away lacks what is in it: bring it back, or replace it",
@@ -93,7 +93,9 @@ impl Group {
         if self.checkpoints.trimming_paused {
             return Slot::ZERO;
         }
-        let held = (hold_entries > 0).then(|| (self.checkpoints.index() + 1).saturating_sub(hold_entries));
+        let is_on_demand = self.checkpoints.taken && !self.checkpoints.is_periodic();
+        let covered = || if is_on_demand { self.restored_index() } else { self.checkpoints.index() };
+        let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
         let pinned = self.checkpoints.pins.values().map(|pin| pin.index).chain(held).min();
         let unpinned = match pinned {
             Some(index) if !is(Bug::PinsAreIgnored) => self.last_slot_before(index),
@@ -323,8 +325,8 @@ impl Shard {
         let (group, slot) = (&self.groups[at], up_to.slot);
         let of = &group.checkpoints;
         // A replica that needs what the log no longer has is given the newest checkpoint. If the log began after that one, the
-        // replica would be stuck until there is a newer checkpoint, and none may come while it is stuck.
-        let uncovered = of.taken && slot > of.slot();
+        // replica would be stuck until there is a newer checkpoint, and none may come while it is stuck. On demand, one always can.
+        let uncovered = of.is_periodic() && slot > of.slot();
         if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
             return Some(Keeps::Machine);
         }
@@ -383,7 +385,7 @@ impl Shard {
         let mut stay = Vec::new();
         for (at, keeps) in &keeps {
             match keeps {
-                Keeps::Machine if self.groups[*at as usize].checkpoints.taken => self.want_checkpoint(*at),
+                Keeps::Machine if self.groups[*at as usize].checkpoints.is_periodic() => self.want_checkpoint(*at),
                 Keeps::Unchosen => self.rewrite_unchosen(*at, oldest.generation),
                 Keeps::Summary => {}
                 Keeps::Machine | Keeps::Voter | Keeps::Reader | Keeps::Promise => stay.push(*at),
@@ -404,7 +406,7 @@ impl Shard {
         }
         self.checkpoints.log_full_again_ns = self.now_ns + LOG_FULL_AGAIN_NS;
         let group = &self.groups[*at as usize];
-        let (group, why) = (group.names.id, keeps.text(group.checkpoints.taken, self.keep_of(group)));
+        let (group, why) = (group.names.id, keeps.text(group.checkpoints.is_periodic(), self.keep_of(group)));
         tracing::error!(group, why, "the log has wal_mib_max and cannot be trimmed: proposals are refused");
         self.tell_event(Event::LogFull { shard: self.shard.0, group, why: why.into() });
     }

@@ -189,8 +189,7 @@ pub(crate) fn assemble(
         };
         let first_index = recovered.indexes.front().map_or(recovered.apply.next_index, |(_, index)| *index);
         let (newest, restored) = restore(store, (id, uid), machine.as_mut(), first_index)?;
-        let taken = machine.as_ref().is_some_and(|machine| machine.takes_checkpoints());
-        let checkpoints = GroupCheckpoints::new(uid, taken, newest);
+        let checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), newest);
         let (written, counted, kept_to) = (recovered.written(), recovered.counted, recovered.kept_to);
         let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.gone));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);

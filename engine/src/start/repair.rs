@@ -406,7 +406,7 @@ impl Repair {
                     };
                     let mut decoder =
                         store.decoder(found.uid, slot.0).map_err(io::Error::other).map_err(at(&source.dir))?;
-                    let head = Head { cluster, uid, state: decoder.head.state.clone() };
+                    let head = Head { cluster, uid, ..decoder.head.clone() };
                     let path = dir.join(whole_name(uid, slot.0));
                     let mut file = File::create(&path).map_err(at(&path))?;
                     let mut out = |bytes: &[u8]| io::Write::write_all(&mut file, bytes);

@@ -15,7 +15,7 @@
 
 mod copy;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -28,8 +28,9 @@ use synod_wal::recover::{Expect, RecoverError, Recovery, Verdict, recover};
 use crate::api::limits::MIB;
 use crate::api::outcome::GroupId;
 use crate::checkpoint::contents::{Contents, whole_name};
-use crate::checkpoint::files::SystemFiles;
+use crate::checkpoint::files::{Files, SystemFiles};
 use crate::checkpoint::packs::pack_name;
+use crate::checkpoint::sets::owner_of;
 use crate::config::Config;
 use crate::data_dir::meta::{self, Directory, MetaV8};
 use crate::data_dir::peers::Peers;
@@ -264,11 +265,18 @@ impl<'a> Resharding<'a> {
             let contents = Contents::find(&mut SystemFiles::look(dir.clone())).map_err(at(&dir))?;
             let shard_of = |uid: &u128| self.home_of.get(uid).map(|home| self.config.shard_map().shard_of(*home));
             let elsewhere = elsewhere(self.config, &self.now, shard);
+            let names = SystemFiles::look(dir.clone()).list().map_err(at(&dir))?;
+            let mut members: BTreeMap<&str, Vec<&String>> = BTreeMap::new();
+            for (name, (owner, _)) in names.iter().filter_map(|name| Some((name, owner_of(name)?))) {
+                members.entry(owner).or_default().push(name);
+            }
             for (uid, slot) in contents.alone().filter(|(uid, _)| !elsewhere.contains(uid)) {
                 let Some(shard) = shard_of(&uid) else { continue };
                 let name = whole_name(uid, slot);
-                let to = dir_of(&new, shard).join(&name);
-                fs::hard_link(dir.join(&name), &to).map_err(at(&to))?;
+                for name in members.remove(&*name).into_iter().flatten().chain([&name]) {
+                    let to = dir_of(&new, shard).join(name);
+                    fs::hard_link(dir.join(name), &to).map_err(at(&to))?;
+                }
             }
             for number in contents.packs() {
                 // Groups of the pack that are on another shard are ignored there.

@@ -7,8 +7,11 @@ use crate::state::requests::RequestKey;
 /// Batches with a request id, and states with a table of them.
 const REQUESTS: Format = Format::new("synod.requests", 1);
 
+/// Checkpoints that are a set of files, or whose state machine was ahead of its log.
+pub(crate) const EXTENDED_CHECKPOINTS: Format = Format::new("synod.checkpoint", 6);
+
 /// The highest version of each format that this release reads. The names begin with `synod.`.
-pub(crate) const KNOWN: &[Format] = &[REQUESTS];
+pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS];
 
 /// The format of a batch, by its session and sequence.
 pub(crate) fn of_header(session: u64, sequence: u64) -> Option<Format> {

@@ -194,7 +194,7 @@ mod tests {
         let mut requests = Requests::default();
         requests.append(key(7, 1, b"x"), Slot(3), 2).unwrap();
         requests.append(key(u128::MAX, 0, b""), Slot(4), 3).unwrap();
-        let golden = [0u64; 9];
+        let golden = [2, 0x8000_0000_0000_0007, 0x1_8c8b_dd85, 3, 2, 0xa516_2315_11bd_a93d, 0xc514_cfad, 4, 3];
         assert_eq!(Vec::from_iter(requests.numbers()), golden);
         assert_eq!(Requests::take(Slot(4), 4, &mut golden.into_iter()), Some(requests));
         for (at, wrong) in [(0, 3), (1, 7), (5, golden[1]), (7, 3), (7, 5), (8, 2), (8, 4)] {

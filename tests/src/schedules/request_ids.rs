@@ -67,11 +67,11 @@ fn request_ids_outlive_the_log_and_come_with_a_checkpoint() {
         world.propose_in(1, 0, &[7; 10_000]);
         world.run(200);
     }
-    assert!(world.info(0).first_index > 2, "the log was trimmed");
+    assert!((0..2).all(|at| world.info(at).first_index > 2), "the logs were trimmed");
     world.start(2);
     world.run(3000);
-    world.shard(0).transfer(1, 3, 3000 * MS, |_| ());
-    world.run_until(5000, |world| world.leads(2));
+    let transferred = world.transfer(0, 3, 3000);
+    assert_eq!(outcome(&mut world, &transferred), Ok(()));
     // Node 3 knows the id, and node 2 the answer.
     check_request(&mut world, 1, (7, 1), 2);
     assert!(matches!(error_of(&mut world, 2, (7, 1), b"x"), SubmitError::AnswerLost(Some(at)) if at.first_index == 2));

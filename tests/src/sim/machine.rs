@@ -25,6 +25,8 @@ pub enum Kind {
     InMemory,
     /// On disk, without checkpoints.
     WithoutCheckpoints,
+    /// On disk, with checkpoints only when a replica needs one.
+    OnDemand,
 }
 
 impl Kind {
@@ -33,6 +35,7 @@ impl Kind {
         match number {
             1 => Self::InMemory,
             2 => Self::WithoutCheckpoints,
+            3 => Self::OnDemand,
             _ => Self::OnDisk,
         }
     }
@@ -157,6 +160,10 @@ impl StateMachine for Machine {
 
     fn takes_checkpoints(&self) -> bool {
         self.kind != Kind::WithoutCheckpoints
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
+        self.kind == Kind::OnDemand
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {

@@ -247,7 +247,7 @@ impl Observer {
             let mut held = held.lock().expect("no holder panics");
             match self.kind {
                 Kind::InMemory => *held = Held::default(),
-                Kind::OnDisk | Kind::WithoutCheckpoints => held.crash(&mut choose),
+                Kind::OnDisk | Kind::WithoutCheckpoints | Kind::OnDemand => held.crash(&mut choose),
             }
         }
     }

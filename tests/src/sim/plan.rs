@@ -147,7 +147,8 @@ plan! {
     read_percent: u64,
     /// How many of 1000 steps of a client transfer a group or make its leader resign.
     transfer_permille: u64,
-    /// The state machines: 0 on disk with checkpoints, 1 in memory, 2 on disk without checkpoints.
+    /// The state machines: 0 on disk with checkpoints, 1 in memory, 2 on disk without checkpoints, 3 with
+    /// checkpoints on demand.
     machines: u64,
     /// Entries after which a checkpoint is taken; 0: only when the log needs one.
     checkpoint_entries: u64,
@@ -354,6 +355,9 @@ impl Plan {
         }
         if self.submit_percent > 0 && d.below(2) == 0 {
             self.id_percent = pick(d, &[30, 100]);
+        }
+        if self.drill == 0 && self.machines == 0 && d.below(3) == 0 {
+            self.machines = 3;
         }
         self
     }

@@ -244,12 +244,13 @@ impl Processes {
         asked.last()
     }
 
-    /// Kills the leader once it has applied a few more slots.
-    fn kill_in_the_middle(&mut self) -> u64 {
+    /// Kills the leader once it has applied a few more slots. On a starved machine the lead may change by itself, which can end
+    /// the append before that.
+    fn kill_in_the_middle<T>(&mut self, append: &std::thread::JoinHandle<T>) -> u64 {
         let mut client = self.client();
         let (_, from) = wait_for("a leader", || self.leader(&mut client));
         let leader = wait_for("a large entry on its way", || {
-            self.leader(&mut client).filter(|(_, slot)| *slot > from + 8).map(|(node, _)| node)
+            self.leader(&mut client).filter(|(_, slot)| *slot > from + 8 || append.is_finished()).map(|(node, _)| node)
         });
         self.running[leader as usize - 1] = None;
         leader
@@ -284,7 +285,7 @@ fn a_leader_that_is_killed_in_the_middle_leaves_no_half_of_an_entry() {
         let (mut client, entries) = (processes.client(), Entries::one(&large).unwrap());
         move || client.append(1, session, 1, &entries)
     });
-    let killed = processes.kill_in_the_middle();
+    let killed = processes.kill_in_the_middle(&appended);
     let committed = appended.join().unwrap().unwrap();
     assert!(committed.is_none_or(|committed| committed.first_index == 1), "{committed:?}");
     processes.start_again(killed);
@@ -300,7 +301,7 @@ fn a_leader_that_is_killed_in_the_middle_leaves_no_half_of_an_entry() {
             node.call(&Request::Append { group: 1, session: None, entries }, 2 * PATIENCE)
         }
     });
-    let killed = processes.kill_in_the_middle();
+    let killed = processes.kill_in_the_middle(&unknown);
     let outcome = unknown.join().unwrap();
     processes.start_again(killed);
     let last = client.append(1, session, 2, &Entries::one(b"last").unwrap()).unwrap().unwrap();

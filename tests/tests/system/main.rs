@@ -8,6 +8,7 @@ mod cluster;
 mod database;
 mod embedding;
 mod events;
+mod file_sets;
 mod formats;
 mod groups;
 mod growth;

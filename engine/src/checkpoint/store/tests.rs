@@ -4,8 +4,12 @@ use std::path::{Path, PathBuf};
 use super::super::contents::whole_name;
 use super::super::files::SystemFiles;
 use super::super::format::CHUNK_BYTES;
+use super::super::writing::WriteRequest;
 use super::*;
-use crate::api::machine::{CommittedBatch, MachineError};
+use crate::api::machine::{Checkpoint, CommittedBatch, MachineError};
+use crate::state::apply::ApplyState;
+
+mod sets;
 
 const CLUSTER: u128 = 3;
 const UID: u128 = 7;
@@ -54,7 +58,7 @@ fn answer(store: &mut Store, op: StoreOp) -> StoreDone {
 }
 
 fn write(store: &mut Store, uid: u128, slot: u64) -> Kept {
-    let op = StoreOp::Write { group: 0, uid, state: state(slot), view: Box::new(data(slot)) };
+    let op = StoreOp::Write(WriteRequest { group: 0, uid, state: state(slot), ahead: 0, view: Box::new(data(slot)) });
     match answer(store, op) {
         StoreDone::Written { result, .. } => result.unwrap(),
         _ => panic!("a write is answered"),
@@ -418,7 +422,7 @@ fn checkpoints_written_together_fail_one_by_one() {
     write(&mut store, UID, 3);
     let op = |group: u32, slot, view: Box<dyn Checkpoint>| {
         let uid = UID + u128::from(group);
-        StoreOp::Write { group, uid, state: state(slot), view }
+        StoreOp::Write(WriteRequest { group, uid, state: state(slot), ahead: 0, view })
     };
     let ops = [
         op(0, 5, Box::new(data(5))),
@@ -440,7 +444,9 @@ fn checkpoints_written_together_fail_one_by_one() {
 /// Writes small checkpoints of some groups at a slot together.
 fn write_small(store: &mut Store, uids: impl IntoIterator<Item = u128>, slot: u64) {
     let view = |uid: u128| Box::new(vec![uid as u8; 500]);
-    let ops = uids.into_iter().map(|uid| StoreOp::Write { group: 0, uid, state: state(slot), view: view(uid) });
+    let ops = uids
+        .into_iter()
+        .map(|uid| StoreOp::Write(WriteRequest { group: 0, uid, state: state(slot), ahead: 0, view: view(uid) }));
     store.carry_out(ops.collect::<Vec<_>>(), |done| match done {
         StoreDone::Written { result, .. } => drop(result.unwrap()),
         _ => panic!("only writes are answered"),
@@ -553,7 +559,7 @@ fn a_pack_that_cannot_be_written_fails_its_checkpoints_and_leaves_nothing() {
     write_small(&mut store, 1..=3, 1);
     // Something already has its temporary name.
     fs::create_dir(dir.path().join("0000000000000001.pack.tmp")).unwrap();
-    let op = StoreOp::Write { group: 0, uid: 1, state: state(2), view: Box::new(vec![0; 10]) };
+    let op = StoreOp::Write(WriteRequest { group: 0, uid: 1, state: state(2), ahead: 0, view: Box::new(vec![0; 10]) });
     let StoreDone::Written { result, .. } = answer(&mut store, op) else { panic!("a write is answered") };
     result.unwrap_err();
     fs::remove_dir(dir.path().join("0000000000000001.pack.tmp")).unwrap();

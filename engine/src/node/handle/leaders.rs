@@ -32,7 +32,8 @@ impl Handle {
         }
     }
 
-    /// [`Handle::wait_leader`] for async callers, on any executor. It gives up at once when the node stops.
+    /// [`Handle::wait_leader`] for async callers, on any executor. It gives up at once when the node stops, or
+    /// when 65,536 such calls wait on the group's shard.
     pub async fn wait_leader_async(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
         let begin = Instant::now();
         loop {

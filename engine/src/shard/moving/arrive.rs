@@ -270,8 +270,7 @@ impl Shard {
             None => founders.and_then(|founders| founders.with_phase_2(maker.config.phase_2)),
         };
         maker.names.name(uid, replica.0);
-        let taken = machine.as_ref().is_some_and(|machine| machine.takes_checkpoints());
-        let mut checkpoints = GroupCheckpoints::new(uid, taken, checkpoint);
+        let mut checkpoints = GroupCheckpoints::new(uid, machine.as_deref(), checkpoint);
         (checkpoints.pins, checkpoints.trimming_paused) = (pins, trimming_paused);
         let (name, replica) = (replica.0, maker.replica(replica, genesis, state));
         let (preferred, early_tries) = (maker.config.preferred(id), early_tries(maker.config.prefers(id)));

@@ -289,7 +289,7 @@ fn what_only_a_checkpoint_says_comes_over() {
         bytes.extend_from_slice(piece);
         Ok(())
     };
-    let mut encoder = Encoder::new(&Head { cluster: CLUSTER, uid, state }, &mut out).unwrap();
+    let mut encoder = Encoder::new(&Head::new(CLUSTER, uid, state), &mut out).unwrap();
     io::Write::write_all(&mut encoder, &[9; 100_000]).unwrap();
     encoder.finish().unwrap();
     fs::write(dir.join(whole_name(uid, 6)), &bytes).unwrap();

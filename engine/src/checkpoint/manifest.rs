@@ -1,0 +1,106 @@
+//! The list of the files that a checkpoint consists of.
+//!
+//! Invariant: the path of a valid entry stays below the directory that it is joined to. Lists come from peers too.
+
+use std::collections::HashSet;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+use crate::state::sessions::NUMBER_MAX;
+
+/// A directory comes before its contents.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    pub(super) entries: Vec<Entry>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// Names, separated by slashes.
+    pub(super) path: String,
+    /// `None` for a directory.
+    pub(super) bytes: Option<u64>,
+}
+
+/// Adds the path to an error about it.
+pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+impl Manifest {
+    /// Lists a directory and all below it, sorted.
+    pub(super) fn of(root: &Path) -> io::Result<Self> {
+        let (mut entries, mut prefixes) = (Vec::new(), vec![String::new()]);
+        while let Some(prefix) = prefixes.pop() {
+            let directory = root.join(&prefix);
+            for found in fs::read_dir(&directory).map_err(at(&directory))? {
+                let found = found.map_err(at(&directory))?;
+                let refused = |why| at(&found.path())(io::Error::other(why));
+                let name = found.file_name().into_string().map_err(|_| refused("its name is not UTF-8"))?;
+                let (path, metadata) = (prefix.clone() + &name, found.metadata().map_err(at(&found.path()))?);
+                if metadata.is_dir() {
+                    prefixes.push(format!("{path}/"));
+                } else if !metadata.is_file() {
+                    return Err(refused("it is neither a file nor a directory"));
+                }
+                entries.push(Entry { path, bytes: metadata.is_file().then_some(metadata.len()) });
+            }
+        }
+        entries.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(Self { entries })
+    }
+
+    /// The paths and sizes of the files.
+    pub(super) fn files(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.entries.iter().filter_map(|entry| Some((entry.path.as_str(), entry.bytes?)))
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.files().fold(0, |sum, (_, bytes)| sum.saturating_add(bytes))
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        let mut directories = HashSet::new();
+        let is_placed = |entry: &'_ Entry, directories: &HashSet<&str>| {
+            let (parent, name) =
+                entry.path.rsplit_once('/').map_or((None, &*entry.path), |(of, name)| (Some(of), name));
+            !matches!(name, "" | "." | "..") && !name.contains('\0') && parent.is_none_or(|of| directories.contains(of))
+        };
+        for entry in &self.entries {
+            if !is_placed(entry, &directories) {
+                return false;
+            } else if entry.bytes.is_none() {
+                directories.insert(&entry.path);
+            }
+        }
+        self.entries.is_sorted_by(|one, other| one.path < other.path) && self.bytes() <= NUMBER_MAX / 2
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_path_leads_out_of_the_directory() {
+        let is_valid = |paths: &[&str]| {
+            let entry = |path: &&str| Entry {
+                path: path.trim_end_matches('+').into(),
+                bytes: (!path.ends_with('+')).then_some(1),
+            };
+            Manifest { entries: paths.iter().map(entry).collect() }.is_valid()
+        };
+        assert!(is_valid(&["..a", "a+", "a.b", "a/b+", "a/b/c"]) && is_valid(&[]));
+        for paths in
+            [&[".."][..], &["..+", "../a"], &["/a"], &["+", "/a"], &["a+", "a/../../b"], &["a/b"], &["a", "a/b"]]
+        {
+            assert!(!is_valid(paths), "{paths:?}");
+        }
+        for paths in [&["a", "a"][..], &["a\0"], &["."], &[""], &["a+", "a//b"]] {
+            assert!(!is_valid(paths), "{paths:?}");
+        }
+    }
+}

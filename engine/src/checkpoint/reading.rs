@@ -1,0 +1,106 @@
+//! A checkpoint's bytes as a stream, and a state machine's restore from them.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::ops::Range;
+use std::path::Path;
+
+use super::files::Files;
+use super::format::Decoder;
+use super::manifest::{Manifest, at};
+use super::sets::{Sets, member_name};
+use crate::api::checkpoint_files::ReceivedFiles;
+use crate::api::machine::StateMachine;
+
+/// Reads a checkpoint from beginning to end.
+pub(crate) struct Reading<'a> {
+    files: &'a mut dyn Files,
+    name: String,
+    offset: u64,
+    /// Where it ends; a checkpoint in its own file ends with the file.
+    end: u64,
+    piece: Vec<u8>,
+    taken: usize,
+}
+
+const PIECE_BYTES: usize = 256 << 10;
+
+impl<'a> Reading<'a> {
+    pub(super) fn new(files: &'a mut dyn Files, (name, range): (String, Range<u64>)) -> Self {
+        Self { files, name, offset: range.start, end: range.end, piece: Vec::new(), taken: 0 }
+    }
+}
+
+impl Read for Reading<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.taken == self.piece.len() {
+            let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
+            self.piece = self.files.read(&self.name, self.offset, PIECE_BYTES.min(left))?;
+            self.offset += self.piece.len() as u64;
+            self.taken = 0;
+        }
+        let bytes = out.len().min(self.piece.len() - self.taken);
+        out[..bytes].copy_from_slice(&self.piece[self.taken..self.taken + bytes]);
+        self.taken += bytes;
+        Ok(bytes)
+    }
+}
+
+/// Restores a machine from the checkpoint of a group in a cluster, and returns the machine's index.
+pub(super) fn restore(
+    files: &mut Sets,
+    place: (String, Range<u64>),
+    (cluster, uid): (u128, u128),
+    machine: &mut dyn StateMachine,
+) -> Result<u64, String> {
+    let name = place.0.clone();
+    let mut members = files.has_members(&name).then(|| files.plain());
+    let mut decoder = Decoder::open(Reading::new(files, place), cluster, uid).map_err(|error| error.to_string())?;
+    let index = decoder.head.machine_index();
+    let restored = match decoder.head.extension.files.clone() {
+        None => machine.restore(index, &mut decoder),
+        Some(manifest) => {
+            let mut install = |root: &Path| {
+                install(&manifest, root, |member, bytes, path| match &mut members {
+                    Some(members) => link_or_copy(&mut **members, member_name(&name, member), bytes, path),
+                    None => copy(&mut decoder, bytes, path),
+                })
+            };
+            machine.restore_files(index, ReceivedFiles::new(&mut install))
+        }
+    };
+    restored.map(|()| index).map_err(|error| error.to_string())
+}
+
+/// Creates a directory with the files of a manifest, durably. `create` gets each file's number, size and path.
+fn install(
+    manifest: &Manifest,
+    root: &Path,
+    mut create: impl FnMut(usize, u64, &Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let below = manifest.entries.iter().filter(|entry| entry.bytes.is_none()).map(|entry| root.join(&entry.path));
+    let directories = Vec::from_iter([root.to_owned()].into_iter().chain(below));
+    directories.iter().try_for_each(|directory| fs::create_dir(directory).map_err(at(directory)))?;
+    for (member, (path, bytes)) in manifest.files().enumerate() {
+        let path = root.join(path);
+        create(member, bytes, &path).map_err(at(&path))?;
+    }
+    let parent = root.join("..");
+    directories.iter().chain([&parent]).try_for_each(|of| File::open(of).and_then(|of| of.sync_all()).map_err(at(of)))
+}
+
+fn link_or_copy(files: &mut dyn Files, name: String, bytes: u64, path: &Path) -> io::Result<()> {
+    // A file may have grown since the checkpoint was taken, which its checksums do not show.
+    if files.len(&name)? == bytes && files.link_out(&name, path)? {
+        return Ok(());
+    }
+    copy(&mut Reading::new(files, (name, 0..bytes)), bytes, path)
+}
+
+fn copy(input: &mut dyn Read, bytes: u64, path: &Path) -> io::Result<()> {
+    let mut file = File::create_new(path)?;
+    if io::copy(&mut input.take(bytes), &mut file)? < bytes {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    file.sync_all()
+}

@@ -1,0 +1,266 @@
+//! A directory in which a checkpoint that is a set of files looks like one file. So it is checked, sent, received and resumed
+//! like any other, while its data stays in [members](super::layout) that share their blocks with the state machine's files.
+//!
+//! The skeleton has the checkpoint's name, and member `n` has `.{n}.file` after that. Every set has a member 0, if only an empty
+//! one. A set that is stored whole, as `repair` leaves it, is an ordinary file here.
+//!
+//! Invariant: only the members of an unfinished fetch are ever written. Any other may be a file that a state machine uses.
+
+use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::Path;
+
+use super::files::Files;
+use super::format::{EXTENSION_BYTES_MAX, FormatError, Head, extended_head_bytes};
+use super::layout::Layout;
+use super::reading::Reading;
+
+pub(super) fn member_name(name: &str, member: usize) -> String {
+    format!("{name}.{member}.file")
+}
+
+/// The checkpoint that a member belongs to, and its number.
+pub(crate) fn owner_of(name: &str) -> Option<(&str, usize)> {
+    let (owner, member) = name.strip_suffix(".file")?.rsplit_once('.')?;
+    // A list of files is not longer than this.
+    Some((owner, member.parse().ok().filter(|member| *member < EXTENSION_BYTES_MAX)?))
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+#[derive(Clone, Default)]
+struct Set {
+    /// No member has this number or a higher one.
+    members: usize,
+    /// Once the head was read.
+    layout: Option<Layout>,
+    /// How much of it is stored, once that was found out.
+    bytes: Option<u64>,
+}
+
+pub(super) struct Sets {
+    files: Box<dyn Files>,
+    sets: BTreeMap<String, Set>,
+    /// The first bytes of files that are being received, until they show whether the file is a set.
+    heads: HashMap<String, Vec<u8>>,
+}
+
+impl Sets {
+    /// It knows the sets on disk once it has listed the directory.
+    pub(super) fn new(files: Box<dyn Files>) -> Self {
+        Self { files, sets: BTreeMap::new(), heads: HashMap::new() }
+    }
+
+    /// The directory as it is.
+    pub(super) fn plain(&self) -> Box<dyn Files> {
+        self.files.again()
+    }
+
+    /// Another handle, for another thread.
+    pub(super) fn share(&self) -> Self {
+        Self { sets: self.sets.clone(), ..Self::new(self.plain()) }
+    }
+
+    /// Another handle has written a set with so many members.
+    pub(super) fn note(&mut self, name: &str, members: usize) {
+        self.sets.insert(name.into(), Set { members, ..Set::default() });
+    }
+
+    pub(super) fn has_members(&self, name: &str) -> bool {
+        self.sets.contains_key(name)
+    }
+
+    /// Deletes the members that a crash has left without a skeleton among these names.
+    pub(super) fn remove_orphans(&mut self, names: &[String]) -> io::Result<()> {
+        let orphans = Vec::from_iter(self.sets.keys().filter(|owner| !names.contains(owner)).cloned());
+        orphans.iter().try_for_each(|owner| self.remove_members(owner))
+    }
+
+    fn remove_members(&mut self, name: &str) -> io::Result<()> {
+        let members = self.sets.get(name).map_or(0, |set| set.members);
+        (0..members).rev().try_for_each(|member| unless_missing(self.files.remove(&member_name(name, member))))?;
+        self.sets.remove(name);
+        Ok(())
+    }
+
+    /// The layout of a set. `None` for another file, and for a set whose head is damaged: its reader finds that out.
+    fn layout(&mut self, name: &str) -> io::Result<Option<(&mut dyn Files, &Layout, &mut Option<u64>)>> {
+        let Some(set) = self.sets.get_mut(name) else { return Ok(None) };
+        if set.layout.is_none() {
+            set.layout = match Head::decode(&mut Reading::new(&mut *self.files, (name.into(), 0..u64::MAX))) {
+                Ok((head, _)) => head.extension.files.as_ref().map(|files| Layout::new(head.encode().len(), files)),
+                Err(FormatError::Io(error)) => return Err(error),
+                Err(_) => None,
+            };
+        }
+        Ok(set.layout.as_ref().map(|layout| (&mut *self.files as &mut dyn Files, layout, &mut set.bytes)))
+    }
+
+    /// Takes the beginning of `bytes` while the head of a received file is incomplete, and returns the rest.
+    fn append_to_head<'a>(&mut self, name: &str, bytes: &'a [u8]) -> io::Result<&'a [u8]> {
+        let Some(head) = self.heads.get_mut(name) else { return Ok(bytes) };
+        let before = head.len();
+        head.extend_from_slice(bytes);
+        let head_bytes = match extended_head_bytes(head) {
+            Ok(Some(head_bytes)) if head_bytes <= head.len() => head_bytes,
+            Ok(Some(_)) | Err(()) => return Ok(bytes),
+            Ok(None) => 0,
+        };
+        let head = self.heads.remove(name).expect("it was just there");
+        let Some(files) = Head::decode(&mut &head[..head_bytes]).ok().and_then(|(head, _)| head.extension.files) else {
+            return Ok(bytes);
+        };
+        let (own, rest) = bytes.split_at(head_bytes - before);
+        let layout = Layout::new(head_bytes, &files);
+        let members = layout.members().max(1);
+        self.sets.insert(name.into(), Set { members, layout: Some(layout), bytes: Some(head_bytes as u64) });
+        (0..members).try_for_each(|member| self.files.create(&member_name(name, member)))?;
+        self.files.append(name, own)?;
+        Ok(rest)
+    }
+}
+
+/// The name of the skeleton, or of a member.
+fn file_of(name: &str, member: Option<usize>) -> String {
+    member.map_or_else(|| name.into(), |member| member_name(name, member))
+}
+
+/// How many bytes of a set are stored without a gap.
+fn stored_bytes(files: &mut dyn Files, name: &str, layout: &Layout) -> io::Result<u64> {
+    let (skeleton, mut member, mut offset) = (files.len(name)?, (usize::MAX, 0), 0);
+    loop {
+        let run = layout.run(offset);
+        if let Some(number) = run.member.filter(|number| *number != member.0) {
+            member = (number, files.len(&member_name(name, number))?);
+        }
+        let stored = if run.member.is_some() { member.1 } else { skeleton }.saturating_sub(run.offset);
+        if stored < run.bytes {
+            return Ok(offset + stored);
+        }
+        offset += run.bytes;
+    }
+}
+
+impl Files for Sets {
+    fn list(&mut self) -> io::Result<Vec<String>> {
+        let mut names = self.files.list()?;
+        names.retain(|name| {
+            let Some((owner, member)) = owner_of(name) else { return true };
+            let set = self.sets.entry(owner.into()).or_default();
+            set.members = set.members.max(member + 1);
+            false
+        });
+        Ok(names)
+    }
+
+    fn len(&mut self, name: &str) -> io::Result<u64> {
+        match self.layout(name)? {
+            Some((_, _, Some(bytes))) => Ok(*bytes),
+            Some((files, layout, bytes)) => Ok(*bytes.insert(stored_bytes(files, name, layout)?)),
+            None => self.files.len(name),
+        }
+    }
+
+    fn create(&mut self, name: &str) -> io::Result<()> {
+        self.remove_members(name)?;
+        if name.ends_with(super::store::PART) {
+            self.heads.insert(name.into(), Vec::new());
+        }
+        self.files.create(name)
+    }
+
+    fn truncate(&mut self, name: &str, bytes: u64) -> io::Result<()> {
+        let Some((files, layout, stored)) = self.layout(name)?.filter(|_| bytes > 0) else {
+            if bytes == 0 {
+                self.remove_members(name)?;
+                self.heads.insert(name.into(), Vec::new());
+            }
+            return self.files.truncate(name, bytes);
+        };
+        *stored = None;
+        let (skeleton, members) = layout.sizes(bytes);
+        members.enumerate().try_for_each(|(member, bytes)| files.truncate(&member_name(name, member), bytes))?;
+        files.truncate(name, skeleton)
+    }
+
+    fn append(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let mut bytes = self.append_to_head(name, bytes)?;
+        if !self.has_members(name) {
+            return self.files.append(name, bytes);
+        }
+        let mut offset = self.len(name)?;
+        let Some((files, layout, stored)) = self.layout(name)? else { return self.files.append(name, bytes) };
+        *stored = None;
+        // The skeleton gets a few bytes for each chunk: one write for all of them.
+        let mut skeleton = Vec::new();
+        while !bytes.is_empty() {
+            let run = layout.run(offset);
+            let (piece, rest) = bytes.split_at(run.bytes.min(bytes.len() as u64) as usize);
+            match run.member {
+                Some(member) => files.append(&member_name(name, member), piece)?,
+                None => skeleton.extend_from_slice(piece),
+            }
+            (bytes, offset) = (rest, offset + piece.len() as u64);
+        }
+        files.append(name, &skeleton)?;
+        *stored = Some(offset);
+        Ok(())
+    }
+
+    fn read(&mut self, name: &str, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        let Some((files, layout, _)) = self.layout(name)? else { return self.files.read(name, offset, bytes) };
+        let mut read = Vec::new();
+        while read.len() < bytes {
+            let run = layout.run(offset.saturating_add(read.len() as u64));
+            let wanted = run.bytes.min((bytes - read.len()) as u64) as usize;
+            let piece = files.read(&file_of(name, run.member), run.offset, wanted)?;
+            read.extend_from_slice(&piece);
+            if piece.len() < wanted {
+                break;
+            }
+        }
+        Ok(read)
+    }
+
+    fn sync(&mut self, name: &str) -> io::Result<()> {
+        let members = self.sets.get(name).map_or(0, |set| set.members);
+        (0..members).try_for_each(|member| self.files.sync(&member_name(name, member)))?;
+        self.files.sync(name)
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        self.remove_members(to)?;
+        if let Some(set) = self.sets.get(from).cloned() {
+            let members = set.members;
+            self.sets.insert(to.into(), set);
+            (0..members)
+                .try_for_each(|member| self.files.rename(&member_name(from, member), &member_name(to, member)))?;
+            self.sets.remove(from);
+        }
+        self.files.rename(from, to)
+    }
+
+    fn remove(&mut self, name: &str) -> io::Result<()> {
+        self.heads.remove(name);
+        let removed = self.files.remove(name);
+        self.remove_members(name).and(removed)
+    }
+
+    fn sync_names(&mut self) -> io::Result<()> {
+        self.files.sync_names()
+    }
+
+    fn again(&self) -> Box<dyn Files> {
+        Box::new(self.share())
+    }
+
+    fn link_in(&mut self, path: &Path, name: &str) -> io::Result<bool> {
+        self.files.link_in(path, name)
+    }
+
+    fn link_out(&mut self, name: &str, path: &Path) -> io::Result<bool> {
+        self.files.link_out(name, path)
+    }
+}

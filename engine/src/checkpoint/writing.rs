@@ -1,0 +1,185 @@
+//! Writes a state machine's frozen view: to memory if it is small, else durably under a temporary name. It needs no
+//! [store](super::store), so several threads may write at a time.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::contents::whole_name;
+use super::files::{Files, TEMPORARY};
+use super::format::{CHUNK_BYTES, EXTENSION_BYTES_MAX, Encoder, Head};
+use super::layout::Layout;
+use super::manifest::{Manifest, at};
+use super::reading::Reading;
+use super::sets::member_name;
+use super::{Kept, SMALL_BYTES};
+use crate::api::machine::Checkpoint;
+use crate::state::apply::ApplyState;
+use crate::state::compact;
+
+/// A checkpoint that is to be written.
+pub(crate) struct WriteRequest {
+    pub(crate) group: u32,
+    pub(crate) uid: u128,
+    pub(crate) state: ApplyState,
+    /// The entries after `state` that the machine has applied too.
+    pub(crate) ahead: u64,
+    pub(crate) view: Box<dyn Checkpoint>,
+}
+
+/// Where a checkpoint is that was written but has no name yet.
+pub(super) enum Unnamed {
+    /// Durable, with so many members if it is a set of files.
+    Alone { temporary: String, members: usize },
+    /// In memory.
+    Small(Vec<u8>),
+}
+
+/// A group's checkpoint that was written, or why that failed.
+pub(crate) struct Written {
+    pub(super) group: u32,
+    pub(super) uid: u128,
+    pub(super) result: io::Result<(Kept, Unnamed)>,
+}
+
+#[derive(Clone)]
+pub(super) struct Writer {
+    pub(super) cluster: u128,
+    /// The longest checkpoint that is packed with others.
+    pub(super) packed_bytes_max: usize,
+    /// The node is stopping: long operations are abandoned.
+    pub(super) stopping: Arc<AtomicBool>,
+    /// Held while a piece is written: several at a time would delay the log's syncs.
+    disk: Arc<Mutex<()>>,
+}
+
+impl Writer {
+    pub(super) fn new(cluster: u128) -> Self {
+        Self { cluster, packed_bytes_max: SMALL_BYTES as usize, stopping: Arc::default(), disk: Arc::default() }
+    }
+
+    pub(super) fn write(&self, files: &mut dyn Files, request: WriteRequest) -> Written {
+        let WriteRequest { group, uid, state, ahead, view } = request;
+        // A group that has left and come back has another number, and its earlier write may still be under way.
+        let temporary = format!("{}.{group}{TEMPORARY}", whole_name(uid, state.slot.0));
+        let mut head = Head::new(self.cluster, uid, state);
+        head.extension.ahead = ahead;
+        let mut created = Vec::new();
+        let result = match view.directory() {
+            Some(directory) => self.write_set(files, &mut head, directory, &temporary, &mut created),
+            None => self.write_stream(files, &head, view, &temporary, &mut created),
+        };
+        let result = result.and_then(|(sums, small)| {
+            created.iter().try_for_each(|name| files.sync(name))?;
+            let kept = Kept { is_extended: head.is_extended(), state: head.state, bytes: sums.0, id: sums.1 };
+            let alone = |members| Unnamed::Alone { temporary, members };
+            Ok((kept, created.len().checked_sub(1).map_or(Unnamed::Small(small), alone)))
+        });
+        if result.is_err() {
+            created.iter().for_each(|name| drop(files.remove(name)));
+        }
+        Written { group, uid, result }
+    }
+
+    fn go_on(&self) -> io::Result<()> {
+        if self.stopping.load(Ordering::Relaxed) { Err(io::Error::other("the node stops")) } else { Ok(()) }
+    }
+
+    fn append(&self, files: &mut dyn Files, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.go_on()?;
+        let _turn = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        files.append(name, bytes)
+    }
+
+    /// Returns size and id, and the bytes if no file was `created`.
+    fn write_stream(
+        &self,
+        files: &mut dyn Files,
+        head: &Head,
+        view: Box<dyn Checkpoint>,
+        temporary: &str,
+        created: &mut Vec<String>,
+    ) -> io::Result<((u64, u64), Vec<u8>)> {
+        let mut small = Vec::new();
+        let mut out = |bytes: &[u8]| {
+            if !created.is_empty() {
+                return self.append(files, temporary, bytes);
+            }
+            self.go_on()?;
+            small.extend_from_slice(bytes);
+            if small.len() > self.packed_bytes_max {
+                created.push(temporary.into());
+                files.create(temporary)?;
+                self.append(files, temporary, &std::mem::take(&mut small))?;
+            }
+            Ok(())
+        };
+        let mut encoder = Encoder::new(head, &mut out)?;
+        view.write(&mut encoder)?;
+        Ok((encoder.finish()?, small))
+    }
+
+    /// Takes the files of a directory as members, and reads them once for the checksums in the skeleton.
+    fn write_set(
+        &self,
+        files: &mut dyn Files,
+        head: &mut Head,
+        directory: &Path,
+        temporary: &str,
+        created: &mut Vec<String>,
+    ) -> io::Result<((u64, u64), Vec<u8>)> {
+        let manifest = Manifest::of(directory)?;
+        head.extension.files = Some(manifest.clone());
+        if compact::encode(&head.extension).len() > EXTENSION_BYTES_MAX {
+            return Err(at(directory)(io::Error::other("the names of its files take more than 4 MiB")));
+        }
+        for (member, (path, _)) in manifest.files().enumerate() {
+            let (name, path) = (member_name(temporary, member), directory.join(path));
+            // The remains of an earlier try may be a link to a file of the machine, which must not be overwritten.
+            let _ = files.remove(&name);
+            created.push(name.clone());
+            self.link_or_copy(files, &path, &name).map_err(at(&path))?;
+        }
+        if created.is_empty() {
+            created.push(member_name(temporary, 0));
+            files.create(&created[0])?;
+        }
+        let (layout, mut offset, mut skeleton) = (Layout::new(head.encode().len(), &manifest), 0, Vec::new());
+        let mut out = |mut bytes: &[u8]| {
+            while !bytes.is_empty() {
+                let run = layout.run(offset);
+                let (piece, rest) = bytes.split_at(run.bytes.min(bytes.len() as u64) as usize);
+                skeleton.extend_from_slice(if run.member.is_none() { piece } else { &[] });
+                (bytes, offset) = (rest, offset + piece.len() as u64);
+            }
+            self.go_on()
+        };
+        let mut encoder = Encoder::new(head, &mut out)?;
+        for (name, (path, bytes)) in created.iter().zip(manifest.files()) {
+            if io::copy(&mut Reading::new(files, (name.clone(), 0..bytes)), &mut encoder)? < bytes {
+                return Err(at(&directory.join(path))(io::Error::other("it has changed while it was read")));
+            }
+        }
+        let sums = encoder.finish()?;
+        created.push(temporary.into());
+        files.create(temporary)?;
+        self.append(files, temporary, &skeleton)?;
+        Ok((sums, Vec::new()))
+    }
+
+    fn link_or_copy(&self, files: &mut dyn Files, path: &Path, name: &str) -> io::Result<()> {
+        if files.link_in(path, name)? {
+            return Ok(());
+        }
+        let (mut file, mut piece) = (File::open(path)?, vec![0; CHUNK_BYTES]);
+        files.create(name)?;
+        loop {
+            match file.read(&mut piece)? {
+                0 => return Ok(()),
+                bytes => self.append(files, name, &piece[..bytes])?,
+            }
+        }
+    }
+}

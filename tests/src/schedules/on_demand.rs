@@ -1,0 +1,80 @@
+//! Checkpoints that are taken only when a replica needs one.
+
+use synod::Config;
+
+use super::{Schedule, schedules};
+use crate::shards::{Setup, Shards};
+use crate::sim::machine::{Kind, SYNC_EVERY};
+
+const ENTRIES: u64 = 15 * SYNC_EVERY as u64;
+
+/// Node 3 is down, and the others have trimmed their logs without a checkpoint.
+fn one_far_behind(apply_threads: bool) -> Shards {
+    let setup = Setup { segment_bytes: 256 << 10, machines: Some(Kind::OnDemand), apply_threads, ..Setup::default() };
+    let configure = |config: &mut Config| (config.retain_mib, config.checkpoint_entries) = (0, 5);
+    let mut world = Shards::new(setup).configured(configure).led();
+    world.kill(2);
+    fill(&mut world, ENTRIES);
+    for info in [world.info(0), world.info(1)] {
+        assert!(info.first_index > 2 && info.checkpoint_index == 0, "{info:?}");
+    }
+    world
+}
+
+fn fill(world: &mut Shards, entries: u64) {
+    for _ in 0..entries {
+        world.propose_in(1, 0, &[1; 20 << 10]);
+        world.run(10);
+    }
+}
+
+fn checkpoints(world: &Shards) -> [u64; 3] {
+    [0, 1, 2].map(|at| world.info(at).checkpoint_index)
+}
+
+fn a_checkpoint_is_taken_for_a_replica_that_needs_it_and_deleted_afterwards() {
+    for apply_threads in [false, true] {
+        let mut world = one_far_behind(apply_threads);
+        world.start(2);
+        world.run(2000);
+        assert_eq!((world.machine_index(2), checkpoints(&world)[2]), (ENTRIES, ENTRIES));
+        world.run(12_000);
+        assert_eq!(checkpoints(&world), [0; 3]);
+    }
+}
+
+/// After a crash the machine knows more entries as committed than the log, and the log needs a quorum to catch up.
+fn a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter() {
+    for apply_threads in [false, true] {
+        let mut world = one_far_behind(apply_threads);
+        world.run(1000);
+        fill(&mut world, SYNC_EVERY as u64 - 1);
+        world.propose(0);
+        world.run(1);
+        (0..2).for_each(|at| world.kill(at));
+        world.start(0);
+        let last = ENTRIES + SYNC_EVERY as u64;
+        assert!(world.machine_index(0) == last && world.info(0).next_index <= last, "the machine is ahead");
+        world.start(2);
+        world.run(5000);
+        assert_eq!((world.machine_index(2), world.info(2).next_index), (last, last + 1));
+        world.agree(&[0, 2]);
+    }
+}
+
+fn a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers() {
+    let mut world = one_far_behind(false);
+    fill(&mut world, 1);
+    world.start(2);
+    world.run(15_000);
+    assert_eq!(checkpoints(&world).iter().max(), Some(&(ENTRIES + 1)));
+    fill(&mut world, SYNC_EVERY as u64);
+    world.run(2000);
+    assert_eq!(checkpoints(&world), [0; 3]);
+}
+
+pub(super) const SCHEDULES: &[Schedule] = schedules![
+    a_checkpoint_is_taken_for_a_replica_that_needs_it_and_deleted_afterwards,
+    a_machine_ahead_of_its_log_gives_a_checkpoint_to_the_only_other_voter shows CheckpointsWaitForTheLog,
+    a_checkpoint_stays_while_the_machine_has_not_synced_what_it_covers shows CheckpointsGoBeforeTheMachineSyncs,
+];

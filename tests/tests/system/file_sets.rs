@@ -1,0 +1,140 @@
+//! Real nodes whose state is a directory of files that never change, with checkpoints on demand.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use synod::{Checkpoint, CheckpointFiles, CommittedBatch, MachineError, Options, ReceivedFiles, StateMachine};
+use synod_sim::{Cluster, PATIENCE, wait_until};
+
+const ENTRY_BYTES: usize = 512 << 10;
+
+/// Each entry becomes a file that is named for its index. The tests only stop nodes cleanly, so nothing is synced.
+struct Shelf(PathBuf);
+
+fn files(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+impl StateMachine for Shelf {
+    fn durable_index(&self) -> u64 {
+        files(&self.0).len() as u64
+    }
+
+    fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        fs::create_dir_all(&self.0)?;
+        Ok(batch.iter().try_for_each(|(index, entry)| fs::write(self.0.join(index.to_string()), entry))?)
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        true
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
+        true
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        let links = self.0.with_extension("links");
+        fs::create_dir(&links)?;
+        files(&self.0).iter().try_for_each(|file| fs::hard_link(file, links.join(file.file_name().unwrap())))?;
+        Ok(Box::new(CheckpointFiles::new(links)))
+    }
+
+    fn restore_files(&mut self, _: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
+        let new = self.0.with_extension("new");
+        files.install(&new)?;
+        let _ = fs::remove_dir_all(&self.0);
+        Ok(fs::rename(new, &self.0)?)
+    }
+}
+
+#[test]
+fn a_node_that_was_away_gets_the_files_and_no_node_stores_them_twice() {
+    let mut cluster = Cluster::prepare(3, |config| {
+        (config.groups, config.shards, config.segment_mib, config.retain_mib) = (1, 1, 4, 4);
+    });
+    let dirs = Vec::from_iter(cluster.configs.iter().map(|config| config.dir.clone()));
+    let start = |cluster: &mut Cluster, node: u64| {
+        let shelf = dirs[node as usize - 1].join("shelf");
+        let machines = Arc::new(move |_| Ok(Some(Box::new(Shelf(shelf.clone())) as _)));
+        cluster.start_with(node, Options { machines: Some(machines), apply_threads: 1, ..Options::default() });
+    };
+    (1..=3).for_each(|node| start(&mut cluster, node));
+    cluster.node(3).submit(1, &[1; ENTRY_BYTES], PATIENCE).wait().unwrap();
+    cluster.stop_node(3);
+    let mut last = 1;
+    while [1, 2].iter().any(|node| cluster.node(*node).info(1).unwrap().first_index <= 2) {
+        last += 1;
+        cluster.node(1).submit(1, &[last; ENTRY_BYTES], PATIENCE).wait().unwrap();
+    }
+    let checkpoints = |dir: &PathBuf| files(&dir.join("shard-0/checkpoints"));
+    assert_eq!(dirs.iter().flat_map(checkpoints).count(), 0, "nobody has needed a checkpoint");
+
+    start(&mut cluster, 3);
+    wait_until("node 3 has all files", || files(&dirs[2].join("shelf")).len() == usize::from(last));
+    for index in 1..=last {
+        assert!(fs::read(dirs[2].join("shelf").join(index.to_string())).unwrap() == [index; ENTRY_BYTES]);
+    }
+    let stored = dirs.iter().flat_map(checkpoints).filter_map(|file| fs::metadata(file).ok());
+    assert!(stored.filter(|file| file.nlink() == 1).map(|file| file.len()).sum::<u64>() < ENTRY_BYTES as u64 / 10);
+}
+
+/// Its checkpoint is large, and is not finished while the lock is held.
+#[derive(Clone)]
+struct Gated(Option<Arc<Mutex<()>>>);
+
+impl Checkpoint for Gated {
+    fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let Some(gate) = self.0 else { return Ok(()) };
+        out.write_all(&vec![7; 1 << 20])?;
+        drop(gate.lock());
+        Ok(())
+    }
+}
+
+impl StateMachine for Gated {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        true
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        Ok(Box::new(self.clone()))
+    }
+}
+
+#[test]
+fn small_checkpoints_do_not_wait_for_large_ones() {
+    let mut cluster = Cluster::prepare(1, |config| (config.groups, config.shards) = (5, 1));
+    let gate = Arc::new(Mutex::new(()));
+    let of_machines = Arc::clone(&gate);
+    let machines = Arc::new(move |group| Ok(Some(Box::new(Gated((group <= 2).then(|| of_machines.clone()))) as _)));
+    cluster.start_with(1, Options { machines: Some(machines), ..Options::default() });
+    let log = cluster.node(1);
+    let checkpoint = |group| {
+        log.submit(group, b"entry", PATIENCE).wait().unwrap();
+        log.checkpoint(group)
+    };
+    // First no size is known, then all are.
+    for index in 1..=2 {
+        let closed = gate.lock().unwrap();
+        let large = [checkpoint(1), checkpoint(2)];
+        let small = [3, 4, 5].map(checkpoint);
+        wait_until("the small ones are durable", || {
+            (3..=5).all(|group| log.info(group).unwrap().checkpoint_index == index)
+        });
+        assert_eq!(log.info(1).unwrap().checkpoint_index, index - 1);
+        drop(closed);
+        large.into_iter().chain(small).for_each(|pending| assert_eq!(pending.wait(), Ok(index)));
+    }
+}
