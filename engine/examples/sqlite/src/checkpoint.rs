@@ -172,8 +172,5 @@ pub(crate) fn install(received: &tempfile::NamedTempFile, into: &mut Connection)
     let from = open_received(received.path())?;
     // The cache must not hold any statement, because they belong to the old database.
     into.flush_prepared_statement_cache();
-    into.execute_batch("PRAGMA synchronous = FULL")?;
-    let copied = copy_pages(&from, into);
-    into.execute_batch("PRAGMA synchronous = NORMAL")?;
-    Ok(copied?)
+    Ok(copy_pages(&from, into)?)
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
-use synod::{Consistency, Entries, GroupId, Handle, ProposeError, ReadError, Rejection};
+use synod::{Consistency, Executed, GroupId, Handle, ReadError, RequestId, SubmitError};
 
 use crate::content::Content;
 use crate::database::{self, Outcome};
@@ -19,9 +19,9 @@ const LOOK_OPS: i32 = 10_000;
 /// Why the outcome of a transaction is not known here.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecuteError {
-    /// The log says so. A transaction that is rejected, superseded or unknown may be repeated in its session, at any node.
+    /// The log says so. The transaction may be repeated under its id, at any node.
     #[error(transparent)]
-    Propose(#[from] ProposeError),
+    Submit(#[from] SubmitError),
     /// It was committed, and took effect once, but its outcome cannot be read here now. Ask for it by its index.
     #[error("it was committed at index {index}, but its outcome cannot be read: {error}")]
     Unread {
@@ -66,7 +66,7 @@ pub struct Rows {
 
 /// A replicated database, at one node.
 ///
-/// Writes go through the log of a group, at the node that leads it, in a session: if they are repeated after an unknown
+/// Writes go through the log of a group, from any node, under a request id: if they are repeated after an unknown
 /// outcome, they take effect once. Reads run on the caller's thread, on their own connections, so they never block the shard;
 /// before each read the group confirms that this node has applied what the read must see.
 #[derive(Clone)]
@@ -83,24 +83,19 @@ impl Database {
         Self { handle, group, path: database::file_in(dir), timeout }
     }
 
-    /// Opens a session and gives its id; its transactions are numbered from 1.
-    ///
-    /// # Errors
-    /// The same as for [`Handle::open_session`].
-    pub fn open_session(&self) -> Result<u64, ProposeError> {
-        self.handle.open_session(self.group).wait().map(|session| session.id())
-    }
-
     /// Carries out a transaction on all nodes, once, and returns its outcome. This includes a refusal by SQLite, which is an
-    /// outcome like any other. `sequence` is the transaction's number in the session.
+    /// outcome like any other.
     ///
     /// # Errors
     /// When the outcome is not known here.
-    pub fn execute(&self, session: u64, sequence: u64, transaction: &Transaction) -> Result<Outcome, ExecuteError> {
-        let too_large = |_| ProposeError::Rejected(Rejection::TooLarge);
-        let entries = Entries::one(&transaction.encode()).map_err(too_large)?;
-        let committed = self.handle.propose_in_session(self.group, session, sequence, entries).wait()?;
-        self.outcome(committed.first_index)
+    pub fn execute(&self, id: RequestId, transaction: &Transaction) -> Result<Outcome, ExecuteError> {
+        // Outcomes are in the database, not in answers, so that they outlive a restart.
+        match self.handle.submit_once(self.group, id, &transaction.encode(), self.timeout).wait() {
+            Ok(Executed { committed, .. }) | Err(SubmitError::AnswerLost(Some(committed))) => {
+                self.outcome(committed.first_index)
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// The outcome of the entry with this index.
@@ -108,7 +103,6 @@ impl Database {
     /// # Errors
     /// When this node does not get that far in time, or the outcome is forgotten.
     pub fn outcome(&self, index: u64) -> Result<Outcome, ExecuteError> {
-        // Committed means applied here, except while the machine of a new leader is still catching up.
         let read = || -> Result<Option<Outcome>, QueryError> {
             let connection = self.reader(Consistency::AtLeast(index))?;
             Ok(database::outcome(&connection, index)?)

@@ -83,10 +83,9 @@ pub struct Cluster {
     program: PathBuf,
     dir: PathBuf,
     running: BTreeMap<u64, Process>,
-    /// The node that led when we last asked.
-    leader: u64,
-    session: u64,
-    sequence: u64,
+    /// The request id of the last transaction.
+    client: u128,
+    sequence: u32,
 }
 
 /// The config file of a node.
@@ -107,7 +106,7 @@ pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError
         let mut config = Config::new(cluster, node, format!("node-{node}"), members.clone());
         // Small values, so that a demonstration shows the log being trimmed; a real database keeps the defaults.
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 64);
-        (config.spare_segments, config.cache_mib, config.checkpoint_mib) = (1, 4, 4);
+        (config.spare_segments, config.cache_mib) = (1, 4);
         let path = config_file(dir, node);
         let text = toml::to_string(&config).expect("a configuration is always TOML");
         std::fs::write(&path, text).map_err(io(path.display().to_string()))?;
@@ -145,7 +144,13 @@ fn free_addresses(host: Ipv4Addr, count: u64) -> Result<Vec<SocketAddr>, Cluster
 impl Cluster {
     /// A cluster whose files are in `dir` ([`create`]). `program` is this package's program; no node runs yet.
     pub fn new(program: impl Into<PathBuf>, dir: impl Into<PathBuf>) -> Self {
-        Self { program: program.into(), dir: dir.into(), running: BTreeMap::new(), leader: 0, session: 0, sequence: 1 }
+        Self {
+            program: program.into(),
+            dir: dir.into(),
+            running: BTreeMap::new(),
+            client: new_cluster_id(),
+            sequence: 0,
+        }
     }
 
     /// The running nodes.
@@ -219,33 +224,6 @@ impl Cluster {
         }
     }
 
-    /// Asks the current leader until the answer is known: for requests that are safe to repeat.
-    fn ask_leader(&mut self, request: &Request) -> Result<Reply, ClusterError> {
-        let end = Instant::now() + PATIENCE;
-        let mut last = String::from("no node runs");
-        while Instant::now() < end {
-            let running = self.running();
-            let node = if running.contains(&self.leader) { self.leader } else { *running.first().unwrap_or(&0) };
-            match self.ask(node, request) {
-                Ok(Reply::NotLeader(leader)) => {
-                    last = format!("node {node} does not lead");
-                    // The leader is unknown or was killed, so ask the others in turn.
-                    let next = running.iter().find(|other| **other > node).or(running.first());
-                    let next = next.copied().unwrap_or(0);
-                    self.leader = if running.contains(&leader) && leader != node { leader } else { next };
-                }
-                Ok(Reply::Again(text)) => last = format!("node {node}: {text}"),
-                Ok(reply) => {
-                    self.leader = node;
-                    return Ok(reply);
-                }
-                Err(error) => return Err(error),
-            }
-            std::thread::sleep(PAUSE);
-        }
-        Err(ClusterError::TimedOut { what: "no leader has answered".into(), last })
-    }
-
     /// The node that leads.
     ///
     /// # Errors
@@ -255,7 +233,6 @@ impl Cluster {
         while Instant::now() < end {
             for node in self.running() {
                 if self.status(node)?.leads {
-                    self.leader = node;
                     return Ok(node);
                 }
             }
@@ -264,35 +241,27 @@ impl Cluster {
         Err(ClusterError::TimedOut { what: "no node leads".into(), last: format!("{:?} run", self.running()) })
     }
 
-    /// Carries out a transaction on all nodes, once, whichever node leads, and returns its outcome.
+    /// Carries out a transaction on all nodes, once, and returns its outcome. The nodes are asked in turn.
     ///
     /// # Errors
-    /// When no leader answers in time.
+    /// When the outcome is not known in time.
     pub fn execute(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
-        if self.session == 0 {
-            match self.ask_leader(&Request::OpenSession)? {
-                Reply::Session(session) => (self.session, self.sequence) = (session, 1),
-                reply => return Err(unexpected(self.leader, reply)),
-            }
-        }
-        let request =
-            Request::Execute { session: self.session, sequence: self.sequence, transaction: transaction.clone() };
-        match self.ask_leader(&request)? {
-            Reply::Outcome(outcome) => {
-                self.sequence += 1;
-                Ok(outcome)
-            }
-            reply => Err(unexpected(self.leader, reply)),
-        }
+        self.sequence += 1;
+        self.repeat(transaction)
     }
 
     /// Repeats the last transaction, as a client without an answer would: it does not take effect again.
     ///
     /// # Errors
-    /// When no leader answers in time.
+    /// When the outcome is not known in time.
     pub fn repeat(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
-        self.sequence -= 1;
-        self.execute(transaction)
+        let node = self.running().into_iter().cycle().nth(self.sequence as usize % 6).unwrap_or(0);
+        let request =
+            Request::Submit { client: self.client, sequence: self.sequence, transaction: transaction.clone() };
+        match self.ask_until(node, &request)? {
+            Reply::Outcome(outcome) => Ok(outcome),
+            reply => Err(unexpected(node, reply)),
+        }
     }
 
     /// Asks a node until its answer is no longer "again".

@@ -97,7 +97,10 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
         return Err(DatabaseError::Foreign { path, found: application_id });
     }
     configure(&connection).map_err(sqlite)?;
+    let sync = |path: &Path| std::fs::File::open(path).and_then(|file| file.sync_all());
     if application_id == APPLICATION_ID {
+        // The last commit of a process that was killed may not be on disk yet.
+        sync(&path.with_extension("sqlite-wal")).map_err(io)?;
         return Ok(connection);
     }
     // In one transaction: a crash leaves an empty file or a complete one.
@@ -111,23 +114,18 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
     );
     connection.execute_batch(&make).map_err(sqlite)?;
     // The names of a new file and directory must also survive a power cut.
-    let sync = |dir: &Path| std::fs::File::open(dir).and_then(|dir| dir.sync_all());
     sync(dir).and_then(|()| dir.parent().filter(|parent| parent.exists()).map_or(Ok(()), sync)).map_err(io)?;
     Ok(connection)
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
-    // `synchronous = NORMAL`: a commit does not wait for the disk, because it runs on the shard's thread, which must not
-    // block. A power cut may take the last commits, but never part of one, and the log feeds them again, since
-    // `durable_index` reports only what the syncer knows to be on disk. If the syncer lags by 64 MiB or more
-    // (`wal_autocheckpoint`), commits do its work. Data that SQLite sorts or may have to roll back stays in memory
-    // (`temp_store`), so no file can run out of space for it.
+    // Each commit is synced, so `durable_index` is the last applied index. Data that SQLite sorts or may have to roll back stays
+    // in memory (`temp_store`), so no file can run out of space for it.
     connection.execute_batch(&format!(
         "PRAGMA page_size = {PAGE_BYTES};
-         PRAGMA synchronous = NORMAL;
+         PRAGMA synchronous = FULL;
          PRAGMA temp_store = MEMORY;
          PRAGMA foreign_keys = ON;
-         PRAGMA wal_autocheckpoint = 16384;
          PRAGMA journal_size_limit = {}",
         64 << 20
     ))?;

@@ -1,14 +1,15 @@
 //! SQLite, replicated by Synod: how a database embeds it.
 //!
 //! Each entry of a group's log is a [`Transaction`] of SQL statements. [`SqliteMachine`] carries it out on every node, so all
-//! nodes have the same database. [`Database`] is the user's interface at a node: writes in a session, each taking effect
+//! nodes have the same database. [`Database`] is the user's interface at a node: writes, each taking effect
 //! once, with their outcome, and reads as fresh as they need to be. [`cluster`] runs nodes as separate processes, for the
 //! program's demonstration and the tests.
 //!
 //! # Parts
 //! `statement` defines what an entry says, and `rules` what it may do. `database` is the file, `machine` applies entries to
-//! it, `sync` makes it durable, `checkpoint` copies and replaces it, and `content` compares it. `client` proposes and reads.
-//! `protocol` and `serve` make a node a process, which `cluster` starts, asks and kills.
+//! it, `checkpoint` copies and replaces it, and `content` compares it. `client` writes and reads.
+//! `protocol` and `serve` make a node a process, which `cluster` starts, asks and kills; `sessions` serves its earlier
+//! clients.
 //!
 //! # Invariants
 //! - A refusal by SQLite is an outcome, and the same on every node; an error that is specific to one node stops that node.
@@ -26,8 +27,8 @@ mod machine_test;
 pub mod protocol;
 mod rules;
 pub mod serve;
+mod sessions;
 mod statement;
-mod sync;
 
 pub use client::{Database, ExecuteError, QueryError, Rows};
 pub use content::Content;

@@ -14,15 +14,11 @@ use crate::checkpoint;
 use crate::database::{self, DatabaseError, Outcome};
 use crate::rules::{Guard, Ruled};
 use crate::statement::Transaction;
-use crate::sync::{Syncer, sync};
 
 /// A database that is written by a group's log.
 ///
-/// It runs on the thread of the group's shard, and so do its statements. A commit does not wait for the disk. But a statement
-/// that takes long, or must read a lot that is not in memory, blocks the other groups of the shard.
+/// It belongs on an apply thread: each commit waits for the disk, and a statement may take long.
 pub struct SqliteMachine {
-    // The syncer's connection is closed first: the last connection to close cleans up the write-ahead log.
-    syncer: Syncer,
     connection: Connection,
     guard: Guard,
     dir: PathBuf,
@@ -55,27 +51,13 @@ impl SqliteMachine {
         let path = database::file_in(dir);
         let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
         let guard = Guard::install(&connection).map_err(sqlite)?;
-        // Writes of a process that was killed may not be on disk yet.
         let applied = database::applied(&connection).map_err(sqlite)?;
-        let durable = sync(&connection, 0).map_err(sqlite)?.unwrap_or(0);
-        let syncer = Syncer::start(path.clone(), durable).map_err(sqlite)?;
-        Ok(Self { syncer, connection, guard, dir: dir.to_owned(), applied })
+        Ok(Self { connection, guard, dir: dir.to_owned(), applied })
     }
 
     /// The index of the last entry that was applied.
     pub fn applied(&self) -> u64 {
         self.applied
-    }
-
-    /// Makes applied entries durable soon; see [`StateMachine::durable_index`].
-    pub fn sync_soon(&self) {
-        self.syncer.ask();
-    }
-
-    /// Why the node must stop, if it must.
-    #[cfg(test)]
-    pub(crate) fn failure(&self) -> Option<String> {
-        self.syncer.failure()
     }
 
     /// Acts as if the disk were full after this many pages.
@@ -177,27 +159,29 @@ fn fatal(dir: &Path, error: &rusqlite::Error) -> MachineError {
 
 impl StateMachine for SqliteMachine {
     fn durable_index(&self) -> u64 {
-        self.syncer.durable()
+        self.applied
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
-        if let Some(reason) = self.syncer.failure() {
-            return Err(reason.into());
-        }
-        let entries = || (batch.first_index..).zip(batch.entries.iter());
+        self.apply_batches(&[*batch])
+    }
+
+    fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
         let held = self.applied;
-        let left = || entries().filter(|(index, _)| *index > held);
+        let left = || batches.iter().flat_map(CommittedBatch::iter).filter(|(index, _)| *index > held);
         let ran = match self.run(left()) {
             Ok(Ran::RolledBack) => self.run_apart(left()),
             Ok(Ran::Committed) => Ok(()),
             Err(error) => Err(error),
         };
-        ran.map_err(|error| fatal(&self.dir, &error))?;
-        self.syncer.committed(self.applied);
-        Ok(())
+        ran.map_err(|error| fatal(&self.dir, &error))
     }
 
     fn takes_checkpoints(&self) -> bool {
+        true
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
         true
     }
 
@@ -207,8 +191,7 @@ impl StateMachine for SqliteMachine {
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let received = checkpoint::receive(&self.dir, index, input)?;
-        let Self { syncer, connection, .. } = self;
-        syncer.replace(index, || checkpoint::install(&received, connection))?;
+        checkpoint::install(&received, &mut self.connection)?;
         self.applied = index;
         Ok(())
     }

@@ -342,28 +342,6 @@ fn a_restart_goes_on_where_the_database_stands() {
     assert_eq!((fed.number("SELECT count(*) FROM t"), fed.machine().applied()), (2, 4));
 }
 
-/// Applied entries are reported as durable only once they are.
-#[test]
-fn the_durable_index_follows() {
-    let mut fed = Fed::with_table();
-    // An open reader keeps later changes from being moved to the database file, and so from being reported.
-    let reader = fed.reader();
-    reader.execute_batch("BEGIN").unwrap();
-    database::applied(&reader).unwrap();
-    let writer = database::open_writer(fed.dir.path()).unwrap();
-    assert_eq!(crate::sync::sync(&writer, 0).unwrap(), Some(1));
-    fed.sql("INSERT INTO t VALUES (1, 'one')");
-    assert_eq!(crate::sync::sync(&writer, 1).unwrap(), None);
-    drop(reader);
-    assert_eq!(crate::sync::sync(&writer, 1).unwrap(), Some(2));
-    let end = std::time::Instant::now() + crate::cluster::PATIENCE;
-    while fed.machine().durable_index() < 2 {
-        assert!(std::time::Instant::now() < end, "it stays at {}", fed.machine().durable_index());
-        fed.machine().sync_soon();
-        std::thread::yield_now();
-    }
-}
-
 /// Wherever a power cut truncates SQLite's write-ahead log, the log feeds again what was lost.
 #[test]
 fn a_power_cut_takes_whole_batches() {
@@ -403,27 +381,6 @@ fn a_power_cut_takes_whole_batches() {
         assert_eq!(Content::of(&mut reader).unwrap(), content, "cut {cut}");
     }
     assert!(5 < seen.len(), "{seen:?}");
-}
-
-/// A successful sync after a failed one proves nothing: the machine must not go on.
-#[test]
-fn a_database_that_cannot_be_made_durable_stops_the_node() {
-    let mut fed = Fed::with_table();
-    Connection::open(database::file_in(fed.dir.path())).unwrap().execute_batch("DROP TABLE synod_state").unwrap();
-    let end = std::time::Instant::now() + crate::cluster::PATIENCE;
-    while fed.machine().failure().is_none() {
-        assert!(std::time::Instant::now() < end, "no failure is told");
-        fed.machine().sync_soon();
-        std::thread::yield_now();
-    }
-    let remade = "CREATE TABLE synod_state (one INTEGER PRIMARY KEY, applied); INSERT INTO synod_state VALUES (1, 9)";
-    Connection::open(database::file_in(fed.dir.path())).unwrap().execute_batch(remade).unwrap();
-    let body = [&1u32.to_le_bytes()[..], &0u32.to_le_bytes()].concat();
-    let entries = Batch::decode(&body).unwrap();
-    let error = fed.machine().apply(&CommittedBatch::new(2, 2, entries)).unwrap_err();
-    assert!(error.to_string().contains("durable"), "{error}");
-    fed.machine().sync_soon();
-    assert!(fed.machine().durable_index() < 2);
 }
 
 #[test]

@@ -46,15 +46,14 @@ enum Command {
     /// Run one node: requests come as lines of JSON on standard input, replies go to standard output
     #[command(after_help = "Requests, a line each:\n  \
         \"status\"\n  \
-        \"open_session\"\n  \
-        {\"execute\":{\"session\":2,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
+        {\"submit\":{\"client\":7,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
         {\"query\":{\"statement\":{\"sql\":\"SELECT * FROM t WHERE a = ?1\",\"parameters\":[7]},\"fresh\":\"linearizable\"}}\n  \
         {\"content\":{\"fresh\":{\"at_least\":1}}}\n  \
         \"checkpoint\"\n  \
         \"stop\"\n\n\
-        A query is fresh as \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". Sessions are opened and \
-        transactions executed at the node that leads; one whose outcome is unknown is said again with the same numbers, \
-        at any node that leads, and takes effect once. The node stops when its input ends.")]
+        A query is fresh as \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". Any node takes a transaction. \
+        A client gives each a higher sequence; one that it repeats with the same numbers within a minute takes effect once. \
+        The node stops when its input ends.")]
     Serve {
         /// The node's file, as `init` makes it
         #[arg(long)]

@@ -35,9 +35,18 @@ impl From<Fresh> for Consistency {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// Open a session; sent to the leader.
+    /// Carry out a transaction, at any node.
+    Submit {
+        /// Who asks: a number that no other client uses.
+        client: u128,
+        /// Higher for each transaction of the client, and the same when one is repeated.
+        sequence: u32,
+        /// The statements.
+        transaction: Transaction,
+    },
+    /// For earlier clients: open a session; sent to the leader.
     OpenSession,
-    /// Carry out a transaction; sent to the leader.
+    /// For earlier clients: carry out a transaction in a session; sent to the leader.
     Execute {
         /// The session.
         session: u64,

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use synod::{Config, MachineFactory, Node, Options, ProposeError, Rejection, StateMachine};
+use synod::{Config, MachineFactory, Node, Options, Rejection, RequestId, StateMachine, SubmitError};
 
 use crate::protocol::{Reply, Request, Status};
-use crate::{Database, ExecuteError, SqliteMachine};
+use crate::{Database, ExecuteError, Outcome, SqliteMachine, sessions};
 
 /// The group that holds the database. A node has more groups if it keeps several databases, or a sharded one.
 pub const GROUP: u64 = 1;
@@ -30,7 +30,7 @@ pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
     let machine_dir = dir.clone();
     let machines: MachineFactory =
         Arc::new(move |_group| Ok(Some(Box::new(SqliteMachine::open(&machine_dir)?) as Box<dyn StateMachine>)));
-    let node = Node::start(config, Options { machines: Some(machines), ..Options::default() })?;
+    let node = Node::start(config, Options { machines: Some(machines), apply_threads: 1, ..Options::default() })?;
     let database = Database::new(node.handle(), GROUP, &dir, TIMEOUT);
     Ok((node, database))
 }
@@ -62,20 +62,12 @@ pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Res
 
 fn carry_out(node: &Node, database: &Database, request: Request) -> Reply {
     match request {
-        Request::OpenSession => match database.open_session() {
-            Ok(session) => Reply::Session(session),
-            Err(error) => refused(&error),
-        },
+        Request::Submit { client, sequence, transaction } => {
+            reply_with(database.execute(RequestId { client, sequence }, &transaction))
+        }
+        Request::OpenSession => sessions::open(&node.handle()),
         Request::Execute { session, sequence, transaction } => {
-            if session == 0 || sequence == 0 {
-                return Reply::Failed("open a session first; its transactions count from 1".into());
-            }
-            match database.execute(session, sequence, &transaction) {
-                Ok(outcome) => Reply::Outcome(outcome),
-                Err(ExecuteError::Propose(error)) => refused(&error),
-                Err(error @ ExecuteError::Unread { .. }) => Reply::Again(error.to_string()),
-                Err(error @ ExecuteError::Forgotten(_)) => Reply::Failed(error.to_string()),
-            }
+            sessions::execute(&node.handle(), database, (session, sequence), &transaction)
         }
         Request::Query { statement, fresh } => match database.query(&statement, fresh.into()) {
             Ok(rows) => Reply::Rows(rows),
@@ -104,14 +96,15 @@ fn carry_out(node: &Node, database: &Database, request: Request) -> Reply {
     }
 }
 
-fn refused(error: &ProposeError) -> Reply {
-    match error {
-        ProposeError::Rejected(Rejection::NotLeader { leader }) => Reply::NotLeader(leader.unwrap_or(0)),
-        // All of these are safe to repeat in a session.
-        ProposeError::Rejected(Rejection::Overloaded { .. } | Rejection::HandleClosed | Rejection::Stopping)
-        | ProposeError::Superseded
-        | ProposeError::Unknown => Reply::Again(error.to_string()),
-        error => Reply::Failed(error.to_string()),
+pub(crate) fn reply_with(outcome: Result<Outcome, ExecuteError>) -> Reply {
+    use SubmitError::{IdOutdated, IdReused, Rejected};
+    match outcome {
+        Ok(outcome) => Reply::Outcome(outcome),
+        Err(
+            error @ (ExecuteError::Forgotten(_)
+            | ExecuteError::Submit(IdReused | IdOutdated | Rejected(Rejection::TooLarge))),
+        ) => Reply::Failed(error.to_string()),
+        Err(error) => Reply::Again(error.to_string()),
     }
 }
 

@@ -198,10 +198,12 @@ fn checkpoints_and_sessions_of_a_release_go_on() {
     // Node 1 caught up from a checkpoint written by that release, or from one made from it.
     assert!(nodes.cluster.status(1).unwrap().first > 103);
     // Node 4 still has no vote: two of the three others are enough, and node 4 is not one of them.
+    // A group's first request id needs all replicas, and this one has no effect.
+    assert!(nodes.refuses("INSERT INTO nowhere VALUES (1)", []));
     nodes.cluster.kill(4).unwrap();
     nodes.cluster.kill(1).unwrap();
     assert!(!nodes.refuses("INSERT INTO t VALUES (121, 'by this release')", []));
-    assert_eq!(nodes.equal(&[2, 3]).applied, 172);
+    assert_eq!(nodes.equal(&[2, 3]).applied, 173);
 }
 
 #[test]
