@@ -262,12 +262,12 @@ impl LocalArgs {
 
     fn loads_inside(&self) -> bool {
         self.kill_leader_after.is_none()
-            && self.client.is_none_or(|client| matches!(client, Client::Inside | Client::Tasks))
+            && self.client.is_none_or(|client| matches!(client, Client::Inside | Client::Tasks | Client::Bare))
     }
 
     fn client(&self, seconds: f64) -> Result<Client, UsageError> {
         match self.client {
-            Some(client @ (Client::Tasks | Client::Submit)) if self.rate.is_some() => {
+            Some(client @ (Client::Tasks | Client::Submit | Client::Bare)) if self.rate.is_some() => {
                 return Err(UsageError::TasksAtARate { client });
             }
             Some(Client::Submit) if self.copies.is_some() => return Err(UsageError::SubmitWithCopies),
@@ -280,7 +280,7 @@ impl LocalArgs {
             return Err(UsageError::KillOutsideTheRun { after, seconds });
         }
         match self.client {
-            Some(Client::Inside | Client::Tasks | Client::Submit) => Err(UsageError::KillTheLoad),
+            Some(Client::Inside | Client::Tasks | Client::Submit | Client::Bare) => Err(UsageError::KillTheLoad),
             Some(Client::Process) | None => Ok(Client::Process),
         }
     }

@@ -189,6 +189,8 @@ keyword_enum! {
         Tasks => "tasks",
         /// In a follower's process: tokio tasks that await `submit`.
         Submit => "submit",
+        /// As `tasks`, through a bare channel in place of `propose`: the most that such tasks can reach.
+        Bare => "bare",
     }
 }
 

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 pub mod args;
+mod bare_channel;
 pub mod child;
 pub mod client_load;
 pub mod conditions;

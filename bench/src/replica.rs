@@ -104,6 +104,7 @@ impl Replica {
             |call| TaskLoad::start(&self.handle, plan, call).map(Load::Tasks).map_err(|error| error.to_string());
         match plan.client {
             Client::Tasks => tasks(Call::Propose),
+            Client::Bare => tasks(Call::Bare),
             Client::Submit => tasks(Call::Submit { nodes: self.nodes }),
             Client::Inside | Client::Process => {
                 InsideLoad::start(&self.handle, plan).map(Load::Inside).map_err(|error| error.to_string())

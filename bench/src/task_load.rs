@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use synod::{GroupId, Handle, ProposeError, SubmitError};
 use tokio::runtime::Runtime;
 
+use crate::bare_channel::BareChannel;
 use crate::conditions::Load;
 use crate::load::DRAIN_MAX;
 use crate::messages::{LoadPlan, Sample};
@@ -24,6 +25,8 @@ const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum Call {
     /// `propose`, for the groups that this node leads.
     Propose,
+    /// The same through a bare channel to a producer.
+    Bare,
     /// `submit`, for the groups that the node before this one leads, of so many nodes.
     Submit {
         /// How many nodes there are.
@@ -39,6 +42,8 @@ pub struct TaskLoad {
 /// What the tasks of a shard's groups share.
 struct ShardTasks {
     handle: Handle,
+    /// For [`Call::Bare`].
+    bare: Option<BareChannel>,
     pace: Pace,
     state: Mutex<State>,
 }
@@ -58,7 +63,7 @@ impl TaskLoad {
     pub fn start(handle: &Handle, plan: &LoadPlan, call: Call) -> std::io::Result<Self> {
         let Load::Closed { window } = plan.load else { return Err(std::io::Error::other("tasks make a closed loop")) };
         let is_ours = |group: &GroupId| match (handle.leader(*group), call) {
-            (Some(leader), Call::Propose) => leader == handle.node(),
+            (Some(leader), Call::Propose | Call::Bare) => leader == handle.node(),
             (Some(leader), Call::Submit { nodes }) => leader % nodes + 1 == handle.node(),
             (None, _) => false,
         };
@@ -67,14 +72,16 @@ impl TaskLoad {
             let lanes =
                 Vec::from_iter(plan.groups_of(shard).filter(is_ours).map(|group| Lane::new(group, plan.origin)));
             let places = 0..lanes.len();
+            let bare = lanes.first().filter(|_| call == Call::Bare);
+            let bare = bare.map(|lane| BareChannel::open(handle, lane.group, plan.groups as usize));
             let state = Mutex::new(State {
                 lanes,
                 noise: Noise::new(plan.payload),
                 sample: Sample::default(),
                 stopping: false,
             });
-            let tasks =
-                Arc::new(ShardTasks { handle: handle.clone(), pace: Pace::new(plan.load, plan.groups, 0), state });
+            let (bare, pace) = (bare.transpose().map_err(std::io::Error::other)?, Pace::new(plan.load, plan.groups, 0));
+            let tasks = Arc::new(ShardTasks { handle: handle.clone(), bare, pace, state });
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
             for place in places.flat_map(|place| std::iter::repeat_n(place, window as usize)) {
                 runtime.spawn(Arc::clone(&tasks).run(place, call));
@@ -123,9 +130,12 @@ impl ShardTasks {
     async fn run(self: Arc<Self>, place: usize, call: Call) {
         let handle = &self.handle;
         match call {
-            Call::Propose => {
+            Call::Propose | Call::Bare => {
                 let settled = |error| if error == ProposeError::Unknown { Settled::Unknown } else { Settled::Refused };
-                self.repeat(place, |group, entry| handle.propose(group, entry), settled).await;
+                match &self.bare {
+                    Some(bare) => self.repeat(place, |group, entry| bare.propose(group, entry), settled).await,
+                    None => self.repeat(place, |group, entry| handle.propose(group, entry), settled).await,
+                }
             }
             Call::Submit { .. } => {
                 let settled = |error| match error {

@@ -51,7 +51,7 @@ fn run(line: &str) -> (Value, Output) {
 
 #[test]
 fn tasks_propose_at_the_leader_or_submit_at_a_follower() {
-    for (client, machine) in [("tasks", "shard"), ("submit", "threads")] {
+    for (client, machine) in [("tasks", "shard"), ("submit", "threads"), ("bare", "shard")] {
         let (report, _) = run(&format!("--seconds 0.5 --groups 3 --window 16 --client {client} --machine {machine}"));
         assert_eq!((report["client"].as_str(), report["state_machine"].as_str()), (Some(client), Some(machine)));
     }

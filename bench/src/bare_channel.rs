@@ -1,0 +1,67 @@
+//! The least that a task on another thread must do to commit an entry: send it through a channel to a [`Producer`], and be woken
+//! through another. It has no limits, sessions or timeouts, and shows how much `Handle::propose` could still gain.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use crossbeam_channel::{Receiver, Sender};
+use synod::{GroupId, Handle, LocalShard, Outcome, Producer, ProposeError, Rejection};
+use tokio::sync::oneshot;
+
+type Proposal = (GroupId, Vec<u8>, oneshot::Sender<Outcome>);
+
+/// The way to one shard.
+pub(crate) struct BareChannel {
+    handle: Handle,
+    proposals: Sender<Proposal>,
+    /// The shard has been asked to look into the channel.
+    is_woken: Arc<AtomicBool>,
+}
+
+struct Taker {
+    proposals: Receiver<Proposal>,
+    is_woken: Arc<AtomicBool>,
+    /// By group: the next tag, and the tasks that wait, in order.
+    waiting: Vec<(u64, VecDeque<oneshot::Sender<Outcome>>)>,
+}
+
+impl BareChannel {
+    /// To the shard of `group`, which is one of those from 1 to `groups`.
+    pub(crate) fn open(handle: &Handle, group: GroupId, groups: usize) -> Result<Self, Rejection> {
+        let ((proposals, taken), is_woken) = (crossbeam_channel::unbounded(), Arc::new(AtomicBool::new(false)));
+        let waiting = (0..=groups).map(|_| (0, VecDeque::new())).collect();
+        let taker = Taker { proposals: taken, is_woken: Arc::clone(&is_woken), waiting };
+        handle.on_shard(group, |local| local.attach(Box::new(taker)))?;
+        Ok(Self { handle: handle.clone(), proposals, is_woken })
+    }
+
+    pub(crate) fn propose(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Outcome> + use<> {
+        let (tell, told) = oneshot::channel();
+        let _ = self.proposals.send((group, entry.to_vec(), tell));
+        if !self.is_woken.swap(true, Ordering::SeqCst) {
+            self.handle.wake(group);
+        }
+        async { told.await.unwrap_or(Err(ProposeError::Unknown)) }
+    }
+}
+
+impl Producer for Taker {
+    fn completed(&mut self, group: GroupId, _: u64, count: u32, outcome: Outcome, _: u64) {
+        for tell in self.waiting[group as usize].1.drain(..count as usize) {
+            let _ = tell.send(outcome);
+        }
+    }
+
+    fn wake(&mut self, shard: &mut LocalShard<'_>) {
+        self.is_woken.store(false, Ordering::SeqCst);
+        for (group, entry, tell) in self.proposals.try_iter() {
+            let (tag, waiting) = &mut self.waiting[group as usize];
+            match shard.propose(group, *tag, &entry) {
+                Ok(()) => waiting.push_back(tell),
+                Err(rejection) => drop(tell.send(Err(rejection.into()))),
+            }
+            *tag += 1;
+        }
+    }
+}
