@@ -24,7 +24,7 @@ use crate::api::groups::directory_number;
 use crate::api::limits::*;
 use crate::api::outcome::GroupId;
 use crate::api::shard_map::{Placement, ShardMap};
-use crate::client::protocol::Request;
+use crate::client::message::ClientRequest;
 use crate::codec::persist::record_header;
 use crate::codec::wire::{self, ACKS, Ack, HEARTBEAT, HEARTBEAT_ACK, Heartbeat, Incoming, LANE, RECORDS, kind};
 use crate::config::introductions::Introduction;
@@ -183,8 +183,8 @@ pub(crate) enum Notice {
     Heard(Vec<Introduction>),
     /// Close this connection: it sent something invalid, or does not take its replies.
     Close(u64),
-    /// A client's request for a group of another shard: connection, request id, request.
-    Forward(u64, u64, Request),
+    /// A client's request that goes by mail, perhaps to another shard: connection, request id, request.
+    Forward(u64, u64, ClientRequest),
     /// For another shard of the node, about a group that is moving.
     Pass(usize, Pass),
 }

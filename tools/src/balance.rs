@@ -269,7 +269,7 @@ fn carry_out(
 fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
     // The version makes it safe to repeat, as after a change of leaders.
-    let mut place = || insist(limit, |_| false, || client.place(&order));
+    let mut place = || insist(limit, None, || client.place(&order));
     let placed = place().or_else(|_| {
         std::thread::sleep(SAMPLE);
         place()

@@ -2,8 +2,8 @@
 //! long their logs keep entries.
 
 use synod::GroupId;
-use synod::client::Client;
 use synod::client::protocol::MadeGroupV1;
+use synod::client::{Client, ErrorKind};
 use synod::placement::{GroupLayout, Order, Policy, Replicas};
 
 use crate::error::ToolError;
@@ -158,7 +158,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let replicas = on.replicas().expect("one of the flags must be given");
             let order = Order::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
-                match insist(target.timeout(), |text| text.contains("is moving already"), || client.place(&order))? {
+                match insist(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place(&order))? {
                     Some(version) => break version,
                     // It may be somebody else's move, so the order is given again after it.
                     None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
@@ -183,7 +183,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
             let _waiting = orders(&client, format!("to move group {}", target.group));
-            insist(target.timeout(), |_| false, || client.place_group(target.group, *to_shard))?;
+            insist(target.timeout(), None, || client.place_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
         Action::List(list) => show(&made_groups(&list.cluster.read()?)?),

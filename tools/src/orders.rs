@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use synod::client::ClientError;
+use synod::client::{ClientError, ErrorKind};
 
 /// The pause before an order is given again.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -13,10 +13,10 @@ pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
 }
 
 /// Gives an order, and repeats it for up to `limit` while its outcome is unknown. The order's own effect may get the repetition
-/// refused: `is_done` knows such a refusal by its text, and the result is then `None`. That does not prove whose effect it is.
+/// refused: the result is `None` if that refusal has the kind `done`. That does not prove whose effect it is.
 pub(crate) fn insist<T>(
     limit: Duration,
-    is_done: impl Fn(&str) -> bool,
+    done: Option<ErrorKind>,
     mut order: impl FnMut() -> Result<T, ClientError>,
 ) -> Result<Option<T>, ClientError> {
     let start = Instant::now();
@@ -24,7 +24,7 @@ pub(crate) fn insist<T>(
     loop {
         match order() {
             Err(error) if may_have_taken_effect(&error) && start.elapsed() < limit => is_repeated = true,
-            Err(ClientError::Failed(text)) if is_repeated && is_done(&text) => return Ok(None),
+            Err(error) if is_repeated && done == Some(error.kind()) => return Ok(None),
             outcome => return outcome.map(Some),
         }
         std::thread::sleep(PAUSE);
@@ -43,12 +43,12 @@ mod tests {
         let create = |seconds, outcomes: &[Result<u8, GroupError>]| {
             let mut outcomes = outcomes.iter().cloned();
             let order = || outcomes.next().unwrap().map_err(|error| ClientError::Failed(error.to_string()));
-            insist(Duration::from_secs(seconds), |text| text == exists, order).map_err(|error| error.to_string())
+            insist(Duration::from_secs(seconds), Some(ErrorKind::Exists), order).map_err(|error| error.to_string())
         };
         let unknown = || Err(GroupError::Unknown);
         assert_eq!(create(60, &[unknown(), unknown(), Ok(7)]), Ok(Some(7)));
         assert_eq!(create(60, &[unknown(), Err(GroupError::Exists(9))]), Ok(None));
-        assert_eq!(create(60, &[Err(GroupError::Exists(9))]), Err(exists.clone()));
+        assert_eq!(create(60, &[Err(GroupError::Exists(9))]), Err(exists));
         assert_eq!(create(60, &[unknown(), Err(GroupError::TooMany)]), Err(GroupError::TooMany.to_string()));
         assert_eq!(create(0, &[unknown()]), Err(GroupError::Unknown.to_string()));
     }

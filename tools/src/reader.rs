@@ -10,8 +10,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use synod::client::log_requests::{ReaderPlace, check_reader_name};
-use synod::client::{Client, ClientError, Connector};
-use synod::{GroupId, NodeId, ReadError};
+use synod::client::{Client, ClientError, Connector, ErrorKind};
+use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 use crate::placement::{holders, placed};
@@ -284,7 +284,7 @@ impl Note {
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => answers = false,
                     // The group may be on its way there.
-                    Err(error) if error.to_string().ends_with(&ReadError::UnknownGroup(self.group).to_string()) => {}
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
                     Err(_) => rest = LONG_PERIOD,
                 }
             }

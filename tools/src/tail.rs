@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,8 +17,8 @@ use rustix::io::ioctl_fionread;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 use synod::client::log_requests::check_reader_name;
-use synod::client::{Client, ClientError};
-use synod::{CommittedEntries, GroupId, NodeId, ReadError, time_text};
+use synod::client::{Client, ClientError, ErrorKind};
+use synod::{CommittedEntries, GroupId, NodeId, time_text};
 
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
@@ -296,9 +296,8 @@ impl<'a> Copying<'a> {
                 }
                 Why::Unreachable
             }
-            // For these, the node only returns a text.
-            ClientError::Failed(text) if text.ends_with(&ReadError::Witness.to_string()) => return Err(error.into()),
-            ClientError::Failed(text) if text.ends_with(&ReadError::UnknownGroup(self.group).to_string()) => {
+            ClientError::Failed(_) if error.kind() == ErrorKind::Witness => return Err(error.into()),
+            ClientError::Failed(_) if error.kind() == ErrorKind::NotFound => {
                 if let Some(of) = placed(self.client, self.group).filter(|of| !of.is_on(self.node) && !of.is_dropped())
                 {
                     return Err(ToolError::Failed(format!(
@@ -479,8 +478,8 @@ impl Output {
                     taken.written += bytes as u64;
                     piece = &piece[bytes..];
                 }
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::BrokenPipe => return Ok(false),
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(false),
                 Err(error) => return Err(error),
             }
         }

@@ -13,8 +13,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use super::leaders::Search;
 use super::protocol::{RejectionV1, ReplyV1, Request};
-use super::{CONNECT_TIME, Client, ClientError, Connector, DENIED, NodeClient, Search, TOO_LARGE, not_next, refused};
+use super::sessions::{not_next, refused};
+use super::texts::TOO_LARGE;
+use super::{CONNECT_TIME, Client, ClientError, Connector, ErrorKind, NodeClient};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
@@ -386,7 +389,7 @@ impl Appender {
             let member = self.cluster.find(node)?;
             let client = self.cluster.connect(member, self.group, CONNECT_TIME)?;
             // A node that accepts no data for this long hangs.
-            client.stream.socket().set_write_timeout(Some(SILENCE)).map_err(|error| client.failed(error))?;
+            client.set_write_timeout(SILENCE)?;
             self.search.leader = Some(node);
             self.link = Some((node, client));
         }
@@ -498,7 +501,7 @@ impl Appender {
                     Err(error) => self.end_round(Duration::ZERO, Some(error)),
                 };
             }
-            ReplyV1::Failed { text } if text.starts_with(DENIED) => {
+            ReplyV1::Failed { text } if ErrorKind::of_text(&text) == ErrorKind::Denied => {
                 return self.end_round(Duration::ZERO, Some(ClientError::Failed(text)));
             }
             other => {
@@ -554,16 +557,6 @@ impl Batch {
 impl Clock {
     fn now(&self) -> Duration {
         self.before + self.since.elapsed()
-    }
-}
-
-impl NodeClient {
-    /// Like [`NodeClient::receive`], but only for what has already arrived.
-    fn receive_at_once(&mut self) -> Result<Option<(u64, ReplyV1)>, ClientError> {
-        self.stream.socket().set_nonblocking(true).map_err(|error| self.failed(error))?;
-        let reply = self.receive(Duration::ZERO);
-        self.stream.socket().set_nonblocking(false).map_err(|error| self.failed(error))?;
-        reply
     }
 }
 

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod_transport::Socket;
-use synod_transport::frame::Decoder;
 use synod_transport::hello::Extension;
 use synod_transport::net::encrypted::TlsStream;
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
 
-use super::{CONNECT_TIME, Client, ClientError, NodeClient, client_hello, lost, member};
+use super::error::lost;
+use super::{CONNECT_TIME, Client, ClientError, NodeClient, client_hello, member};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
 
@@ -102,7 +102,7 @@ impl Connector {
             Socket::Tls(stream) => Stream::Tls(stream.into()),
             Socket::Own(_) => unreachable!("clients have no other transport"),
         };
-        Ok(NodeClient { member, stream, decoder: Decoder::new(), next_request: 1 })
+        Ok(NodeClient::new(member, stream))
     }
 
     /// Dials the shard of `group` on a node.

@@ -43,8 +43,6 @@ const OF_HEALTH: u64 = 6;
 const OF_LAYOUT: u64 = 7;
 const OF_ADMIN: u64 = 20;
 
-/// What a node answers to a request that it does not know.
-pub(crate) const MALFORMED: &str = "malformed request";
 /// The longest name of a reader.
 pub const READER_NAME_BYTES_MAX: usize = 256;
 
@@ -566,6 +564,7 @@ mod tests {
 
     use super::*;
     use crate::client::protocol::{ReplyV1, Request};
+    use crate::client::texts::MALFORMED;
 
     fn requests() -> Vec<LogRequest> {
         let name = || "a reader".to_owned();

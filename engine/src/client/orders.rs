@@ -6,17 +6,17 @@
 mod create;
 mod forget;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::error::unexpected;
 use super::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use super::message::Response;
+use super::nodes::membership;
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
-use super::{ANSWER_TIME, Client, ClientError, membership, milliseconds};
-use crate::api::groups::GroupError;
+use super::retry::{Deadline, Failure, PAUSE};
+use super::{ANSWER_TIME, Client, ClientError, ErrorKind, milliseconds};
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
-
-/// The pause before an order is given again.
-const PAUSE: Duration = Duration::from_millis(50);
 
 impl Client {
     /// Tells the leader of a group to change who votes, provided the voters are still those of `version`. If the leader changes
@@ -30,38 +30,36 @@ impl Client {
         version: u64,
         change: MembershipChange,
     ) -> Result<Membership, ClientError> {
-        let (mut leader, _) = self.leader(group)?;
-        let start = Instant::now();
+        let mut first_leader = Some(self.leader(group)?);
         // An earlier try may have taken effect. The version keeps a later one from doing so again.
         let mut lost = false;
-        loop {
-            let left = self.timeout.saturating_sub(start.elapsed());
+        let unknown = || ClientError::Failed(MembershipError::Unknown.to_string());
+        let deadline = Deadline::after(self.timeout);
+        deadline.retry(|_| {
+            let leader = first_leader.take().map_or_else(|| self.leader(group), Ok);
+            let (leader, _) = leader.map_err(|error| if lost { unknown() } else { error })?;
+            let left = deadline.left();
             let request = Request::ChangeMembership { group, version, change, wait_ms: milliseconds(left) };
             match self.call(leader, &request, left.saturating_add(ANSWER_TIME)) {
                 Ok(ReplyV1::Rejected { rejection: RejectionV1::NotLeader | RejectionV1::Stopping, .. }) => {}
-                Ok(ReplyV1::Failed { text }) if text == MembershipError::Unknown.to_string() => lost = true,
-                Ok(ReplyV1::Failed { text }) if lost && text == MembershipError::Busy.to_string() => {}
-                Ok(ReplyV1::Failed { text }) if lost => {
-                    let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
-                    return now.ok_or_else(|| after_lost_answer(text));
-                }
-                Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
-                Ok(reply) => return membership(leader, reply),
+                Ok(ReplyV1::Failed { text }) => match ErrorKind::of_text(&text) {
+                    ErrorKind::OutcomeUnknown => lost = true,
+                    ErrorKind::Busy if lost => {}
+                    _ if lost => {
+                        let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
+                        return now.ok_or_else(|| after_lost_answer(text).into());
+                    }
+                    _ => return Err(ClientError::Failed(text).into()),
+                },
+                Ok(reply) => return Ok(membership(leader, reply)?),
                 Err(ClientError::Connection { .. }) => lost = true,
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             }
-            std::thread::sleep(PAUSE);
-            let next = (start.elapsed() < self.timeout).then(|| self.leader(group));
-            leader = match next {
-                Some(Ok((next, _))) => next,
-                _ if lost => return Err(ClientError::Failed(MembershipError::Unknown.to_string())),
-                Some(Err(error)) => return Err(error),
-                None => {
-                    let last = format!("node {leader} no longer leads");
-                    return Err(ClientError::NoLeader { group, waited: start.elapsed(), last });
-                }
-            };
-        }
+            Err(match lost {
+                true => Failure::transient(unknown()),
+                false => Failure::no_leader(group, format!("node {leader} no longer leads"), PAUSE),
+            })
+        })
     }
 
     /// Makes the leader of a group hand it over to a node. If a third node is elected meanwhile, that one is told.
@@ -69,25 +67,23 @@ impl Client {
     /// # Errors
     /// When there is no leader, or the other node does not take over in time.
     pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
-        let (mut leader, _) = self.leader(group)?;
-        let start = Instant::now();
-        loop {
-            let left = timeout.saturating_sub(start.elapsed());
+        let mut first_leader = Some(self.leader(group)?);
+        let deadline = Deadline::after(timeout);
+        deadline.retry(|_| {
+            let (leader, _) = first_leader.take().map_or_else(|| self.leader(group), Ok)?;
+            let left = deadline.left();
             let request = Request::Transfer { group, to, timeout_ms: milliseconds(left) };
             match self.call(leader, &request, left.saturating_add(ANSWER_TIME))? {
-                ReplyV1::Done => return Ok(()),
-                ReplyV1::Failed { text } => return Err(ClientError::Failed(format!("node {leader}: {text}"))),
-                ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } if start.elapsed() < timeout => {}
+                ReplyV1::Done => Ok(()),
+                ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {leader}: {text}")).into()),
                 ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } => {
-                    return Err(ClientError::Failed(format!(
+                    Err(Failure::transient(ClientError::Failed(format!(
                         "node {leader} led group {group} until now: another election came between; try again"
-                    )));
+                    ))))
                 }
-                reply => return Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+                reply => Err(unexpected(leader, &reply).into()),
             }
-            std::thread::sleep(PAUSE);
-            (leader, _) = self.leader(group)?;
-        }
+        })
     }
 
     /// Drops a group that was created at run time or placed, and everything in it. If the leader changes meanwhile, the next one
@@ -97,17 +93,14 @@ impl Client {
     /// # Errors
     /// When no leader answers in time, or it is not dropped yet: the text says why.
     pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
-        let (mut dropping, start) = (Dropping { group, uid: 0, may_be_done: false }, Instant::now());
-        loop {
-            match self.order_by(group, start, |client, node, left| dropping.ask(client, node, left)) {
-                Err(error)
-                    if error.is_outcome_unknown() && dropping.may_be_done && start.elapsed() + PAUSE < self.timeout =>
-                {
-                    std::thread::sleep(PAUSE);
-                }
-                outcome => return outcome,
+        let mut dropping = Dropping { group, uid: 0, may_be_done: false };
+        let deadline = Deadline::after(self.timeout);
+        deadline.retry(|_| {
+            match self.order_by(group, deadline, |client, node, left| dropping.ask(client, node, left)) {
+                Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
+                outcome => Ok(outcome?),
             }
-        }
+        })
     }
 
     /// Moves a group to another shard on every node. Once this is ordered, each node follows by itself.
@@ -116,7 +109,7 @@ impl Client {
     /// When no leader answers in time, or the move is not ordered: the text says why.
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
-            let is_busy = matches!(&error, ClientError::Failed(text) if text.contains(&GroupError::Busy.to_string()));
+            let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
                 Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
                     "group {group} is placed on nodes, so it stays on the shard of its directory"
@@ -144,17 +137,16 @@ impl Client {
         request: AdminRequest,
         timeout: Duration,
     ) -> Result<AdminReply, ClientError> {
-        let request = LogRequest::Admin { group: target, request };
-        match self.over(node, target, timeout, |connection| connection.ask_of_log(&request, timeout))? {
-            Ok(LogReply::Admin(reply)) => Ok(reply),
-            Ok(LogReply::Failed { text }) | Err(ReplyV1::Failed { text }) => Err(ClientError::Failed(text)),
-            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+        match self.exchange(node, &LogRequest::Admin { group: target, request }, timeout)? {
+            Response::Log(LogReply::Admin(reply)) => Ok(reply),
+            Response::V1(ReplyV1::Failed { text }) => Err(ClientError::Failed(text)),
+            response => Err(unexpected(node, &response)),
         }
     }
 
     /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
     fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
-        self.order_by(group, Instant::now(), |client, node, left| {
+        self.order_by(group, Deadline::after(self.timeout), |client, node, left| {
             client.call(node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME))
         })
     }
@@ -163,28 +155,26 @@ impl Client {
     fn order_by(
         &mut self,
         group: GroupId,
-        start: Instant,
+        deadline: Deadline,
         mut ask: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
     ) -> Result<MadeGroupV1, ClientError> {
         let mut last = String::from("no node leads the directory");
         let mut lost = false;
-        while start.elapsed() < self.timeout {
+        deadline.retry(|_| {
             for member in self.cluster.members.clone() {
-                let left = self.timeout.saturating_sub(start.elapsed());
-                match ask(self, member.node, left) {
+                match ask(self, member.node, deadline.left()) {
                     Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
-                    Ok(ReplyV1::Failed { text }) if text == GroupError::Superseded.to_string() => last = text,
-                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_answer(text)),
-                    Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text)),
+                    Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Superseded => last = text,
+                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_answer(text).into()),
+                    Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
                     Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
-                    Ok(reply) => return Err(ClientError::Failed(format!("node {} answered {reply:?}", member.node))),
+                    Ok(reply) => return Err(unexpected(member.node, &reply).into()),
                     Err(error) => (lost, last) = (true, error.to_string()),
                 }
             }
-            std::thread::sleep(PAUSE);
-        }
-        Err(ClientError::NoLeader { group, waited: start.elapsed(), last })
+            Err(Failure::no_leader(group, &last, PAUSE))
+        })
     }
 }
 
@@ -203,10 +193,9 @@ impl Dropping {
         let (group, uid) = (self.group, self.uid);
         let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
         let asked = LogRequest::DropGroup { group, uid, wait_ms };
-        let reply = match client.over(node, group, limit, |connection| connection.ask_of_log(&asked, limit)) {
-            Ok(Err(reply)) => reply,
-            Ok(Ok(LogReply::Failed { text })) => ReplyV1::Failed { text },
-            Ok(Ok(reply)) => ReplyV1::Failed { text: format!("node {node} answered {reply:?}") },
+        let reply = match client.exchange(node, &asked, limit) {
+            Ok(Response::V1(reply)) => reply,
+            Ok(Response::Log(reply)) => ReplyV1::Failed { text: unexpected(node, &reply).to_string() },
             Err(error) if error.is_older_release() => {
                 let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
                 // An order by number is not repeated after an unknown outcome.
@@ -228,11 +217,9 @@ impl Dropping {
                 [found] if found.uid != uid => gone(),
                 _ => reply,
             },
-            ReplyV1::Failed { text } if self.may_be_done && *text == GroupError::UnknownGroup(group).to_string() => {
-                gone()
-            }
+            ReplyV1::Failed { text } if self.may_be_done && ErrorKind::of_text(text) == ErrorKind::NotFound => gone(),
             ReplyV1::Failed { text } => {
-                self.may_be_done |= *text == GroupError::Unknown.to_string();
+                self.may_be_done |= ErrorKind::of_text(text) == ErrorKind::OutcomeUnknown;
                 reply
             }
             _ => reply,
@@ -266,11 +253,11 @@ mod tests {
     use synod_transport::frame::{Decoder, append_frame};
 
     use super::*;
+    use crate::api::groups::GroupError;
     use crate::api::outcome::Rejection;
-    use crate::api::placement::PlacementError;
-    use crate::client::log_requests::MALFORMED;
     use crate::client::protocol::{GroupInfoV1, rejected};
     use crate::client::tests::{client_of, serve};
+    use crate::client::texts::MALFORMED;
     use crate::codec::wire::CLIENT_REPLY;
 
     const ADD: MembershipChange = MembershipChange::Add(2);
@@ -391,14 +378,5 @@ mod tests {
         assert_eq!(drop(vec![failed(MALFORMED), listed(5, true)]), Ok(made(5, true)), "an older release");
         let unknown = vec![failed(MALFORMED), failed(GroupError::Unknown), listed(6, false)];
         assert_eq!(drop(unknown), Err(GroupError::Unknown.to_string()));
-    }
-
-    #[test]
-    fn unknown_outcomes_are_told_from_refusals() {
-        let is_unknown = |text: String| ClientError::Failed(text).is_outcome_unknown();
-        assert!(is_unknown(GroupError::Unknown.to_string()));
-        assert!(is_unknown(MembershipError::Unknown.to_string()));
-        assert!(is_unknown(PlacementError::Unknown.to_string()));
-        assert!(!is_unknown(GroupError::Superseded.to_string()));
     }
 }

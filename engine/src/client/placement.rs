@@ -1,10 +1,15 @@
 //! The calls of a [`Client`] about which nodes hold a group.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use super::error::unexpected;
+use super::leaders::{SEARCH_PAUSE, Search};
 use super::log_requests::{LogReply, LogRequest};
+use super::message::Response;
 use super::protocol::{ReplyV1, Request, rejected};
-use super::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, Search, milliseconds};
+use super::retry::{Deadline, Failure};
+use super::texts::NO_LEADER;
+use super::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, milliseconds};
 use crate::api::groups::{directory_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
@@ -31,35 +36,32 @@ impl Client {
         if let Order::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
         }
-        let (start, key) = (Instant::now(), order.key());
+        let (deadline, key) = (Deadline::after(self.timeout), order.key());
         self.check_quorum(order).map_err(ClientError::Failed)?;
         let mut search = Search::new(self.informant);
-        while let Some(left) = self.timeout.checked_sub(start.elapsed()) {
+        deadline.retry(|left| {
             let node = search.node(&self.cluster);
-            let mut pause = Duration::from_millis(20);
             // An order is not repeated, so it must not go to a node that hangs, or over a connection that is dead.
-            if let Err(error) = self.group_info(node, key, CONNECT_TIME) {
+            let pause = if let Err(error) = self.group_info(node, key, CONNECT_TIME) {
                 search.lose(&error);
+                SEARCH_PAUSE
             } else {
-                let asked = LogRequest::Place { order: order.clone(), wait_ms: milliseconds(left) };
-                let limit = left.saturating_add(ANSWER_TIME);
-                match self.over(node, key, limit, |connection| connection.ask_of_log(&asked, limit))? {
-                    Err(ReplyV1::Committed { slot, .. }) => {
+                let request = LogRequest::Place { order: order.clone(), wait_ms: milliseconds(left) };
+                match self.exchange(node, &request, left.saturating_add(ANSWER_TIME))? {
+                    Response::V1(ReplyV1::Committed { slot, .. }) => {
                         self.informant = Some(node);
                         return Ok(slot);
                     }
-                    Err(ReplyV1::Rejected { rejection, leader }) => {
-                        pause = search.rejected(&self.cluster, key, node, rejection, leader)?;
+                    Response::V1(ReplyV1::Rejected { rejection, leader }) => {
+                        search.rejected(&self.cluster, key, node, rejection, leader)?
                     }
-                    Err(ReplyV1::Failed { text }) | Ok(LogReply::Failed { text }) => {
-                        return Err(ClientError::Failed(text));
-                    }
-                    reply => return Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+                    Response::V1(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
+                    response => return Err(unexpected(node, &response).into()),
                 }
-            }
-            std::thread::sleep(pause);
-        }
-        Err(ClientError::Failed(format!("the directory has no leader that answers: {}", search.last)))
+            };
+            let error = ClientError::Failed(format!("the directory {NO_LEADER}: {}", search.last));
+            Err(Failure::Transient(error, pause))
+        })
     }
 
     /// The directory's leader may not have the group, and would then accept a move that its quorum never allows.
@@ -96,15 +98,15 @@ impl Client {
     /// # Errors
     /// When a directory has no leader that answers in time, or that leader runs an older release.
     pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
-        let start = Instant::now();
+        let deadline = Deadline::after(self.timeout);
         Layout::gather(|group, from| {
-            loop {
+            deadline.retry(|_| {
                 let (leader, _) = self.leader(directory_group(group))?;
                 match self.ask_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, ANSWER_TIME) {
-                    Err(ClientError::Connection { .. }) if start.elapsed() < self.timeout => {}
-                    outcome => return outcome,
+                    Err(error @ ClientError::Connection { .. }) => Err(Failure::Transient(error, Duration::ZERO)),
+                    outcome => Ok(outcome?),
                 }
-            }
+            })
         })
     }
 
@@ -165,7 +167,7 @@ impl Client {
     fn ask_layout(&mut self, node: NodeId, asked: &LogRequest, timeout: Duration) -> Result<Layout, ClientError> {
         match self.ask_of_log(node, asked, timeout)? {
             LogReply::Layout { layout } => Ok(layout),
-            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+            reply => Err(unexpected(node, &reply)),
         }
     }
 }

@@ -4,9 +4,7 @@ use synod_transport::tls::Access;
 
 use super::log_requests::{AdminRequest, LogRequest};
 use super::protocol::Request;
-
-/// How the answer begins if a client lacks the role. Nothing was done then.
-pub(crate) const DENIED: &str = "permission denied";
+use super::texts::DENIED;
 
 impl Request {
     pub(crate) fn needs(&self) -> Access {
@@ -51,7 +49,7 @@ impl LogRequest {
 pub(crate) fn denial(has: Option<Access>, needs: Access) -> Option<String> {
     match has {
         Some(has) if has >= needs => None,
-        Some(has) => Some(format!("{DENIED}: this needs the role `{needs}`, and the certificate has `{has}`")),
-        None => Some(format!("{DENIED}: a node's certificate has no role")),
+        Some(has) => Some(format!("{DENIED}this needs the role `{needs}`, and the certificate has `{has}`")),
+        None => Some(format!("{DENIED}a node's certificate has no role")),
     }
 }

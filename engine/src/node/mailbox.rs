@@ -21,8 +21,7 @@ use crate::api::limits::{MAILBOX_BYTES_MAX, MAILBOX_MAX};
 use crate::api::outcome::{Overload, Rejection};
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
-use crate::client::log_requests::LogReply;
-use crate::client::protocol::ReplyV1;
+use crate::client::message::Response;
 use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
@@ -52,10 +51,8 @@ pub(crate) enum Mail {
     Client { stream: Socket },
     /// A connection that the embedder serves on the shard's thread.
     Serve { stream: TcpStream, serve: Serve },
-    /// A reply for a client of this shard, from another shard.
-    Reply { connection: u64, request: u64, reply: ReplyV1 },
-    /// The same, for a request about logs.
-    LogReply { connection: u64, request: u64, reply: LogReply },
+    /// A response for a client of this shard, to a request that went by mail.
+    Reply { connection: u64, request: u64, response: Response },
     /// The last of the shard's founders has been met.
     Genesis(usize, Genesis),
     /// Another shard of the node sends something about a group that is moving.

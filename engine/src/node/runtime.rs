@@ -25,38 +25,31 @@ use synod_transport::tls::{Access, Proof, Tls};
 use synod_wal::disk::{Disk, UringDisk};
 use synod_wal::ops::{DiskDone, DiskOp};
 
-use crate::api::groups::{GroupChange, GroupOutcome};
-use crate::api::outcome::{NodeId, Outcome};
-use crate::api::reads::ReadError;
-use crate::api::shard_map::{ShardOf, Target};
+use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardOf;
 use crate::checkpoint::store::Store;
-use crate::client::log_requests::{LogReply, LogRequest};
-use crate::client::placement;
-use crate::client::protocol::{Request, rejected};
 use crate::clock::{coarse_ns, now_ns};
 use crate::data_dir::pins::{Pins, Placing};
 use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::Helper;
 use crate::node::dialers::News;
 use crate::node::handover::Handover;
-use crate::node::introductions::{Introducer, Introducing, Question};
+use crate::node::introductions::{Introducer, Introducing};
 use crate::node::mailbox::{Mail, Mailbox, Post};
 use crate::node::pairs::Pair;
 use crate::node::shard_stream;
 use crate::node::yielding::yield_now;
 use crate::random::random_u128;
-use crate::shard::clients::{CLIENT_BODY_BYTES_MAX, Caller};
+use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
 use crate::shard::feeding::Feeding;
 use crate::shard::feeding::stalls::Stalls;
-use crate::shard::group::Reply;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
-use crate::shard::request::{ReplyTo, ShardRequest};
-use crate::shard::sessions::Ask;
 use crate::shard::{Notice, Shard};
 
 mod lane;
 mod mail;
+mod requests;
 mod tasks;
 mod ticks;
 
@@ -454,7 +447,6 @@ impl Driver {
         shard.checkpoints.ops.drain(..).for_each(|op| self.helper.submit(op));
         self.ticks.borrow_mut().need(shard.next_tick_ns());
         let notices = std::mem::take(&mut shard.notices);
-        let asked = std::mem::take(&mut shard.clients.asked);
         for (group, name, index) in shard.placing.readers.drain(..) {
             self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
         }
@@ -479,7 +471,6 @@ impl Driver {
                 Notice::Heard(list) => self.introducer.take(Introducing::Heard(list)),
             }
         }
-        asked.into_iter().for_each(|(connection, request, asked)| self.ask_of_log(connection, request, asked));
         self.send_passes();
         Ok(())
     }
@@ -615,9 +606,6 @@ impl Driver {
                     driver.streams.set(driver.streams.get() - 1);
                 });
             }
-            Mail::Ask(_, ShardRequest::Introduce { member, witness, reply }) => {
-                self.introducer.take(Introducing::Asked { member, witness, reply });
-            }
             Mail::Revoked => {
                 let links: Vec<u64> = self.links.borrow().keys().copied().collect();
                 links.into_iter().for_each(|id| self.close_if_revoked(id));
@@ -630,18 +618,7 @@ impl Driver {
                 self.may_have_guests.set(true);
                 self.event(|shard| mail::tell(shard, mail));
             }
-            Mail::Ask(target, asked) => {
-                let (to, here) = {
-                    let shard = self.shard.borrow();
-                    (shard.placement.shard_for(target), shard.shard_number())
-                };
-                if to == here {
-                    self.event(|shard| shard.on_request(target.number(), asked));
-                } else {
-                    // The group has moved since this was posted.
-                    let _ = self.posts[to].send(Mail::Ask(target, asked));
-                }
-            }
+            Mail::Ask(target, request) => self.on_request(target, request),
             mail => self.event(|shard| mail::tell(shard, mail)),
         }
     }
@@ -818,99 +795,5 @@ impl Driver {
         }
         // Drop it here and not with the last task: its thread must not delete files that the next node reads.
         drop(disk);
-    }
-
-    /// Sends a client's request to the shard that it is for, and returns the reply to the client.
-    fn forward(&self, connection: u64, request: u64, asked: Request) {
-        let shard = self.shard.borrow();
-        let (target, back) = (shard.target_of(&asked), self.posts[shard.shard_number()].clone());
-        let to = &self.posts[shard.placement.shard_for(target)];
-        let back = move |reply| {
-            if back.send(Mail::Reply { connection, request, reply }).is_err() {
-                tracing::warn!(connection, request, "a mailbox is full: a client's reply is lost");
-            }
-        };
-        let caller = Caller { connection, request, back: Some(Box::new(back)) };
-        let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Ask(target, asked)));
-        drop(shard);
-        if let Err(rejection) = sent {
-            self.event(|shard| shard.reply(connection, request, &rejected(rejection)));
-        }
-    }
-
-    /// Has a client's request about logs answered or carried out by the shard responsible; the reply comes back by mail.
-    fn ask_of_log(&self, connection: u64, request: u64, asked: LogRequest) {
-        let (group, here) = (asked.group(), self.shard.borrow().shard_number());
-        let target = match asked {
-            LogRequest::Place { .. } | LogRequest::Layout { .. } | LogRequest::DropGroup { .. } => {
-                Target::Directory(group)
-            }
-            _ => Target::named(group, self.posts.len()),
-        };
-        let to = self.shard.borrow().placement.shard_for(target);
-        let back = self.posts[here].clone();
-        let answer = move |mail: Mail| {
-            if back.send(mail).is_err() {
-                tracing::warn!(connection, request, "a mailbox is full: a client's reply is lost");
-            }
-        };
-        let tell = {
-            let answer = answer.clone();
-            move |reply| answer(Mail::LogReply { connection, request, reply })
-        };
-        let failed = |text| LogReply::Failed { text };
-        let place = |name, index| {
-            let reply = tell.clone();
-            let reply = Box::new(move |done: Result<(), String>| reply(done.map_or_else(failed, |()| LogReply::Done)));
-            self.pins.take(Placing { group, name, index, reply });
-        };
-        let asked = match asked {
-            LogRequest::PlaceReader { index, name, .. } => return place(name, Some(index)),
-            LogRequest::DropReader { name, .. } => return place(name, None),
-            LogRequest::Peers => return self.introducer.take(Introducing::Question(Question::Peers, Box::new(tell))),
-            LogRequest::Health => {
-                let lone_write = self.disk().lone_write();
-                return self.introducer.take(Introducing::Question(Question::Health { lone_write }, Box::new(tell)));
-            }
-            LogRequest::Keep { keep, .. } => {
-                let reply = move |outcome: Outcome| answer(Mail::Reply { connection, request, reply: outcome.into() });
-                let reply = Reply::Callback(Box::new(reply));
-                ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns: now_ns(), reply }
-            }
-            LogRequest::Place { order, wait_ms } => {
-                let reply =
-                    move |outcome| answer(Mail::Reply { connection, request, reply: placement::reply(outcome) });
-                ShardRequest::Place { order, wait_ns: u64::from(wait_ms) * 1_000_000, reply: Box::new(reply) }
-            }
-            LogRequest::DropGroup { uid, wait_ms, .. } => {
-                let reply =
-                    move |outcome: GroupOutcome| answer(Mail::Reply { connection, request, reply: outcome.into() });
-                ShardRequest::ChangeGroups {
-                    change: GroupChange::Drop(group, Some(uid)),
-                    wait_ns: u64::from(wait_ms) * 1_000_000,
-                    reply: ReplyTo::Callback(Box::new(reply)),
-                }
-            }
-            LogRequest::Layout { from, count, .. } => {
-                let reply = tell.clone();
-                ShardRequest::Layout {
-                    from,
-                    count: count as usize,
-                    reply: Box::new(move |layout| reply(LogReply::Layout { layout })),
-                }
-            }
-            // The shard answers all others itself.
-            _ => {
-                let reply = tell.clone();
-                let reply = Box::new(move |told: Result<_, ReadError>| {
-                    reply(told.unwrap_or_else(|error| LogReply::Failed { text: error.to_string() }));
-                });
-                ShardRequest::Log { asked, reply }
-            }
-        };
-        // A refused request is dropped together with its reply, so the client is told here.
-        if let Err(rejection) = self.posts[to].deliver(Mail::Ask(target, asked)) {
-            tell(LogReply::Failed { text: rejection.to_string() });
-        }
     }
 }

@@ -1,5 +1,7 @@
 //! Client connections of a shard: requests in, replies out.
 
+mod translation;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
@@ -8,24 +10,22 @@ use synod_transport::tls::Access;
 
 use super::group::Reply;
 use super::links::Outgoing;
-use super::points::PointReply;
 use super::reads::Asker;
-use super::sessions::Ask;
 use super::{Notice, Shard};
 use crate::api::batch::Entries;
-use crate::api::groups::GroupChange;
 use crate::api::limits::{
     CLIENT_OUTBOX_BYTES_MAX, CLIENTS_MAX, ENTRY_BYTES_MAX, GROUPS_TOLD_MAX, LARGE_ENTRY_BYTES_MAX,
 };
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
-use crate::api::reads::{ReadError, ReadPoint};
-use crate::api::shard_map::Target;
-use crate::client::log_requests::{LogRequest, MALFORMED};
+use crate::client::message::{ClientRequest, Response};
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
 use crate::client::roles::denial;
+use crate::client::texts::MALFORMED;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
-use crate::shard::request::{Callback, ReplyTo, ShardRequest};
+use crate::shard::request::ShardRequest;
 use crate::state::large::LargePermit;
+pub(crate) use translation::Caller;
+use translation::needs_callback;
 
 /// The largest body of a client's frame: a full batch and the rest of the request.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
@@ -40,8 +40,6 @@ pub(crate) struct Clients {
     connections: HashMap<u64, (Outgoing, Arc<()>, Option<Access>)>,
     /// Connections with something new to send.
     pub(crate) ready: Vec<u64>,
-    /// Requests about logs, for the driver to pass on: connection, request id, request.
-    pub(crate) asked: Vec<(u64, u64, LogRequest)>,
     /// Large entries whose first parts have arrived, by connection.
     uploads: HashMap<u64, Upload>,
 }
@@ -83,59 +81,22 @@ impl Clients {
     }
 }
 
-/// Where a client's request came from, so that it can be answered.
-pub(crate) struct Caller {
-    pub(crate) connection: u64,
-    pub(crate) request: u64,
-    /// Takes the reply to the shard that has the connection, if another shard answers.
-    pub(crate) back: Option<Callback<ReplyV1>>,
-}
-
-impl Caller {
-    fn reply<T: 'static>(self) -> ReplyTo<T>
-    where
-        ReplyV1: From<T>,
-    {
-        if self.back.is_some() { self.callback().into() } else { ReplyTo::Client(self.connection, self.request) }
-    }
-
-    fn outcome(self) -> Reply {
-        if self.back.is_some() {
-            Reply::Callback(self.callback())
-        } else {
-            Reply::Client(self.connection, self.request)
-        }
-    }
-
-    fn point(self) -> PointReply {
-        if self.back.is_none() {
-            return PointReply::Client(self.connection, self.request);
-        }
-        PointReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
-    }
-
-    fn callback<T: 'static>(self) -> Callback<T>
-    where
-        ReplyV1: From<T>,
-    {
-        let back = self.back.expect("another shard answers");
-        Box::new(|answer| back(answer.into()))
-    }
-}
-
 impl Shard {
     /// A whole frame from a client has arrived.
     pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
         let body = if kind == CLIENT_REQUEST { body } else { &[] };
-        match Request::decode(body).ok() {
+        match ClientRequest::decode(body) {
+            None => {
+                self.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() });
+                self.notices.push(Notice::Close(connection));
+            }
             Some(asked) if self.denies(connection, request, asked.needs()) => {}
-            Some(Request::AppendPart { group, session, total, offset, bytes }) => {
+            Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
             Some(asked) => {
                 let target = self.target_of(&asked);
-                // No shard handles introductions: the driver does.
-                if self.placement.shard_for(target) != self.shard.0 || matches!(asked, Request::Introduce { .. }) {
+                if self.placement.shard_for(target) != self.shard.0 || needs_callback(&asked) {
                     return self.notices.push(Notice::Forward(connection, request, asked));
                 }
                 match self.request_of(asked, Caller { connection, request, back: None }) {
@@ -143,14 +104,6 @@ impl Shard {
                     Err(rejection) => self.reply(connection, request, &rejected(rejection)),
                 }
             }
-            None => match LogRequest::decode(body) {
-                Some(asked) if self.denies(connection, request, asked.needs()) => {}
-                Some(asked) => self.clients.asked.push((connection, request, asked)),
-                None => {
-                    self.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() });
-                    self.notices.push(Notice::Close(connection));
-                }
-            },
         }
     }
 
@@ -198,7 +151,8 @@ impl Shard {
         } else {
             // It gets a new permit on its way.
             drop(permit);
-            self.notices.push(Notice::Forward(connection, request, Request::Append { group, session, entries }));
+            let append = ClientRequest::V1(Request::Append { group, session, entries });
+            self.notices.push(Notice::Forward(connection, request, append));
         }
     }
 
@@ -218,86 +172,6 @@ impl Shard {
     pub(super) fn expire_uploads(&mut self) {
         let now_ns = self.now_ns;
         self.clients.uploads.retain(|_, upload| upload.heard_ns + UPLOAD_NS > now_ns);
-    }
-
-    /// Where a client's request is answered.
-    pub(crate) fn target_of(&self, asked: &Request) -> Target {
-        match asked {
-            Request::CreateGroup { group, .. }
-            | Request::DropGroup { group, .. }
-            | Request::PlaceGroup { group, .. } => Target::Directory(*group),
-            Request::Groups { group, .. } | Request::Info { group, .. } => Target::named(*group, self.shard.1),
-            _ => Target::Group(asked.group()),
-        }
-    }
-
-    /// A client's request, in the form that requests from all callers have.
-    ///
-    /// # Errors
-    /// If there is no room for a large entry.
-    ///
-    /// # Panics
-    /// If it is a part of an entry: those are gathered where they arrive.
-    pub(crate) fn request_of(&self, asked: Request, caller: Caller) -> Result<ShardRequest, Rejection> {
-        let nanoseconds = |ms| u64::from(ms) * 1_000_000;
-        let submitted_ns = self.now_ns;
-        let groups = |change, wait_ms, caller: Caller| ShardRequest::ChangeGroups {
-            change,
-            wait_ns: nanoseconds(wait_ms),
-            reply: caller.reply(),
-        };
-        Ok(match asked {
-            Request::Append { session, entries, .. } => {
-                let permit = self.large.budget.admit(&entries)?;
-                let reply = caller.outcome();
-                ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
-            }
-            Request::AppendPart { .. } => unreachable!("parts are gathered where they come in"),
-            Request::OpenSession { .. } => {
-                ShardRequest::Session { ask: Ask::Open, submitted_ns, reply: caller.outcome() }
-            }
-            Request::CloseSession { session, .. } => {
-                ShardRequest::Session { ask: Ask::Close(session), submitted_ns, reply: caller.outcome() }
-            }
-            Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
-                from_index,
-                bytes_max: bytes_max as usize,
-                wait_ns: nanoseconds(wait_ms),
-                whole: false,
-                asker: self.clients.asker(caller.connection),
-                reply: caller.reply(),
-            },
-            Request::ReadPart { index, part, .. } => ShardRequest::ReadPart { index, part, reply: caller.reply() },
-            Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
-                consistency,
-                wait_ns: nanoseconds(wait_ms),
-                asker: self.clients.asker(caller.connection),
-                reply: caller.point(),
-            },
-            Request::Transfer { to, timeout_ms, .. } => {
-                ShardRequest::Transfer { to, timeout_ns: nanoseconds(timeout_ms), reply: caller.reply() }
-            }
-            Request::Trim { before, wait_ms, .. } => {
-                ShardRequest::Trim { before, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
-            }
-            Request::CreateGroup { group, phase_2, wait_ms } => {
-                groups(GroupChange::Create(group, phase_2), wait_ms, caller)
-            }
-            Request::PlaceGroup { group, shard, wait_ms } => {
-                groups(GroupChange::Place(group, shard as usize), wait_ms, caller)
-            }
-            Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group, None), wait_ms, caller),
-            Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
-            Request::Introduce { member, witness, .. } => {
-                ShardRequest::Introduce { member, witness, reply: caller.callback() }
-            }
-            Request::Introductions { .. } => ShardRequest::Introductions { reply: caller.reply() },
-            Request::Info { behind, .. } => ShardRequest::Info { after: behind, reply: caller.reply() },
-            Request::Membership { .. } => ShardRequest::Membership { reply: caller.reply() },
-            Request::ChangeMembership { version, change, wait_ms, .. } => {
-                ShardRequest::ChangeMembership { version, change, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
-            }
-        })
     }
 
     /// What this shard knows about a group or a directory. From number [`SHARDS`] on: about its groups with higher numbers than
@@ -326,6 +200,14 @@ impl Shard {
         self.reply(connection, request, &outcome.into());
     }
 
+    /// Queues a response that has come by mail.
+    pub(crate) fn respond(&mut self, connection: u64, request: u64, response: Response) {
+        match response {
+            Response::V1(reply) => self.reply(connection, request, &reply),
+            Response::Log(reply) => self.send_reply(connection, request, &reply.encode()),
+        }
+    }
+
     /// Queues a reply; a client that does not take its replies is closed.
     pub(crate) fn reply(&mut self, connection: u64, request: u64, reply: &ReplyV1) {
         let mut body = reply.encode();
@@ -340,7 +222,7 @@ impl Shard {
     }
 
     /// Queues the body of a reply, which fits into a frame.
-    pub(crate) fn send_reply(&mut self, connection: u64, request: u64, body: &[u8]) {
+    fn send_reply(&mut self, connection: u64, request: u64, body: &[u8]) {
         let now_us = self.now_ns / 1000;
         let Some(outbox) = self.clients.outbox(connection) else { return };
         match outbox.push_control(encode_frame(CLIENT_REPLY, request, body), now_us) {

@@ -2,7 +2,7 @@
 //!
 //! Other threads of this process ask through a [`Handle`](crate::Handle), clients over a connection. Both end up as a
 //! [`ShardRequest`], which `Shard::on_request` answers. A new request needs a variant there, its answer in that function, and,
-//! if clients may send it, a `LogRequest` and an arm in `Driver::ask_of_log`.
+//! if clients may send it, a `LogRequest` and an arm in `Shard::translate_log`.
 
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};

@@ -42,19 +42,15 @@ impl Marks {
                 false => plain.clone(),
             };
             let mut may_be_set = false;
-            let outcome = insist(
-                timeout,
-                |_| false,
-                || {
-                    let mut outcome = client.place(&order);
-                    if outcome.as_ref().is_err_and(ClientError::is_older_release) && order != plain {
-                        order = plain.clone();
-                        outcome = client.place(&order);
-                    }
-                    may_be_set |= outcome.as_ref().err().is_none_or(may_have_taken_effect);
-                    outcome
-                },
-            );
+            let outcome = insist(timeout, None, || {
+                let mut outcome = client.place(&order);
+                if outcome.as_ref().is_err_and(ClientError::is_older_release) && order != plain {
+                    order = plain.clone();
+                    outcome = client.place(&order);
+                }
+                may_be_set |= outcome.as_ref().err().is_none_or(may_have_taken_effect);
+                outcome
+            });
             let mark = Mark { directory, node, drained };
             if may_be_set && is_change && !self.0.contains(&mark) {
                 self.0.push(mark);
@@ -74,7 +70,7 @@ impl Marks {
         for Mark { directory, node, drained } in self.0.into_iter().rev() {
             let order = Order::Drain { directory, node, drained: !drained };
             let cure = format!("`synod balance --{} {node}`", if drained { "undrain" } else { "drain" });
-            if insist(UNDO_TIMEOUT, |_| false, || client.place(&order)).is_err() && !left.contains(&cure) {
+            if insist(UNDO_TIMEOUT, None, || client.place(&order)).is_err() && !left.contains(&cure) {
                 left.push(cure);
             }
         }

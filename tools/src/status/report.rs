@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use synod::client::log_requests::{NodeHealth, PeerInfo};
-use synod::client::{Client, Connector};
+use synod::client::{Client, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
 use super::look::Look;
@@ -62,9 +62,12 @@ impl Report {
         let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
         let (Look { survey, logs, peers, .. }, verdict) = look_until_good(client, cluster, timeout);
 
-        let down = survey.nodes.iter().filter_map(|(_, answer)| Some(answer.as_ref().err()?.to_string()));
+        let down = survey.nodes.iter().filter_map(|(_, answer)| answer.as_ref().err());
         let mut problems: Vec<String> = down
-            .map(|why| if why.contains("cannot connect") { why + ": start it, or read its log" } else { why })
+            .map(|error| match error.kind() {
+                ErrorKind::Unreachable => format!("{error}: start it, or read its log"),
+                _ => error.to_string(),
+            })
             .collect();
         problems.extend(super::placement::problem(&survey));
         problems.extend(lacks_room(&logs));

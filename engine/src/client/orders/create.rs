@@ -1,16 +1,19 @@
 //! Creates a group exactly once. All attempts carry one token, by which the directory's leader tells the caller's own group
 //! from one that somebody else has created meanwhile.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::{PAUSE, after_lost_answer};
+use super::after_lost_answer;
 use crate::api::groups::GroupError;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Order, Replicas};
-use crate::client::log_requests::{AdminReply, AdminRequest, LogReply, LogRequest};
+use crate::client::error::unexpected;
+use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
+use crate::client::message::Response;
 use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
-use crate::client::{ANSWER_TIME, Client, ClientError, milliseconds};
+use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::{ANSWER_TIME, Client, ClientError, ErrorKind, milliseconds};
 use crate::random::random_u128;
 
 /// A group that a call has created.
@@ -51,25 +54,22 @@ impl Client {
     /// # Errors
     /// When no leader answers in time, or the group was dropped.
     pub fn keep_log_of(&mut self, made: MadeGroupV1, keep: Keep) -> Result<(), ClientError> {
-        let (MadeGroupV1 { group, uid, .. }, start) = (made, Instant::now());
-        loop {
+        let MadeGroupV1 { group, uid, .. } = made;
+        Deadline::after(self.timeout).retry(|_| {
             let request = AdminRequest::Keep { uid, keep };
             let last = match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, ANSWER_TIME))
             {
                 Ok(AdminReply::Done) => return Ok(()),
                 Ok(AdminReply::Retry { reason }) => reason,
                 Ok(_) => GroupError::Unknown.to_string(),
-                Err(error) if error.is_older_release() => return self.keep_log(group, keep),
+                Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
                 Err(error @ ClientError::Connection { .. }) => error.to_string(),
                 // The group's nodes may not have heard of it yet.
                 Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             };
-            if start.elapsed() >= self.timeout {
-                return Err(ClientError::NoLeader { group, waited: start.elapsed(), last });
-            }
-            std::thread::sleep(PAUSE);
-        }
+            Err(Failure::no_leader(group, last, PAUSE))
+        })
     }
 
     pub(in crate::client) fn create(
@@ -78,11 +78,15 @@ impl Client {
         phase_2: u16,
         replicas: Option<&Replicas>,
     ) -> Result<Created, ClientError> {
-        let (start, token) = (Instant::now(), random_u128() as u64);
+        let token = random_u128() as u64;
         // An attempt may have taken effect; and one of those had no token.
         let (mut lost, mut lost_without_token) = (false, false);
-        let mut last = String::from("no node was asked");
-        while let Some(left) = self.timeout.checked_sub(start.elapsed()) {
+        let unknown = || ClientError::Failed(GroupError::Unknown.to_string());
+        let transient = |lost, obstacle: String| match lost {
+            true => Failure::transient(unknown()),
+            false => Failure::no_leader(group, obstacle, PAUSE),
+        };
+        Deadline::after(self.timeout).retry(|left| {
             let (directory, leader) = match self.directory_leader(group) {
                 Ok(found) => found,
                 // No node of the first release says how many directories there are.
@@ -90,13 +94,9 @@ impl Client {
                     let made = self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })?;
                     return Ok(Created { uid: Some(made.uid), version: 0 });
                 }
-                Err(error @ ClientError::Connection { .. }) => {
-                    last = error.to_string();
-                    std::thread::sleep(PAUSE);
-                    continue;
-                }
-                Err(_) if lost => break,
-                Err(error) => return Err(error),
+                Err(error @ ClientError::Connection { .. }) => return Err(transient(lost, error.to_string())),
+                Err(_) if lost => return Err(unknown().into()),
+                Err(error) => return Err(error.into()),
             };
             let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
             let request = AdminRequest::Create { group, phase_2, replicas: replicas.cloned(), token, wait_ms };
@@ -106,25 +106,21 @@ impl Client {
                 response = self.create_without_token(leader, (group, phase_2, replicas), left);
             }
             match response {
-                Ok(AdminReply::Created { uid, version }) => {
-                    return Ok(Created { uid: (uid != 0).then_some(uid), version });
-                }
+                Ok(AdminReply::Created { uid, version }) => Ok(Created { uid: (uid != 0).then_some(uid), version }),
                 Ok(AdminReply::Exists { is_foreign }) => {
                     let text = GroupError::Exists(group).to_string();
                     let is_certain = !lost || is_foreign && !lost_without_token;
-                    return Err(if is_certain { ClientError::Failed(text) } else { after_lost_answer(text) });
+                    Err(if is_certain { ClientError::Failed(text) } else { after_lost_answer(text) }.into())
                 }
-                Ok(AdminReply::Retry { reason }) => last = format!("node {leader}: {reason}"),
+                Ok(AdminReply::Retry { reason }) => Err(transient(lost, format!("node {leader}: {reason}"))),
                 Err(error @ ClientError::Failed(_)) if !error.is_outcome_unknown() => {
-                    return Err(if lost && !has_token { after_lost_answer(error.to_string()) } else { error });
+                    Err(if lost && !has_token { after_lost_answer(error.to_string()) } else { error }.into())
                 }
-                Ok(_) | Err(_) => (lost, lost_without_token) = (true, lost_without_token || !has_token),
+                Ok(_) | Err(_) => {
+                    (lost, lost_without_token) = (true, lost_without_token || !has_token);
+                    Err(Failure::transient(unknown()))
+                }
             }
-            std::thread::sleep(PAUSE);
-        }
-        Err(match lost {
-            true => ClientError::Failed(GroupError::Unknown.to_string()),
-            false => ClientError::NoLeader { group, waited: start.elapsed(), last },
         })
     }
 
@@ -140,15 +136,13 @@ impl Client {
             None => self.call(leader, &Request::CreateGroup { group, phase_2, wait_ms }, limit)?,
             Some(replicas) => {
                 let request = LogRequest::Place { order: Order::Create { group, replicas, phase_2 }, wait_ms };
-                match self.over(leader, group, limit, |connection| connection.ask_of_log(&request, limit))? {
-                    Err(reply) => reply,
-                    Ok(LogReply::Failed { text }) => ReplyV1::Failed { text },
-                    Ok(reply) => return Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+                match self.exchange(leader, &request, limit)? {
+                    Response::V1(reply) => reply,
+                    Response::Log(reply) => return Err(unexpected(leader, &reply)),
                 }
             }
         };
-        let is_transient =
-            |text: &str| [GroupError::Superseded, GroupError::Busy].iter().any(|of| of.to_string() == text);
+        let is_transient = |text: &str| matches!(ErrorKind::of_text(text), ErrorKind::Superseded | ErrorKind::Busy);
         match reply {
             ReplyV1::Groups { groups } if groups.len() == 1 => {
                 Ok(AdminReply::Created { uid: groups[0].uid, version: 0 })
@@ -157,7 +151,7 @@ impl Client {
             ReplyV1::Rejected { rejection, .. } => Ok(AdminReply::Retry { reason: format!("{rejection:?}") }),
             ReplyV1::Failed { text } if is_transient(&text) => Ok(AdminReply::Retry { reason: text }),
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
-            reply => Err(ClientError::Failed(format!("node {leader} answered {reply:?}"))),
+            reply => Err(unexpected(leader, &reply)),
         }
     }
 

@@ -1,15 +1,18 @@
 //! Forgets a node: checks that nothing depends on it, fences it, checks again, and has a tombstone stored.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use super::PAUSE;
 use crate::api::groups::directory_group;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::{Layout, NodeLayout};
+use crate::client::error::unexpected;
 use crate::client::log_requests::{AdminReply, AdminRequest};
+use crate::client::nodes::membership;
 use crate::client::protocol::{Request, SHARDS};
-use crate::client::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, membership, milliseconds};
+use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::texts::OUTCOME_UNKNOWN;
+use crate::client::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, milliseconds};
 use crate::random::random_u128;
 
 /// How many groups a refusal names.
@@ -19,7 +22,7 @@ const NAMED_MAX: usize = 8;
 struct Forgetting {
     node: NodeId,
     token: u64,
-    start: Instant,
+    deadline: Deadline,
     /// The nodes that were asked for a fence, with their numbers of shards.
     fenced: BTreeMap<NodeId, u64>,
 }
@@ -35,7 +38,7 @@ impl Client {
     /// When the node still has a vote or a replica, a group has no leader that could say so, or a node runs an older release.
     /// Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
-        let start = Instant::now();
+        let deadline = Deadline::after(self.timeout);
         let layout = self.current_layout()?;
         let others: Vec<NodeId> = layout.nodes.iter().map(|of| of.node).filter(|other| *other != node).collect();
         let unaware = self.unaware_of(node, &others);
@@ -46,8 +49,8 @@ impl Client {
             return Err(ClientError::Unknown(format!("node {node}")));
         }
         // The usual refusal needs no fence.
-        self.check_unused(node, start)?;
-        let mut forgetting = Forgetting { node, token: random_u128() as u64, start, fenced: BTreeMap::new() };
+        self.check_unused(node, deadline)?;
+        let mut forgetting = Forgetting { node, token: random_u128() as u64, deadline, fenced: BTreeMap::new() };
         let outcome = self.fence_and_forget(&mut forgetting, &layout);
         if outcome.as_ref().is_err_and(|error| !error.is_outcome_unknown()) {
             self.lift_fences(&forgetting);
@@ -63,7 +66,7 @@ impl Client {
     pub fn forgotten(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeId>, ClientError> {
         match self.admin(node, SHARDS, AdminRequest::Forgotten, timeout)? {
             AdminReply::Nodes(nodes) => Ok(nodes),
-            reply => Err(ClientError::Failed(format!("node {node} answered {reply:?}"))),
+            reply => Err(unexpected(node, &reply)),
         }
     }
 
@@ -76,33 +79,33 @@ impl Client {
 
     /// Returns the nodes that have stored the tombstone.
     fn fence_and_forget(&mut self, forgetting: &mut Forgetting, layout: &Layout) -> Result<Vec<NodeId>, ClientError> {
-        let Forgetting { node, token, start, .. } = *forgetting;
+        let Forgetting { node, token, deadline, .. } = *forgetting;
         for NodeLayout { node: other, .. } in layout.nodes.iter().filter(|of| of.node != node) {
             self.fence_at(*other, forgetting)?;
         }
-        self.check_unused(node, start)?;
+        self.check_unused(node, deadline)?;
         let (mut stored, mut is_sent, mut refusal) = (Vec::new(), false, None);
         for other in forgetting.fenced.keys().copied() {
-            let begin = Instant::now();
-            loop {
-                match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, ANSWER_TIME) {
-                    Ok(AdminReply::Done) => stored.push(other),
-                    Ok(_) if begin.elapsed() < ANSWER_TIME => {
+            let outcome = Deadline::after(ANSWER_TIME).retry(|_| {
+                match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, ANSWER_TIME)? {
+                    AdminReply::Done => Ok(()),
+                    reply => {
                         is_sent = true;
-                        std::thread::sleep(PAUSE / 10);
-                        continue;
+                        Err(Failure::Transient(unexpected(other, &reply), PAUSE / 10))
                     }
-                    // The first fence is the first to expire, so the others prove nothing after that.
-                    Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
-                    Ok(_) | Err(_) => (is_sent, refusal) = (true, Some(other)),
                 }
-                break;
+            });
+            match outcome {
+                Ok(()) => stored.push(other),
+                // The first fence is the first to expire, so the others prove nothing after that.
+                Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
+                Err(_) => (is_sent, refusal) = (true, Some(other)),
             }
         }
         match refusal {
             _ if !stored.is_empty() => Ok(stored),
             Some(other) => Err(ClientError::Failed(format!(
-                "to forget node {node} was proposed, but its outcome is unknown: see the log of node {other}, and try again"
+                "to forget node {node} {OUTCOME_UNKNOWN}: see the log of node {other}, and try again"
             ))),
             None => Err(ClientError::Failed(format!("no node but node {node} answers"))),
         }
@@ -110,9 +113,9 @@ impl Client {
 
     /// Fences the node on all shards of another one, unless that is down.
     fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
-        let Forgetting { node, token, start, .. } = *forgetting;
+        let Forgetting { node, token, deadline, .. } = *forgetting;
         let hold_ms = milliseconds(self.timeout.saturating_add(ANSWER_TIME));
-        loop {
+        deadline.retry(|_| {
             let obstacle = self.shards(other, CONNECT_TIME).and_then(|shards| {
                 forgetting.fenced.insert(other, shards);
                 for shard in 0..shards {
@@ -129,13 +132,10 @@ impl Client {
                 // A node that only this client cannot reach could still lead.
                 Err(error @ ClientError::Connection { .. }) if self.is_connected(other)? => error.to_string(),
                 Err(ClientError::Connection { .. }) => return Ok(()),
-                Err(error) => return Err(error),
+                Err(error) => return Err(error.into()),
             };
-            if start.elapsed() >= self.timeout {
-                return Err(ClientError::Failed(format!("node {node} is not forgotten: {obstacle}")));
-            }
-            std::thread::sleep(PAUSE);
-        }
+            Err(Failure::transient(ClientError::Failed(format!("node {node} is not forgotten: {obstacle}"))))
+        })
     }
 
     /// Whether the leader of the first directory can reach a node.
@@ -154,23 +154,17 @@ impl Client {
     }
 
     /// Fails if a node has a vote, or a replica of a placed group.
-    fn check_unused(&mut self, node: NodeId, start: Instant) -> Result<(), ClientError> {
-        loop {
-            match self.uses_of(node) {
-                Ok(uses) if uses.is_empty() => return Ok(()),
-                Ok(uses) => {
-                    return Err(ClientError::Failed(format!("node {node} cannot be forgotten: {}", uses.join("; "))));
-                }
-                // A leader has changed, or a group is just being created or dropped.
-                Err(ClientError::Connection { .. } | ClientError::Unknown(_)) if start.elapsed() < self.timeout => {}
-                Err(error) => {
-                    return Err(ClientError::Failed(format!(
-                        "node {node} is not forgotten, since it may still vote: {error}"
-                    )));
-                }
-            }
-            std::thread::sleep(PAUSE);
-        }
+    fn check_unused(&mut self, node: NodeId, deadline: Deadline) -> Result<(), ClientError> {
+        let uses = deadline.retry(|_| match self.uses_of(node) {
+            // A leader has changed, or a group is just being created or dropped.
+            Err(error @ (ClientError::Connection { .. } | ClientError::Unknown(_))) => Err(Failure::transient(error)),
+            uses => Ok(uses?),
+        });
+        Err(ClientError::Failed(match uses {
+            Ok(uses) if uses.is_empty() => return Ok(()),
+            Ok(uses) => format!("node {node} cannot be forgotten: {}", uses.join("; ")),
+            Err(error) => format!("node {node} is not forgotten, since it may still vote: {error}"),
+        }))
     }
 
     /// What depends on a node, each with the cure.

@@ -18,8 +18,7 @@ pub(super) fn tell(shard: &mut Shard, mail: Mail) {
         Mail::Pass(pass) => shard.on_pass(pass),
         Mail::Wake => shard.producers.due = true,
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
-        Mail::Reply { connection, request, reply } => shard.reply(connection, request, &reply),
-        Mail::LogReply { connection, request, reply } => shard.send_reply(connection, request, &reply.encode()),
+        Mail::Reply { connection, request, response } => shard.respond(connection, request, response),
         Mail::Ask(..) | Mail::Peer { .. } | Mail::Client { .. } | Mail::Serve { .. } | Mail::Revoked | Mail::Stop => {
             unreachable!("the driver takes these")
         }

@@ -5,7 +5,9 @@ use synod_transport::Decoder;
 use super::*;
 use crate::api::groups::directory_group;
 use crate::api::limits::LOG_READS_MAX;
-use crate::api::reads::Consistency;
+use crate::api::reads::{Consistency, ReadError};
+use crate::shard::points::PointReply;
+use crate::shard::request::ReplyTo;
 use crate::shard::tests::started_with;
 
 /// The connection of the client.

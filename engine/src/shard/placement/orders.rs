@@ -12,6 +12,7 @@ use crate::api::outcome::{GroupId, NodeId, Outcome, Overload, ProposeError, Reje
 use crate::api::placement::choice::{Counts, choose};
 use crate::api::placement::{Move, NodeLayout, Order, PlacementError, PlacementOutcome, Policy, Replicas};
 use crate::api::shard_map::ShardMap;
+use crate::client::texts::ALREADY_MOVING;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::Shard;
 use crate::shard::links::Peer;
@@ -276,7 +277,7 @@ impl Shard {
             }
         };
         if now.moving && !replaces {
-            return Err(format!("group {id} is moving already: wait for that, or replace the move (`--force`)"));
+            return Err(format!("group {id} {ALREADY_MOVING}: wait for that, or replace the move (`--force`)"));
         }
         // Only a node that has the group knows its quorums.
         let phase_2 = self.group_at(id).map_or(0, |at| self.groups[at as usize].replica.configuration().phase_2);

@@ -1,0 +1,221 @@
+//! The errors of the blocking client, and the kinds of all clients' errors.
+
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::texts;
+use crate::api::groups::name_of;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::clock::time_text;
+use crate::config::{Member, hosts};
+
+/// What a program can decide by when a call has failed. The text of an error is for people, and may change.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// Nothing accepts connections at a node's address.
+    Unreachable,
+    /// A connection was refused in its handshake or broke, or the node is silent.
+    Disconnected,
+    /// No leader, or no replica that could serve the call, has answered in time.
+    Unavailable,
+    /// A node had no room for the request: try again later.
+    Overloaded,
+    /// The request may take effect or not.
+    OutcomeUnknown,
+    /// The entries are committed, but the state machine's answer is not available.
+    AnswerLost,
+    /// There is no such group or node, in the cluster or on the node that was asked.
+    NotFound,
+    /// The log begins after the requested index.
+    Trimmed,
+    /// The session has ended.
+    SessionExpired,
+    /// An entry or a batch exceeds its limit.
+    TooLarge,
+    /// The group's state machine refuses the entry.
+    Refused,
+    /// The client's certificate lacks the role, or the nodes do not accept the client.
+    Denied,
+    /// A node runs an older release, which does not know the request.
+    NeedsUpgrade,
+    /// The node is a witness, which keeps no entries.
+    Witness,
+    /// A group with this number exists.
+    Exists,
+    /// Another change of the group or its voters is in progress.
+    Busy,
+    /// The group is moving to other nodes already.
+    AlreadyMoving,
+    /// Another leader took over first, and nothing has changed.
+    Superseded,
+    /// Any other failure. Later releases may give it a kind of its own.
+    Other,
+}
+
+impl ErrorKind {
+    /// The kind of a failure that is known only by its text. Of several matches the first counts, since one message may quote
+    /// another.
+    pub(super) fn of_text(text: &str) -> Self {
+        const KINDS: [(&str, ErrorKind); 15] = [
+            (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
+            (texts::OLDER_RELEASE, ErrorKind::NeedsUpgrade),
+            (texts::MALFORMED, ErrorKind::NeedsUpgrade),
+            (texts::NO_LEADER, ErrorKind::Unavailable),
+            (texts::DENIED, ErrorKind::Denied),
+            (texts::GROUP_BUSY, ErrorKind::Busy),
+            (texts::VOTERS_BUSY, ErrorKind::Busy),
+            (texts::ALREADY_MOVING, ErrorKind::AlreadyMoving),
+            (texts::SUPERSEDED, ErrorKind::Superseded),
+            (texts::GROUP_EXISTS, ErrorKind::Exists),
+            (texts::NO_GROUP, ErrorKind::NotFound),
+            (texts::WITNESS, ErrorKind::Witness),
+            (texts::READS_OVERLOADED, ErrorKind::Overloaded),
+            (texts::REFUSED, ErrorKind::Refused),
+            (texts::TOO_LARGE, ErrorKind::TooLarge),
+        ];
+        KINDS.into_iter().find(|(words, _)| text.contains(words)).map_or(Self::Other, |(_, kind)| kind)
+    }
+}
+
+/// Why a client could not do what it was asked. Decide by its [kind](ClientError::kind).
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// No connection, or it broke: what was in flight has an unknown outcome.
+    #[error("node {node} at {}: {reason}", hosts::show(*.address))]
+    Connection {
+        /// The node.
+        node: NodeId,
+        /// Its address.
+        address: SocketAddr,
+        /// What happened.
+        reason: String,
+    },
+    /// No leader answered in time.
+    #[error("{} has no leader that answers after {}: {last}", name_of(*group), time_text(*waited))]
+    NoLeader {
+        /// The group.
+        group: GroupId,
+        /// How long the client tried.
+        waited: Duration,
+        /// The last thing that went wrong.
+        last: String,
+    },
+    /// The cluster has no such node or group.
+    #[error("the cluster has no {0}")]
+    Unknown(String),
+    /// The log begins after the requested index.
+    #[error("the log of group {group} was trimmed: it begins at index {first_index}")]
+    Trimmed {
+        /// The group.
+        group: GroupId,
+        /// The first index that is still there.
+        first_index: u64,
+    },
+    /// The session has ended: closed, unused for too long, or displaced by others.
+    #[error("session {session} of group {group} has expired, and {}", match perhaps_committed {
+        true => "whether the last batch was committed before is unknown: look for it in the log, then open a new session",
+        false => "the last batch is not committed: append it in a new session",
+    })]
+    SessionExpired {
+        /// The group.
+        group: GroupId,
+        /// The session.
+        session: u64,
+        /// Whether the batch may have been committed before: an earlier attempt of this call had an unknown outcome.
+        perhaps_committed: bool,
+    },
+    /// A request failed for good.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl ClientError {
+    /// The kind of the failure, whichever release the node runs.
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Connection { reason, .. } if reason.starts_with(texts::CANNOT_CONNECT) => ErrorKind::Unreachable,
+            Self::Connection { .. } => ErrorKind::Disconnected,
+            Self::NoLeader { .. } => ErrorKind::Unavailable,
+            Self::Unknown(_) => ErrorKind::NotFound,
+            Self::Trimmed { .. } => ErrorKind::Trimmed,
+            Self::SessionExpired { .. } => ErrorKind::SessionExpired,
+            Self::Failed(text) => ErrorKind::of_text(text),
+        }
+    }
+
+    /// Whether the node does not know the request yet.
+    pub fn is_older_release(&self) -> bool {
+        self.kind() == ErrorKind::NeedsUpgrade
+    }
+
+    /// Whether a node has proposed a change of groups, placement or voters, and cannot tell what became of it. Usually it has
+    /// lost its leadership in between.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.kind() == ErrorKind::OutcomeUnknown
+    }
+}
+
+/// There is no connection to a node.
+pub(super) fn lost(member: Member, reason: impl ToString) -> ClientError {
+    let Member { node, address } = member;
+    ClientError::Connection { node, address, reason: reason.to_string() }
+}
+
+/// A node's response does not fit the request.
+pub(super) fn unexpected(node: NodeId, response: &impl Debug) -> ClientError {
+    ClientError::Failed(format!("node {node} answered {response:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use synod_transport::net::listen::DialError;
+    use synod_transport::tls::Access;
+
+    use super::*;
+    use crate::api::groups::GroupError;
+    use crate::api::membership::MembershipError;
+    use crate::api::outcome::Rejection;
+    use crate::api::placement::PlacementError;
+    use crate::api::reads::ReadError;
+    use crate::client::roles::denial;
+
+    /// Released clients compare whole messages, so the whole messages are frozen.
+    #[test]
+    fn the_messages_that_clients_decide_by_are_the_released_ones() {
+        let check = |error: &dyn ToString, released: &str, kind| {
+            assert_eq!(error.to_string(), released);
+            assert_eq!(ClientError::Failed(format!("node 2: {released}")).kind(), kind, "{released}");
+        };
+        let unknown = ErrorKind::OutcomeUnknown;
+        let change = "the change was proposed, but its outcome is unknown";
+        check(&GroupError::Unknown, &format!("{change}: see `synod group list`"), unknown);
+        check(&MembershipError::Unknown, &format!("{change}: look at the group's voters"), unknown);
+        let order = "the order was proposed, but its outcome is unknown: see `synod status --placement`";
+        check(&PlacementError::Unknown, order, unknown);
+        check(&GroupError::Busy, texts::GROUP_BUSY, ErrorKind::Busy);
+        check(&MembershipError::Busy, texts::VOTERS_BUSY, ErrorKind::Busy);
+        check(&GroupError::Superseded, texts::SUPERSEDED, ErrorKind::Superseded);
+        check(&GroupError::Exists(9), &format!("group 9 {}", texts::GROUP_EXISTS), ErrorKind::Exists);
+        check(&GroupError::UnknownGroup(9), "there is no group 9: see `synod group list`", ErrorKind::NotFound);
+        check(&ReadError::UnknownGroup(9), "there is no group 9 on this node", ErrorKind::NotFound);
+        check(&ReadError::Witness, texts::WITNESS, ErrorKind::Witness);
+        check(&ReadError::Overloaded, texts::READS_OVERLOADED, ErrorKind::Overloaded);
+        check(&texts::MALFORMED, "malformed request", ErrorKind::NeedsUpgrade);
+        let denied = "permission denied: a node's certificate has no role";
+        check(&denial(None, Access::Read).unwrap(), denied, ErrorKind::Denied);
+    }
+
+    #[test]
+    fn errors_that_arise_in_the_client_have_kinds() {
+        let kind = |error: &dyn ToString| ClientError::Failed(error.to_string()).kind();
+        assert_eq!(kind(&Rejection::Refused), ErrorKind::Refused);
+        assert_eq!(kind(&Rejection::TooLarge), ErrorKind::TooLarge);
+        assert_eq!(kind(&GroupError::TooMany), ErrorKind::Other);
+        let member = Member { node: 1, address: "127.0.0.1:7001".parse().unwrap() };
+        let refused = DialError::Connect { addr: member.address, source: std::io::ErrorKind::ConnectionRefused.into() };
+        assert_eq!(lost(member, refused).kind(), ErrorKind::Unreachable);
+        assert_eq!(lost(member, "does not answer").kind(), ErrorKind::Disconnected);
+    }
+}

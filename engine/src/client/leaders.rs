@@ -1,0 +1,172 @@
+//! How a [`Client`] finds the leader of a group.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::protocol::{GroupInfoV1, RejectionV1, ReplyV1};
+use super::retry::{Deadline, Failure, PAUSE};
+use super::sessions::refused;
+use super::texts::TOO_LARGE;
+use super::{Client, ClientError, ErrorKind};
+use crate::api::groups::name_of;
+use crate::api::outcome::{GroupId, NodeId, Overload};
+use crate::config::Cluster;
+
+/// The pause before another node is tried.
+pub(super) const SEARCH_PAUSE: Duration = Duration::from_millis(20);
+
+impl Client {
+    /// The node that leads a group or a directory and takes proposals, and what that node says of it.
+    ///
+    /// # Errors
+    /// When there is no such node in time.
+    pub fn leader(&mut self, group: GroupId) -> Result<(NodeId, GroupInfoV1), ClientError> {
+        let mut last = String::from("no node leads");
+        let mut missed = 0;
+        Deadline::after(self.timeout).retry(|_| {
+            let mut nodes: VecDeque<NodeId> = self.cluster.members.iter().map(|member| member.node).collect();
+            let mut asked = BTreeSet::new();
+            while let Some(node) = nodes.pop_front() {
+                if !asked.insert(node) {
+                    continue;
+                }
+                match self.group_info(node, group, Duration::from_secs(2)) {
+                    Ok(Some(found)) if found.leader == node && found.epoch > 0 => return Ok((node, found)),
+                    // The cluster file may lack the leader.
+                    Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
+                    Ok(None) => {
+                        self.informant = Some(node);
+                        match self.locate(group) {
+                            Ok(Some(of)) if of.policy.is_some() && !of.is_dropped() => {
+                                nodes = [of.nodes, of.leaving].concat().into_iter().chain(nodes).collect()
+                            }
+                            // It may just be moving from one shard to another.
+                            _ if missed < self.cluster.members.len() => missed += 1,
+                            _ => return Err(ClientError::Unknown(name_of(group)).into()),
+                        }
+                    }
+                    Err(error) => last = error.to_string(),
+                }
+            }
+            Err(Failure::no_leader(group, &last, PAUSE))
+        })
+    }
+
+    /// Asks the leader of a group until the outcome is known: for requests that are safe to repeat, and get the response of an
+    /// append. Gives the response, and whether an earlier attempt may have taken effect.
+    pub(super) fn try_leaders(
+        &mut self,
+        group: GroupId,
+        ask: impl Fn(&mut Self, NodeId) -> Result<ReplyV1, ClientError>,
+    ) -> Result<(ReplyV1, bool), ClientError> {
+        let mut search = Search::new(self.leaders.remove(&group));
+        let mut unknown = false;
+        Deadline::after(self.timeout).retry(|_| {
+            let node = search.node(&self.cluster);
+            let mut pause = SEARCH_PAUSE;
+            match ask(self, node) {
+                Ok(
+                    reply @ (ReplyV1::Committed { .. }
+                    | ReplyV1::Duplicate
+                    | ReplyV1::SessionExpired
+                    | ReplyV1::OutOfSession),
+                ) => {
+                    self.leaders.insert(group, node);
+                    return Ok((reply, unknown));
+                }
+                Ok(ReplyV1::Rejected {
+                    rejection: rejection @ (RejectionV1::TooLarge | RejectionV1::Refused), ..
+                }) => {
+                    self.leaders.insert(group, node);
+                    let is_refused = rejection == RejectionV1::Refused;
+                    return Err(
+                        if is_refused { refused(unknown) } else { ClientError::Failed(TOO_LARGE.into()) }.into()
+                    );
+                }
+                Ok(ReplyV1::Rejected { rejection, leader }) => {
+                    pause = search.rejected(&self.cluster, group, node, rejection, leader)?;
+                }
+                // Another try would fail in the same way.
+                Err(error @ ClientError::Failed(_)) => return Err(error.into()),
+                Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Denied => {
+                    return Err(ClientError::Failed(text).into());
+                }
+                // After any of these answers it is safe to repeat the request.
+                Ok(reply) => {
+                    unknown |= !matches!(reply, ReplyV1::Superseded);
+                    search.last = format!("node {node} answered {reply:?}");
+                }
+                Err(error) => {
+                    unknown = true;
+                    search.lose(&error);
+                }
+            }
+            Err(Failure::no_leader(group, &search.last, pause))
+        })
+    }
+}
+
+/// Finds the node to ask next when only a group's leader can help, and remembers why it has not worked so far.
+pub(super) struct Search {
+    pub(super) leader: Option<NodeId>,
+    turn: usize,
+    /// Nodes that do not know the group.
+    without: BTreeSet<NodeId>,
+    pub(super) last: String,
+}
+
+impl Search {
+    pub(super) fn new(leader: Option<NodeId>) -> Self {
+        Self { leader, turn: 0, without: BTreeSet::new(), last: "no node was asked".into() }
+    }
+
+    pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {
+        self.leader.unwrap_or_else(|| {
+            self.turn += 1;
+            cluster.members[self.turn % cluster.members.len()].node
+        })
+    }
+
+    /// A node could not be asked, or did not answer.
+    pub(super) fn lose(&mut self, error: &ClientError) {
+        self.last = error.to_string();
+        self.leader = None;
+    }
+
+    /// A node has refused to propose a request. Gives the pause before the next try.
+    pub(super) fn rejected(
+        &mut self,
+        cluster: &Cluster,
+        group: GroupId,
+        node: NodeId,
+        rejection: RejectionV1,
+        leader: NodeId,
+    ) -> Result<Duration, ClientError> {
+        match rejection {
+            RejectionV1::NotLeader => {
+                self.last = format!("node {node} does not lead");
+                self.leader = (leader > 0 && leader != node).then_some(leader);
+                Ok(if self.leader.is_some() { Duration::from_millis(1) } else { SEARCH_PAUSE })
+            }
+            // A group that was just created is not on every node yet.
+            RejectionV1::UnknownGroup => {
+                self.without.insert(node);
+                if 2 * self.without.len() > cluster.members.len() {
+                    return Err(ClientError::Unknown(format!("group {group}")));
+                }
+                self.last = format!("node {node} knows no such group");
+                self.leader = None;
+                Ok(SEARCH_PAUSE)
+            }
+            RejectionV1::Overloaded { what, retry_after_ms } => {
+                let what = Overload::ALL.get(usize::from(what)).map_or_else(String::new, Overload::to_string);
+                self.last = format!("node {node} is overloaded: {what}");
+                Ok(Duration::from_millis(u64::from(retry_after_ms).clamp(1, 1000)))
+            }
+            other => {
+                self.last = format!("node {node} answered {other:?}");
+                Ok(SEARCH_PAUSE)
+            }
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! One blocking connection to one node.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use synod_transport::frame::{Decoder, append_frame};
+
+use super::connector::Stream;
+use super::error::lost;
+use super::log_requests::LogRequest;
+use super::message::Response;
+use super::protocol::{ReplyV1, Request};
+use super::texts::{OLDER_RELEASE, TOO_LARGE};
+use super::{ClientError, Connector};
+use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
+use crate::api::outcome::GroupId;
+use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
+use crate::config::{Cluster, Member};
+
+/// Parts of a large entry that are in flight at a time.
+const PARTS_FLYING: usize = 4;
+
+/// One connection to a node.
+pub struct NodeClient {
+    member: Member,
+    stream: Stream,
+    decoder: Decoder,
+    next_request: u64,
+}
+
+impl NodeClient {
+    pub(super) fn new(member: Member, stream: Stream) -> Self {
+        Self { member, stream, decoder: Decoder::new(), next_request: 1 }
+    }
+
+    /// Connects to the shard of `group` on a node.
+    ///
+    /// # Errors
+    /// When the node does not answer or refuses.
+    pub fn connect(cluster: &Cluster, member: Member, group: GroupId, timeout: Duration) -> Result<Self, ClientError> {
+        Connector::from(cluster.clone()).connect(member, group, timeout)
+    }
+
+    /// Makes a write fail once the node has accepted no data for this long.
+    pub(super) fn set_write_timeout(&self, timeout: Duration) -> Result<(), ClientError> {
+        self.stream.socket().set_write_timeout(Some(timeout)).map_err(|error| self.failed(error))
+    }
+
+    pub(super) fn failed(&self, reason: impl ToString) -> ClientError {
+        lost(self.member, reason)
+    }
+
+    /// A second handle on the same connection, for sending from another thread. One of the two must do all the receiving, and
+    /// one all the sending.
+    ///
+    /// # Errors
+    /// When the system refuses.
+    pub fn try_clone(&self) -> Result<Self, ClientError> {
+        let stream = self.stream.clone();
+        Ok(Self { member: self.member, stream, decoder: Decoder::new(), next_request: self.next_request })
+    }
+
+    /// Sends requests in one write. They get consecutive ids; the first is returned.
+    ///
+    /// # Errors
+    /// When the connection is broken.
+    pub fn send(&mut self, requests: &[Request]) -> Result<u64, ClientError> {
+        self.send_bodies(requests.iter().map(Request::encode))
+    }
+
+    fn send_bodies(&mut self, bodies: impl Iterator<Item = Vec<u8>>) -> Result<u64, ClientError> {
+        let first = self.next_request;
+        let mut bytes = Vec::new();
+        for body in bodies {
+            append_frame(&mut bytes, CLIENT_REQUEST, self.next_request, &body);
+            self.next_request += 1;
+        }
+        self.stream.write_all(&bytes).map_err(|error| self.failed(error))?;
+        Ok(first)
+    }
+
+    /// The next reply: the request's id and the answer. Replies may come in a different order than the requests. `None` when
+    /// nothing came for `timeout`.
+    ///
+    /// # Errors
+    /// When the connection is broken.
+    pub fn receive(&mut self, timeout: Duration) -> Result<Option<(u64, ReplyV1)>, ClientError> {
+        self.receive_as(timeout, |body| ReplyV1::decode(body).ok())
+    }
+
+    /// Like [`NodeClient::receive`], but only for what has already arrived.
+    pub(super) fn receive_at_once(&mut self) -> Result<Option<(u64, ReplyV1)>, ClientError> {
+        self.stream.socket().set_nonblocking(true).map_err(|error| self.failed(error))?;
+        let reply = self.receive(Duration::ZERO);
+        self.stream.socket().set_nonblocking(false).map_err(|error| self.failed(error))?;
+        reply
+    }
+
+    /// Like [`NodeClient::receive`], for replies that `decode` reads.
+    fn receive_as<R>(
+        &mut self,
+        timeout: Duration,
+        decode: impl Fn(&[u8]) -> Option<R>,
+    ) -> Result<Option<(u64, R)>, ClientError> {
+        self.stream
+            .socket()
+            .set_read_timeout(Some(timeout.max(Duration::from_millis(1))))
+            .map_err(|e| self.failed(e))?;
+        loop {
+            let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
+            match frame {
+                Ok(Some((CLIENT_REPLY, id, Some(reply)))) => return Ok(Some((id, reply))),
+                Ok(Some(_)) => return Err(self.failed("sent what is no reply")),
+                Err(error) => return Err(self.failed(error)),
+                Ok(None) => {}
+            }
+            match self.stream.read(self.decoder.space()) {
+                Ok(0) => return Err(self.failed("closed the connection")),
+                Ok(n) => self.decoder.filled(n),
+                Err(error) => match error.kind() {
+                    std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut => return Ok(None),
+                    std::io::ErrorKind::Interrupted => {}
+                    _ => return Err(self.failed(error)),
+                },
+            }
+        }
+    }
+
+    /// Sends one request and waits for its reply. An append of a single entry too large for a frame goes out in parts; each
+    /// part may take `timeout`, and so may the entry.
+    ///
+    /// # Errors
+    /// When the connection is broken or the time is up; the outcome is unknown then.
+    pub fn call(&mut self, request: &Request, timeout: Duration) -> Result<ReplyV1, ClientError> {
+        if let Request::Append { group, session, entries } = request
+            && entries.bytes.len() > ENTRY_BYTES_MAX
+        {
+            return self.append_in_parts(*group, *session, &entries.bytes, timeout);
+        }
+        let id = self.send(std::slice::from_ref(request))?;
+        self.await_reply(id, timeout, |body| ReplyV1::decode(body).ok())
+    }
+
+    /// Sends a request about logs, and waits for the reply: one of its own kind, or one that all releases know.
+    pub(super) fn ask_of_log(&mut self, asked: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
+        let id = self.send_bodies(std::iter::once(asked.encode()))?;
+        let response = self.await_reply(id, timeout, Response::decode)?;
+        if response.is_from_older_release() {
+            return Err(ClientError::Failed(format!("node {} {OLDER_RELEASE}", self.member.node)));
+        }
+        Ok(response)
+    }
+
+    fn await_reply<R>(
+        &mut self,
+        id: u64,
+        timeout: Duration,
+        decode: impl Fn(&[u8]) -> Option<R>,
+    ) -> Result<R, ClientError> {
+        let begin = Instant::now();
+        loop {
+            match self.receive_as(timeout.saturating_sub(begin.elapsed()), &decode)? {
+                Some((of, reply)) if of == id => return Ok(reply),
+                // An answer to an earlier call that has given up.
+                Some(_) => {}
+                None if begin.elapsed() >= timeout => return Err(self.failed("does not answer")),
+                None => {}
+            }
+        }
+    }
+
+    /// Appends one large entry, with a few parts in flight at a time, until one is refused.
+    pub(super) fn append_in_parts(
+        &mut self,
+        group: GroupId,
+        session: Option<(u64, u64)>,
+        entry: &[u8],
+        timeout: Duration,
+    ) -> Result<ReplyV1, ClientError> {
+        let total = u32::try_from(entry.len()).map_err(|_| ClientError::Failed(TOO_LARGE.into()))?;
+        let mut parts = (0..).step_by(APPEND_PART_BYTES_MAX).zip(entry.chunks(APPEND_PART_BYTES_MAX));
+        let (mut flying, mut last) = (VecDeque::new(), None);
+        loop {
+            while flying.len() < PARTS_FLYING
+                && let Some((offset, bytes)) = parts.next()
+            {
+                let ends = offset as usize + bytes.len() == entry.len();
+                let id = self.send(&[Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() }])?;
+                flying.push_back(id);
+                last = ends.then_some(id);
+            }
+            let Some(reply) = self.reply_to(&mut flying, timeout)? else { continue };
+            match reply {
+                (id, reply) if Some(id) == last => return Ok(reply),
+                (_, ReplyV1::Done) => {}
+                (_, refused) => return Ok(refused),
+            }
+        }
+    }
+
+    /// Reads a large entry, with a few parts in flight at a time. Gives the reply that says why if a part cannot be had.
+    pub(super) fn read_in_parts(
+        &mut self,
+        group: GroupId,
+        index: u64,
+        count: u32,
+        timeout: Duration,
+    ) -> Result<Result<Vec<u8>, ReplyV1>, ClientError> {
+        let mut entry = Vec::new();
+        let (mut next, mut came) = (0, BTreeMap::new());
+        let mut flying = VecDeque::new();
+        for part in 0..count {
+            while next < count && flying.len() < PARTS_FLYING {
+                flying.push_back(self.send(&[Request::ReadPart { group, index, part: next }])?);
+                next += 1;
+            }
+            while !came.contains_key(&part) {
+                match self.reply_to(&mut flying, timeout)? {
+                    Some((_, ReplyV1::Part { part, bytes, .. })) => {
+                        came.insert(part, bytes);
+                    }
+                    Some((_, other)) => return Ok(Err(other)),
+                    None => {}
+                }
+            }
+            entry.extend_from_slice(&came.remove(&part).expect("it is there now"));
+            if entry.len() > LARGE_ENTRY_BYTES_MAX {
+                return Err(self.failed("sent an entry over the limit"));
+            }
+        }
+        Ok(Ok(entry))
+    }
+
+    /// The next reply to one of several requests; `None` if it belonged to another request, which has been given up.
+    fn reply_to(
+        &mut self,
+        flying: &mut VecDeque<u64>,
+        timeout: Duration,
+    ) -> Result<Option<(u64, ReplyV1)>, ClientError> {
+        let Some((id, reply)) = self.receive(timeout)? else { return Err(self.failed("does not answer")) };
+        let before = flying.len();
+        flying.retain(|of| *of != id);
+        Ok((flying.len() < before).then_some((id, reply)))
+    }
+}

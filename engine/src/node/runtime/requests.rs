@@ -1,0 +1,80 @@
+//! The way of a request that goes by mail: into the mailbox of its shard, and from there to the shard or a helper thread.
+
+use super::Driver;
+use crate::api::outcome::GroupId;
+use crate::api::reads::ReadError;
+use crate::api::shard_map::Target;
+use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::message::ClientRequest;
+use crate::client::protocol::rejected;
+use crate::data_dir::pins::Placing;
+use crate::node::introductions::{Introducing, Question};
+use crate::node::mailbox::Mail;
+use crate::shard::clients::Caller;
+use crate::shard::request::{Callback, ShardRequest};
+
+type LogCallback = Callback<Result<LogReply, ReadError>>;
+
+impl Driver {
+    /// Posts a client's request to the shard that it is for. The response comes back by mail.
+    pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
+        let shard = self.shard.borrow();
+        let (target, back) = (shard.target_of(&asked), self.posts[shard.shard_number()].clone());
+        let to = &self.posts[shard.placement.shard_for(target)];
+        let back = move |response| {
+            if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
+                tracing::warn!(connection, request, "a mailbox is full: a client's reply is lost");
+            }
+        };
+        let caller = Caller { connection, request, back: Some(Box::new(back)) };
+        let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Ask(target, asked)));
+        drop(shard);
+        // A refused request is dropped together with its callback, so the client is told here.
+        if let Err(rejection) = sent {
+            self.event(|shard| shard.reply(connection, request, &rejected(rejection)));
+        }
+    }
+
+    /// Takes a request out of the mailbox. Helper threads answer those that need the node's own files or all of its shards.
+    pub(super) fn on_request(&self, target: Target, request: ShardRequest) {
+        match request {
+            ShardRequest::Introduce { member, witness, reply } => {
+                self.introducer.take(Introducing::Asked { member, witness, reply });
+            }
+            ShardRequest::Log { asked: LogRequest::Peers, reply } => self.ask_node(Question::Peers, reply),
+            ShardRequest::Log { asked: LogRequest::Health, reply } => {
+                let lone_write = self.disk().lone_write();
+                self.ask_node(Question::Health { lone_write }, reply);
+            }
+            ShardRequest::Log { asked: LogRequest::PlaceReader { group, index, name }, reply } => {
+                self.store_reader(group, name, Some(index), reply);
+            }
+            ShardRequest::Log { asked: LogRequest::DropReader { group, name }, reply } => {
+                self.store_reader(group, name, None, reply);
+            }
+            request => {
+                let (to, here) = {
+                    let shard = self.shard.borrow();
+                    (shard.placement.shard_for(target), shard.shard_number())
+                };
+                if to == here {
+                    self.event(|shard| shard.on_request(target.number(), request));
+                } else {
+                    // The group has moved since this was posted.
+                    let _ = self.posts[to].send(Mail::Ask(target, request));
+                }
+            }
+        }
+    }
+
+    fn ask_node(&self, question: Question, reply: LogCallback) {
+        self.introducer.take(Introducing::Question(question, Box::new(|answer| reply(Ok(answer)))));
+    }
+
+    fn store_reader(&self, group: GroupId, name: String, index: Option<u64>, reply: LogCallback) {
+        let reply = Box::new(|stored: Result<(), String>| {
+            reply(Ok(stored.map_or_else(|text| LogReply::Failed { text }, |()| LogReply::Done)));
+        });
+        self.pins.take(Placing { group, name, index, reply });
+    }
+}
