@@ -1,9 +1,11 @@
 //! Clients for other processes.
 //!
-//! [`NodeClient`] is one blocking connection to one node, with as many requests in flight as its user likes. [`Client`] finds
-//! the leader of a group and repeats what is safe to repeat; its [`Appender`] does the same with many batches in flight.
+//! [`AsyncClient`] submits, reads and tails, with many calls in flight. The blocking [`Client`] appends in sessions and has the
+//! admin commands; its [`Appender`] keeps many batches in flight. [`NodeClient`] is one blocking connection to one node. A
+//! [`Connector`] gives each of them TLS, and all errors have an [`ErrorKind`].
 
 mod appender;
+mod async_client;
 mod connector;
 mod error;
 mod leaders;
@@ -18,18 +20,20 @@ pub mod protocol;
 mod retry;
 pub(crate) mod roles;
 mod sessions;
+pub(crate) mod submissions;
 pub(crate) mod texts;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use synod_transport::hello::{Hello, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
-use synod_transport::net::listen::DialError;
+use synod_transport::hello::{Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
 
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, Member};
 pub use appender::{Appended, Appender};
+pub use async_client::{AsyncClient, CallError};
 pub use connector::Connector;
+use connector::refusal_in;
 use error::unexpected;
 pub use error::{ClientError, ErrorKind};
 use log_requests::{LogReply, LogRequest};
@@ -38,12 +42,14 @@ pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
 use protocol::{ReplyV1, Request};
 
+/// How long a call keeps trying.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long connecting to a node may take.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
 /// How long a node may take to answer, on top of the time that it was given for the request itself.
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
-/// A client of a cluster.
+/// A blocking client of a cluster.
 pub struct Client {
     cluster: Connector,
     timeout: Duration,
@@ -62,7 +68,7 @@ impl Client {
     fn of(cluster: Connector) -> Self {
         Self {
             cluster,
-            timeout: Duration::from_secs(30),
+            timeout: DEFAULT_TIMEOUT,
             connections: HashMap::new(),
             leaders: HashMap::new(),
             informant: None,
@@ -125,18 +131,14 @@ impl Client {
         match self.exchange(node, request, timeout)? {
             Response::Log(reply) => Ok(reply),
             Response::V1(ReplyV1::Failed { text }) => Err(ClientError::Failed(format!("node {node}: {text}"))),
-            Response::V1(reply) => Err(unexpected(node, &reply)),
+            response => Err(unexpected(node, &response)),
         }
     }
 
     /// Dials a node to find out whether it refuses this client for good, and why: it belongs to another cluster, has another
     /// number, or speaks other protocol versions. `None` when it accepts the client, or cannot be reached just now.
     pub fn refusal(&self, node: NodeId) -> Option<String> {
-        match self.cluster.knock(member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()? {
-            DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Some(reply.text),
-            DialError::Handshake { source, .. } if source.is_denial() => Some(source.to_string()),
-            _ => None,
-        }
+        refusal_in(&self.cluster.knock(member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()?)
     }
 }
 
@@ -195,12 +197,41 @@ mod tests {
     use std::net::TcpStream;
 
     use synod_transport::frame::{Decoder, append_frame};
-    use synod_transport::hello::HelloReply;
+    use synod_transport::hello::{HelloReply, HelloStatus};
     use synod_transport::net::listen::{Listener, ServingListener, reply};
     use synod_transport::net::socket::Socket;
 
     use super::*;
+    use crate::client::protocol::GroupInfoV1;
     use crate::codec::wire::CLIENT_REPLY;
+
+    /// A group that node 1 leads.
+    pub(super) fn led(group: GroupId) -> GroupInfoV1 {
+        GroupInfoV1 {
+            group,
+            leader: 1,
+            epoch: 1,
+            votes: true,
+            witness: false,
+            lease: false,
+            chosen_slot: 0,
+            applied_slot: 0,
+            next_index: 0,
+            first_index: 0,
+            chain: 0,
+            elections: 0,
+            configuration: 0,
+            phase_1: 0,
+            phase_2: 0,
+            checkpoint_index: 0,
+            pinned_index: 0,
+            pins: 0,
+            pin_seconds: 0,
+            log_bytes: 0,
+            log_bytes_max: 0,
+            shard: 0,
+        }
+    }
 
     /// Answers like a node of the first release, which does not know [`LogRequest`].
     fn answer(stream: &mut TcpStream) -> Option<()> {
@@ -209,6 +240,9 @@ mod tests {
             while let Some(frame) = decoder.next().ok()? {
                 let asked = Request::decode(frame.body);
                 let told = match asked {
+                    Ok(Request::Info { group: 1, .. }) => {
+                        ReplyV1::Info { node: 1, process: 7, shards: 1, groups: vec![led(1)] }
+                    }
                     Ok(_) => ReplyV1::Info { node: 1, process: 7, shards: 1, groups: Vec::new() },
                     Err(_) => ReplyV1::Failed { text: "malformed request".into() },
                 };
@@ -263,6 +297,13 @@ mod tests {
         });
         let client = client_of(&[&serving]);
         (serving, client)
+    }
+
+    #[tokio::test]
+    async fn a_submission_to_an_older_node_needs_the_upgrade() {
+        let (_node, client) = older_node();
+        let error = AsyncClient::new(client.connector().clone()).unwrap().submit(1, b"x").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NeedsUpgrade, "{error}");
     }
 
     #[test]

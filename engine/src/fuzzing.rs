@@ -15,8 +15,11 @@ use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader, Records, body_crc};
 
 use crate::api::batch::Entries;
 use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
+use crate::api::outcome::Committed;
+use crate::api::submit::RequestId;
 use crate::checkpoint::format::{Decoder, Encoder, Head};
 use crate::checkpoint::packs;
+use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers};
 use crate::codec::wire::{
@@ -74,6 +77,26 @@ pub fn recode_forwarding(body: &[u8]) -> Option<Vec<u8>> {
     let (mut out, (group, message, tail)) = (Vec::new(), ForwardMessage::decode(body).ok()?);
     message.append(group, &tail, &mut out);
     Some(out)
+}
+
+/// The body of a client's submission, or of a node's response to one.
+pub fn recode_submission(body: &[u8]) -> Option<Vec<u8>> {
+    let request = SubmitRequest::decode(body).map(|request| request.encode());
+    request.or_else(|| SubmitResponse::decode(body).map(|response| response.encode()))
+}
+
+/// Valid submissions, and responses to them.
+pub fn submission_specimens() -> Vec<Vec<u8>> {
+    let (id, committed) = (RequestId { client: 7, sequence: 1 }, Committed { slot: 5, first_index: 6, count: 3 });
+    let entries = Entries::one(b"an entry").expect("it is small");
+    let requests = [SubmitRequest::Submit { group: 9, id, deadline_ns: 4, entries }, SubmitRequest::Terms { group: 9 }];
+    let responses = [
+        SubmitResponse::Executed(committed, vec![Answer::Bytes(b"an answer".to_vec()), Answer::None, Answer::Omitted]),
+        SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }),
+        SubmitResponse::AnswersLost(Some(committed)),
+        SubmitResponse::NeedsUpgrade(2),
+    ];
+    requests.iter().map(SubmitRequest::encode).chain(responses.iter().map(SubmitResponse::encode)).collect()
 }
 
 /// Valid messages about submitted entries.

@@ -60,7 +60,7 @@ pub struct Target {
 }
 
 /// Every decoder.
-pub const TARGETS: [Target; 21] = [
+pub const TARGETS: [Target; 22] = [
     transport::WIRE_FRAMES,
     transport::HELLO,
     transport::HELLO_REPLY,
@@ -71,6 +71,7 @@ pub const TARGETS: [Target; 21] = [
     engine::FORWARDING,
     engine::REQUEST,
     engine::REPLY,
+    engine::SUBMISSION,
     engine::BATCH,
     wal::RECORDS,
     wal::FRAME,

@@ -39,6 +39,8 @@ pub mod sums;
 /// The programs on these pages compile.
 #[cfg(doctest)]
 mod pages {
+    #[doc = include_str!("../../docs/client.md")]
+    mod client {}
     #[doc = include_str!("../../docs/embedding.md")]
     mod embedding {}
     #[doc = include_str!("../../README.md")]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use synod_transport::Socket;
-use synod_transport::hello::Extension;
+use synod_transport::hello::{Extension, HelloStatus};
 use synod_transport::net::encrypted::TlsStream;
 use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
@@ -123,6 +123,15 @@ impl Connector {
         };
         let dialled = hosts::dial_each(member.address, timeout, |_| true, dial).map_err(|error| lost(member, error))?;
         Ok(dialled.map(|(_, socket)| socket))
+    }
+}
+
+/// Why a node refuses this client permanently, if it does.
+pub(super) fn refusal_in(error: &DialError) -> Option<String> {
+    match error {
+        DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Some(reply.text.clone()),
+        DialError::Handshake { source, .. } if source.is_denial() => Some(source.to_string()),
+        _ => None,
     }
 }
 

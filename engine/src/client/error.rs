@@ -26,6 +26,8 @@ pub enum ErrorKind {
     OutcomeUnknown,
     /// The entries are committed, but the state machine's answer is not available.
     AnswerLost,
+    /// The request id has taken effect with other entries.
+    IdReused,
     /// There is no such group or node, in the cluster or on the node that was asked.
     NotFound,
     /// The log begins after the requested index.
@@ -161,6 +163,11 @@ impl ClientError {
 pub(super) fn lost(member: Member, reason: impl ToString) -> ClientError {
     let Member { node, address } = member;
     ClientError::Connection { node, address, reason: reason.to_string() }
+}
+
+/// A node does not know a request.
+pub(super) fn older_release(node: NodeId) -> ClientError {
+    ClientError::Failed(format!("node {node} {}", texts::OLDER_RELEASE))
 }
 
 /// A node's response does not fit the request.

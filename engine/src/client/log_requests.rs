@@ -31,9 +31,10 @@ const PLACE: u8 = 107;
 const LAYOUT: u8 = 108;
 const DROP_GROUP: u8 = 109;
 const HOLD: u8 = 110;
+// 111 and 112 are in `submissions`, as are the kinds 8 to 13.
 const ADMIN: u8 = 120;
 
-const MAGIC: [u8; 8] = *b"SYNODLOG";
+pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";
 const DONE: u64 = 1;
 const FAILED: u64 = 2;
 const OF_LOGS: u64 = 3;
@@ -504,15 +505,15 @@ fn optional_flag(number: u64) -> Option<bool> {
     number.checked_sub(1).map(|flag| flag > 0)
 }
 
-fn halves(uid: u128) -> [u64; 2] {
+pub(super) fn halves(uid: u128) -> [u64; 2] {
     [uid as u64, (uid >> 64) as u64]
 }
 
-fn whole(low: u64, high: u64) -> u128 {
+pub(super) fn whole(low: u64, high: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 
-fn put(out: &mut Vec<u8>, numbers: &[u64]) {
+pub(super) fn put(out: &mut Vec<u8>, numbers: &[u64]) {
     numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
 }
 
@@ -526,7 +527,7 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-fn take(rest: &mut &[u8]) -> Option<u64> {
+pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
     rest.split_off(..8).map(|number| u64::from_le_bytes(number.try_into().expect("eight bytes")))
 }
 

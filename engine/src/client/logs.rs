@@ -81,7 +81,7 @@ impl Client {
         let limit = Duration::from_secs(5);
         let ask = |client: &mut Self, node| match client.exchange(node, &asked, limit)? {
             Response::V1(reply) => Ok(reply),
-            Response::Log(reply) => Err(unexpected(node, &reply)),
+            response => Err(unexpected(node, &response)),
         };
         self.try_leaders(group, ask).map(drop)
     }

@@ -1,35 +1,41 @@
-//! The body of any frame between a client and a node: a message of the first release's [`protocol`](super::protocol), or a
-//! [later one](super::log_requests).
+//! The body of any frame between a client and a node: a message of the first release's [`protocol`](super::protocol), one
+//! about [logs](super::log_requests), or one about [submissions](super::submissions).
 
 use synod_transport::tls::Access;
 
 use super::ErrorKind;
 use super::log_requests::{LogReply, LogRequest};
 use super::protocol::{ReplyV1, Request};
+use super::submissions::{SubmitRequest, SubmitResponse};
 
 #[derive(Debug)]
 pub(crate) enum ClientRequest {
     V1(Request),
     Log(LogRequest),
+    Submit(SubmitRequest),
 }
 
 impl ClientRequest {
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        Request::decode(body).ok().map(Self::V1).or_else(|| LogRequest::decode(body).map(Self::Log))
+        let later =
+            || LogRequest::decode(body).map(Self::Log).or_else(|| SubmitRequest::decode(body).map(Self::Submit));
+        Request::decode(body).ok().map(Self::V1).or_else(later)
     }
 
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::V1(request) => request.needs(),
             Self::Log(request) => request.needs(),
+            Self::Submit(request) => request.needs(),
         }
     }
 }
 
-/// A [`LogRequest`] may get either kind.
+/// Any request may get a [`ReplyV1`].
 pub(crate) enum Response {
     V1(ReplyV1),
     Log(LogReply),
+    Submit(SubmitResponse),
 }
 
 impl Response {
@@ -38,7 +44,7 @@ impl Response {
         match LogReply::decode(body) {
             Some(LogReply::Failed { text }) => Some(Self::V1(ReplyV1::Failed { text })),
             Some(reply) => Some(Self::Log(reply)),
-            None => ReplyV1::decode(body).ok().map(Self::V1),
+            None => SubmitResponse::decode(body).map(Self::Submit).or_else(|| ReplyV1::decode(body).ok().map(Self::V1)),
         }
     }
 
@@ -53,6 +59,7 @@ impl std::fmt::Debug for Response {
         match self {
             Self::V1(reply) => reply.fmt(f),
             Self::Log(reply) => reply.fmt(f),
+            Self::Submit(response) => response.fmt(f),
         }
     }
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use synod_transport::frame::{Decoder, append_frame};
 
 use super::connector::Stream;
-use super::error::lost;
+use super::error::{lost, older_release};
 use super::log_requests::LogRequest;
 use super::message::Response;
 use super::protocol::{ReplyV1, Request};
-use super::texts::{OLDER_RELEASE, TOO_LARGE};
+use super::texts::TOO_LARGE;
 use super::{ClientError, Connector};
 use crate::api::limits::{APPEND_PART_BYTES_MAX, ENTRY_BYTES_MAX, LARGE_ENTRY_BYTES_MAX};
 use crate::api::outcome::GroupId;
@@ -18,7 +18,7 @@ use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::{Cluster, Member};
 
 /// Parts of a large entry that are in flight at a time.
-const PARTS_FLYING: usize = 4;
+pub(super) const PARTS_FLYING: usize = 4;
 
 /// One connection to a node.
 pub struct NodeClient {
@@ -146,7 +146,7 @@ impl NodeClient {
         let id = self.send_bodies(std::iter::once(asked.encode()))?;
         let response = self.await_reply(id, timeout, Response::decode)?;
         if response.is_from_older_release() {
-            return Err(ClientError::Failed(format!("node {} {OLDER_RELEASE}", self.member.node)));
+            return Err(older_release(self.member.node));
         }
         Ok(response)
     }

@@ -195,7 +195,7 @@ impl Dropping {
         let asked = LogRequest::DropGroup { group, uid, wait_ms };
         let reply = match client.exchange(node, &asked, limit) {
             Ok(Response::V1(reply)) => reply,
-            Ok(Response::Log(reply)) => ReplyV1::Failed { text: unexpected(node, &reply).to_string() },
+            Ok(response) => ReplyV1::Failed { text: unexpected(node, &response).to_string() },
             Err(error) if error.is_older_release() => {
                 let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
                 // An order by number is not repeated after an unknown outcome.
@@ -255,8 +255,8 @@ mod tests {
     use super::*;
     use crate::api::groups::GroupError;
     use crate::api::outcome::Rejection;
-    use crate::client::protocol::{GroupInfoV1, rejected};
-    use crate::client::tests::{client_of, serve};
+    use crate::client::protocol::rejected;
+    use crate::client::tests::{client_of, led, serve};
     use crate::client::texts::MALFORMED;
     use crate::codec::wire::CLIENT_REPLY;
 
@@ -265,33 +265,6 @@ mod tests {
     fn voters(version: u64, voters: &[NodeId]) -> Membership {
         let (voters, witnesses, learners) = (voters.to_vec(), Vec::new(), Vec::new());
         Membership { version, phase_1: 2, phase_2: 2, majority: true, voters, witnesses, learners }
-    }
-
-    fn led(group: GroupId) -> GroupInfoV1 {
-        GroupInfoV1 {
-            group,
-            leader: 1,
-            epoch: 1,
-            votes: true,
-            witness: false,
-            lease: false,
-            chosen_slot: 0,
-            applied_slot: 0,
-            next_index: 0,
-            first_index: 0,
-            chain: 0,
-            elections: 0,
-            configuration: 0,
-            phase_1: 0,
-            phase_2: 0,
-            checkpoint_index: 0,
-            pinned_index: 0,
-            pins: 0,
-            pin_seconds: 0,
-            log_bytes: 0,
-            log_bytes_max: 0,
-            shard: 0,
-        }
     }
 
     fn not_leader() -> Option<ReplyV1> {

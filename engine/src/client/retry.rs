@@ -1,4 +1,4 @@
-//! The one loop that repeats a call until it succeeds, fails permanently, or its time is up.
+//! Repeats a call until it succeeds, fails permanently, or its time is up: one loop that blocks, and its async twin.
 
 use std::time::{Duration, Instant};
 
@@ -7,6 +7,8 @@ use crate::api::outcome::GroupId;
 
 /// The usual pause between two attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
+/// How long after its deadline an async attempt may end. Nodes are given the deadline, and then say what has become of a request.
+pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// Why an attempt has failed. `?` makes an error final.
 #[derive(Debug)]
@@ -72,6 +74,28 @@ impl Deadline {
                 return Err(error);
             }
         }
+    }
+
+    /// Like [`Deadline::retry`], and cancels an attempt that is late. The error is `timed_out` if none has ended.
+    pub(super) async fn retry_async<T, E, F: Future<Output = Result<T, Failure<E>>>>(
+        self,
+        attempt: impl Fn() -> F,
+        timed_out: impl FnOnce() -> E,
+    ) -> Result<T, E> {
+        let mut last = None;
+        while let Ok(outcome) = tokio::time::timeout(self.left().saturating_add(GRACE), attempt()).await {
+            let pause;
+            (last, pause) = match outcome {
+                Ok(value) => return Ok(value),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Transient(error, pause)) => (Some(error), pause),
+            };
+            tokio::time::sleep(pause.min(self.left())).await;
+            if self.has_passed() {
+                break;
+            }
+        }
+        Err(last.unwrap_or_else(timed_out))
     }
 }
 

@@ -4,6 +4,7 @@ use synod_transport::tls::Access;
 
 use super::log_requests::{AdminRequest, LogRequest};
 use super::protocol::Request;
+use super::submissions::SubmitRequest;
 use super::texts::DENIED;
 
 impl Request {
@@ -41,6 +42,14 @@ impl LogRequest {
             Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
             Self::Admin { request: AdminRequest::Forgotten, .. } => Access::Read,
             Self::Admin { .. } => Access::Admin,
+        }
+    }
+}
+
+impl SubmitRequest {
+    pub(crate) fn needs(&self) -> Access {
+        match self {
+            Self::Terms { .. } | Self::Submit { .. } => Access::Write,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Client connections of a shard: requests in, replies out.
 
+mod submissions;
 mod translation;
 
 use std::collections::HashMap;
@@ -20,6 +21,7 @@ use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::client::message::{ClientRequest, Response};
 use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
 use crate::client::roles::denial;
+use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
 use crate::client::texts::MALFORMED;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::shard::request::ShardRequest;
@@ -29,6 +31,9 @@ use translation::needs_callback;
 
 /// The largest body of a client's frame: a full batch and the rest of the request.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
+
+/// Answers leave the rest of an outbox to responses without any.
+const ANSWERS_OUTBOX_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 8 * 7;
 
 /// A large entry is forgotten if no part of it has arrived for this long.
 const UPLOAD_NS: u64 = 10_000_000_000;
@@ -93,6 +98,12 @@ impl Shard {
             Some(asked) if self.denies(connection, request, asked.needs()) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
+            }
+            Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
+                // Half, since clocks drift and an attempt takes a while to reach the leader.
+                let repeat_ns = self.made.maker.config.request_id_seconds.saturating_mul(500_000_000);
+                let terms = SubmitResponse::Terms(Terms { clock_ns: self.now_ns, repeat_ns });
+                self.send_reply(connection, request, &terms.encode());
             }
             Some(asked) => {
                 let target = self.target_of(&asked);
@@ -205,6 +216,12 @@ impl Shard {
         match response {
             Response::V1(reply) => self.reply(connection, request, &reply),
             Response::Log(reply) => self.send_reply(connection, request, &reply.encode()),
+            Response::Submit(mut response) => {
+                // An outbox that overflows would cost the client the outcomes of all its submissions.
+                let queued_bytes = self.clients.outbox(connection).map_or(0, |outbox| outbox.queued_bytes());
+                response.limit_answers(ANSWERS_OUTBOX_BYTES_MAX.saturating_sub(queued_bytes));
+                self.send_reply(connection, request, &response.encode());
+            }
         }
     }
 

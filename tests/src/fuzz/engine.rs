@@ -8,7 +8,8 @@ use synod::client::protocol::{GroupInfoV1, IntroductionV1, RejectionV1, ReplyV1,
 use synod::fuzzing::{
     UID, ack_specimens, config_specimen, forwarding_specimens, introduction_specimens, message_specimens,
     meta_specimen, pins_specimen, recode_acks, recode_config, recode_forwarding, recode_heartbeat,
-    recode_introductions, recode_messages, recode_meta, recode_pins, recode_summary, record_specimens, replay,
+    recode_introductions, recode_messages, recode_meta, recode_pins, recode_submission, recode_summary,
+    record_specimens, replay, submission_specimens,
 };
 use synod::limits::{APPEND_PART_BYTES_MAX, BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
 use synod::{Batch, Entries, Member};
@@ -71,6 +72,17 @@ pub(super) const REPLY: Target = Target {
     shape: |input| shape(input, &REPLIES, |_| ()),
     run: reply,
     memory: Memory { bytes: 8 << 10, per_byte: 8 },
+};
+
+/// A client's submission, and the response.
+pub(super) const SUBMISSION: Target = Target {
+    name: "submission",
+    about: "a client's submission, or a node's response to one",
+    shape: |input| shape(input, &SUBMISSIONS, |_| ()),
+    run: |body| {
+        settles(body, recode_submission).inspect(|again| assert_eq!(again, body, "every byte counts")).is_some()
+    },
+    memory: Memory { bytes: 4096, per_byte: 24 },
 };
 
 /// The body of a batch.
@@ -140,6 +152,8 @@ fn three_entries() -> Entries {
 }
 
 const FOURTH: Member = Member { node: 4, address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7004)) };
+
+static SUBMISSIONS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(submission_specimens);
 
 static REQUESTS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     let requests = [

@@ -10,6 +10,10 @@ mod store;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use synod::Consistency;
+use synod::client::ErrorKind;
+
+use crate::async_client::{block_on, client_of};
 use crate::cluster::TestCluster;
 use crate::process::{SYNOD, is_installed};
 use crate::shards::set_shards;
@@ -96,6 +100,24 @@ fn what_a_release_has_written_is_all_there() {
         }
         assert!(sha256(&dir, &cluster.tail(3, *group, &[])).starts_with(sum), "group {group} has moved whole");
     }
+}
+
+#[test]
+fn the_async_client_reads_from_older_nodes_and_submits_once_all_are_upgraded() {
+    let Some(Releases { previous, .. }) = releases() else { return };
+    let mut cluster = TestCluster::unpack_as(&previous, "log-bb8ef8d.tar.xz");
+    cluster.wait_whole();
+    let client = client_of(&cluster);
+    let last_index = block_on(client.read_index(4, Consistency::Linearizable)).unwrap();
+    for node in cluster.nodes() {
+        assert_eq!(block_on(client.read(4, last_index, Consistency::Linearizable)).unwrap().entries.len(), 1);
+        let error = block_on(client.submit(4, b"early")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::NeedsUpgrade, "{error}");
+        cluster.stop(node);
+        cluster.serve(node);
+        cluster.wait_whole();
+    }
+    assert_eq!(block_on(client.submit(4, b"now")).unwrap().committed.first_index, last_index + 1);
 }
 
 #[test]

@@ -44,6 +44,12 @@ impl TlsStream {
         self.proof.as_ref()
     }
 
+    /// The socket, the session and the bytes that are not decrypted yet, for a driver that does not block.
+    pub fn into_parts(self) -> (TcpStream, Session, Inbox) {
+        let session = self.session.into_inner().expect("no holder panics");
+        (self.socket, session, self.inbox.into_inner().expect("no holder panics"))
+    }
+
     pub(super) fn prove(&mut self, tls: &Tls) -> Result<&Proof, String> {
         Ok(self.proof.insert(tls.prove(&lock(&self.session))?))
     }
@@ -123,11 +129,8 @@ pub(super) struct PolledTls {
 
 impl PolledTls {
     pub(super) fn new(reactor: &Rc<Reactor>, stream: TlsStream) -> Self {
-        Self {
-            socket: PolledStream::new(reactor, stream.socket),
-            session: stream.session.into_inner().expect("no holder panics").into(),
-            inbox: stream.inbox.into_inner().expect("no holder panics").into(),
-        }
+        let (socket, session, inbox) = stream.into_parts();
+        Self { socket: PolledStream::new(reactor, socket), session: session.into(), inbox: inbox.into() }
     }
 
     pub(super) fn poll_read(&self, context: &Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {

@@ -138,7 +138,7 @@ impl Client {
                 let request = LogRequest::Place { order: Order::Create { group, replicas, phase_2 }, wait_ms };
                 match self.exchange(leader, &request, limit)? {
                     Response::V1(reply) => reply,
-                    Response::Log(reply) => return Err(unexpected(leader, &reply)),
+                    response => return Err(unexpected(leader, &response)),
                 }
             }
         };

@@ -1,5 +1,6 @@
 //! From a client's request to the [`ShardRequest`] that every caller's request becomes.
 
+use super::submissions;
 use crate::api::groups::GroupChange;
 use crate::api::outcome::Rejection;
 use crate::api::reads::{ReadError, ReadPoint};
@@ -8,7 +9,9 @@ use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::{ClientRequest, Response};
 use crate::client::placement;
 use crate::client::protocol::{ReplyV1, Request};
+use crate::client::submissions::SubmitRequest;
 use crate::shard::Shard;
+use crate::shard::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::group::Reply;
 use crate::shard::points::PointReply;
 use crate::shard::request::{Callback, ReplyTo, ShardRequest};
@@ -60,7 +63,7 @@ impl Caller {
 
 /// Whether the response comes through a callback, which reaches the connection only by mail.
 pub(super) fn needs_callback(request: &ClientRequest) -> bool {
-    matches!(request, ClientRequest::Log(_) | ClientRequest::V1(Request::Introduce { .. }))
+    matches!(request, ClientRequest::Log(_) | ClientRequest::Submit(_) | ClientRequest::V1(Request::Introduce { .. }))
 }
 
 impl Shard {
@@ -81,6 +84,7 @@ impl Shard {
                 }
                 _ => named(asked.group()),
             },
+            ClientRequest::Submit(asked) => Target::Group(asked.group()),
         }
     }
 
@@ -90,11 +94,16 @@ impl Shard {
     /// If there is no room for a large entry.
     ///
     /// # Panics
-    /// If it is a part of an entry: those are gathered where they arrive.
+    /// If it is a part of an entry, or asks for the terms: those stay on the shard of their connection.
     pub(crate) fn request_of(&self, asked: ClientRequest, caller: Caller) -> Result<ShardRequest, Rejection> {
         match asked {
             ClientRequest::V1(asked) => self.translate_v1(asked, caller),
             ClientRequest::Log(asked) => Ok(self.translate_log(asked, caller)),
+            ClientRequest::Submit(SubmitRequest::Submit { id, deadline_ns, entries, .. }) => {
+                let reply = SubmitReply::Batch(caller.callback_with(submissions::response));
+                Ok(ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(Some(id))))
+            }
+            ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("it is answered where it comes in"),
         }
     }
 

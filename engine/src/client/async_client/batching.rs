@@ -1,0 +1,243 @@
+//! Merges concurrent submissions to a group into batches. A request id costs the group a slot and a remembered client, so the
+//! calls of a batch share one.
+//!
+//! A group has a few *senders*. Each is one client to the group, with one batch at a time.
+//!
+//! Invariant: a call goes into another batch only if no attempt of its earlier one can take effect.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
+
+use super::routing::Router;
+use super::submitting::{Answered, Submission, UNKNOWN_ANSWER_BYTES};
+use super::{CallError, lock};
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
+use crate::api::outcome::{Committed, GroupId};
+use crate::api::submit::RequestId;
+use crate::client::ErrorKind;
+use crate::client::retry::{Deadline, GRACE};
+use crate::client::submissions::Answer;
+use crate::random::random_u128;
+
+const SENDERS_MAX: usize = 4;
+/// Half of what a slot holds, so that a state machine may make the entries longer when it prepares them.
+const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
+/// Calls wait for room once those that are not settled take this much memory.
+const PENDING_BYTES_MAX: usize = 64 << 20;
+/// What a call takes besides its entries, about.
+const OVERHEAD_BYTES: usize = 256;
+/// Answers are never expected to be smaller.
+const ANSWER_BYTES_MIN: usize = 512;
+/// Idle groups are forgotten when there are so many groups.
+const GROUPS_MAX: usize = 1 << 16;
+
+pub(super) struct Batcher {
+    router: Arc<Router>,
+    queues: Mutex<HashMap<GroupId, Queue>>,
+    memory: Arc<Semaphore>,
+    /// Random. The clients of the senders differ from it in their low bits.
+    client: u128,
+    /// Numbers calls and batches.
+    counter: AtomicU64,
+}
+
+struct Queue {
+    /// The calls that are in no batch, by number.
+    calls: BTreeMap<u64, Call>,
+    is_sending: [bool; SENDERS_MAX],
+    /// About the largest recent answer. A batch takes only as many entries as a response has room for such answers.
+    answer_bytes: usize,
+}
+
+struct Call {
+    entries: Entries,
+    deadline: Deadline,
+    /// `None` once the caller has its outcome.
+    respond: Option<oneshot::Sender<Result<Answered, CallError>>>,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl Call {
+    fn finish(&mut self, outcome: Result<Answered, CallError>) {
+        let _ = self.respond.take().map(|respond| respond.send(outcome));
+    }
+
+    fn is_awaited(&self) -> bool {
+        self.respond.as_ref().is_some_and(|respond| !respond.is_closed())
+    }
+}
+
+/// Takes a call out of its queue when its future is dropped.
+struct Queued<'a> {
+    batcher: &'a Batcher,
+    group: GroupId,
+    number: u64,
+}
+
+impl Queued<'_> {
+    /// Whether the call was still in no batch.
+    fn withdraw(&self) -> bool {
+        lock(&self.batcher.queues).get_mut(&self.group).and_then(|queue| queue.calls.remove(&self.number)).is_some()
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
+    }
+}
+
+impl Batcher {
+    pub(super) fn new(router: Arc<Router>) -> Self {
+        let memory = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
+        Self { router, queues: Mutex::default(), memory, client: random_u128(), counter: AtomicU64::new(0) }
+    }
+
+    pub(super) async fn submit(
+        self: &Arc<Self>,
+        group: GroupId,
+        entries: Entries,
+        deadline: Deadline,
+    ) -> Result<Answered, CallError> {
+        let memory = Arc::clone(&self.memory).acquire_many_owned((entries.body_bytes() + OVERHEAD_BYTES) as u32);
+        let Ok(Ok(memory)) = timeout(deadline.left(), memory).await else {
+            return Err(CallError::new(
+                ErrorKind::Overloaded,
+                "64 MiB of this client's submissions wait for their outcome",
+            ));
+        };
+        let (respond, mut outcome) = oneshot::channel();
+        let queued = self.enqueue(group, Call { entries, deadline, respond: Some(respond), _memory: memory });
+        let outcome = match timeout(deadline.left(), &mut outcome).await {
+            Ok(outcome) => outcome.ok(),
+            Err(_) if queued.withdraw() => return Err(CallError::timed_out(group)),
+            // Its sender is about to give up, and knows whether the batch may have taken effect.
+            Err(_) => timeout(2 * GRACE, outcome).await.ok().and_then(Result::ok),
+        };
+        outcome.unwrap_or_else(|| Err(CallError::outcome_unknown(&CallError::timed_out(group))))
+    }
+
+    fn enqueue(self: &Arc<Self>, group: GroupId, call: Call) -> Queued<'_> {
+        let mut queues = lock(&self.queues);
+        if queues.len() >= GROUPS_MAX && !queues.contains_key(&group) {
+            queues.retain(|_, queue| queue.is_sending.contains(&true));
+        }
+        let queue = queues.entry(group).or_insert_with(Queue::new);
+        let number = self.counter.fetch_add(1, Ordering::Relaxed);
+        queue.calls.insert(number, call);
+        if let Some(sender) = queue.is_sending.iter().position(|is_sending| !is_sending) {
+            queue.is_sending[sender] = true;
+            tokio::spawn(Arc::clone(self).send_batches(group, sender));
+        }
+        Queued { batcher: self, group, number }
+    }
+
+    fn with_queue<R>(&self, group: GroupId, act: impl FnOnce(&mut Queue) -> R) -> R {
+        act(lock(&self.queues).get_mut(&group).expect("a queue stays while it has a sender"))
+    }
+
+    async fn send_batches(self: Arc<Self>, group: GroupId, sender: usize) {
+        while let Some(calls) = self.with_queue(group, |queue| queue.take_batch(sender)) {
+            let mut batches = vec![calls];
+            while let Some(mut calls) = batches.pop() {
+                calls.retain(Call::is_awaited);
+                if !calls.is_empty() {
+                    batches.extend(self.send_batch(group, sender, calls).await);
+                }
+            }
+        }
+    }
+
+    /// Returns the batches to send instead, last first, if this one has had no effect.
+    async fn send_batch(&self, group: GroupId, sender: usize, mut calls: Vec<Call>) -> Vec<Vec<Call>> {
+        let mut entries = Entries::new();
+        calls.iter().for_each(|call| entries.append(&call.entries));
+        let answer_bytes = self.with_queue(group, |queue| queue.answer_bytes);
+        let submission = Submission::new(group, self.next_id(sender), entries, answer_bytes);
+        let earliest = |calls: &[Call]| {
+            calls.iter().filter(|call| call.is_awaited()).map(|call| call.deadline).min_by_key(|of| of.left())
+        };
+        while let Some(deadline) = earliest(&calls) {
+            let error = match submission.run(&self.router, deadline).await {
+                Ok(Answered { committed, answers }) => {
+                    self.with_queue(group, |queue| queue.observe(&answers));
+                    hand_out(&mut calls, committed, answers);
+                    break;
+                }
+                Err(error) => error,
+            };
+            // A node does not say which of the entries it refuses.
+            if matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge) && calls.len() > 1 {
+                return vec![calls.split_off(calls.len() / 2), calls];
+            }
+            let is_final = !deadline.has_passed();
+            fail(&mut calls, &error, |call| is_final || call.deadline.has_passed());
+            if !submission.may_have_taken_effect() {
+                return vec![calls];
+            }
+        }
+        Vec::new()
+    }
+
+    /// A sender's sequences grow. Before they would wrap, it becomes another client.
+    fn next_id(&self, sender: usize) -> RequestId {
+        let number = self.counter.fetch_add(1, Ordering::Relaxed);
+        let variant = (number >> 32) * SENDERS_MAX as u64 + sender as u64;
+        RequestId { client: self.client ^ u128::from(variant), sequence: number as u32 }
+    }
+}
+
+impl Queue {
+    fn new() -> Self {
+        Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: 4 * UNKNOWN_ANSWER_BYTES }
+    }
+
+    /// The next calls for a sender. If there are none, the sender ends.
+    fn take_batch(&mut self, sender: usize) -> Option<Vec<Call>> {
+        let (mut calls, mut count, mut bytes) = (Vec::new(), 0, 0);
+        while let Some(next) = self.calls.first_entry() {
+            (count, bytes) = (count + next.get().entries.len(), bytes + next.get().entries.body_bytes());
+            if !calls.is_empty() && (bytes > MERGED_BYTES_MAX || count * self.answer_bytes > ENTRY_BYTES_MAX) {
+                break;
+            }
+            calls.push(next.remove());
+        }
+        self.is_sending[sender] = !calls.is_empty();
+        (!calls.is_empty()).then_some(calls)
+    }
+
+    fn observe(&mut self, answers: &[Answer]) {
+        let size = |answer: &Answer| if *answer == Answer::Omitted { ENTRY_BYTES_MAX } else { answer.bytes().len() };
+        self.answer_bytes = answers.iter().map(size).fold(ANSWER_BYTES_MIN.max(self.answer_bytes / 4 * 3), usize::max);
+    }
+}
+
+/// Each call of a batch, with its own share of the batch's position.
+fn positions(calls: &mut [Call], batch: Committed) -> impl Iterator<Item = (&mut Call, Committed)> {
+    calls.iter_mut().scan(batch.first_index, move |next_index, call| {
+        let committed = Committed { first_index: *next_index, count: call.entries.len() as u32, ..batch };
+        *next_index = next_index.saturating_add(committed.count.into());
+        Some((call, committed))
+    })
+}
+
+fn hand_out(calls: &mut [Call], batch: Committed, answers: Vec<Answer>) {
+    let mut answers = answers.into_iter();
+    for (call, committed) in positions(calls, batch) {
+        call.finish(Ok(Answered { committed, answers: answers.by_ref().take(committed.count as usize).collect() }));
+    }
+}
+
+fn fail(calls: &mut [Call], error: &CallError, has_ended: impl Fn(&Call) -> bool) {
+    match error.committed() {
+        Some(batch) => positions(calls, batch)
+            .filter(|(call, _)| has_ended(call))
+            .for_each(|(call, committed)| call.finish(Err(CallError::answer_lost(Some(committed))))),
+        None => calls.iter_mut().filter(|call| has_ended(call)).for_each(|call| call.finish(Err(error.clone()))),
+    }
+}

@@ -1,0 +1,346 @@
+//! One connection to a node, with many requests in flight. A task owns the socket, matches responses to requests, and pings the
+//! node to find out when it is frozen or cut off.
+//!
+//! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes has left; the responses that the node owes fit into
+//! its outbox, since it closes a connection whose outbox overflows.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use synod_transport::frame::{Decoder, append_frame};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Interval, MissedTickBehavior};
+
+use super::CallError;
+use super::socket::AsyncSocket;
+use crate::api::limits::CLIENT_OUTBOX_BYTES_MAX;
+use crate::api::outcome::GroupId;
+use crate::client::connector::refusal_in;
+use crate::client::error::{lost, older_release};
+use crate::client::message::Response;
+use crate::client::protocol::{ReplyV1, Request};
+use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
+use crate::client::{ANSWER_TIME, CONNECT_TIME, Connector, ErrorKind};
+use crate::clock::now_ns;
+use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
+use crate::config::Member;
+
+/// The bytes of requests or their responses that may be in flight.
+const WINDOW_BYTES: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
+/// Covers a frame's header and a short response.
+const OVERHEAD_BYTES: usize = 256;
+/// The time between pings.
+const TICK: Duration = Duration::from_millis(500);
+/// A node that sends nothing for so many ticks is given up. Ticks do not count while this process is paused.
+const SILENT_TICKS_MAX: usize = 4;
+/// A ping waits behind the requests before it: a node gets another tick for so many bytes of them, up to 1 MiB.
+const BYTES_PER_TICK: usize = 128 << 10;
+/// A connection without requests is closed after so many ticks.
+const IDLE_TICKS_MAX: usize = 120;
+
+/// Submissions have connections of their own: they do not wait behind long reads, and an older node that closes the connection
+/// on an unknown request disturbs no read.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Purpose {
+    Reads,
+    Submissions,
+}
+
+/// Why a request has no response.
+pub(super) enum Lost {
+    Unsent(CallError),
+    /// The node may have acted on it.
+    InFlight(CallError),
+}
+
+impl From<Lost> for CallError {
+    fn from((Lost::Unsent(error) | Lost::InFlight(error)): Lost) -> Self {
+        error
+    }
+}
+
+#[derive(Clone)]
+enum State {
+    Connecting,
+    /// For submissions, with the node's latest terms and the time here when they came.
+    Open(Option<(Terms, u64)>),
+    Closed(CallError, Instant),
+}
+
+struct Outgoing {
+    body: Vec<u8>,
+    waiter: Waiter,
+}
+
+struct Waiter {
+    respond: oneshot::Sender<Result<Response, Lost>>,
+    /// A node that has not responded by then has lost the request.
+    due: Instant,
+    request_bytes: usize,
+    /// Stays taken until the response is here, even if the caller has gone.
+    _room: Room,
+}
+
+/// A share of a connection's window.
+pub(super) struct Room {
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Clone)]
+pub(super) struct Connection {
+    member: Member,
+    requests: mpsc::UnboundedSender<Outgoing>,
+    window: Arc<Semaphore>,
+    state: watch::Receiver<State>,
+}
+
+impl Connection {
+    /// Begins to connect to the shard of `group`. `report` learns whether the node can be reached, whenever that shows.
+    pub(super) fn open(
+        connector: Arc<Connector>,
+        member: Member,
+        group: GroupId,
+        purpose: Purpose,
+        report: impl Fn(bool) + Send + 'static,
+    ) -> Self {
+        let ((requests, queue), (publish, state)) = (mpsc::unbounded_channel(), watch::channel(State::Connecting));
+        let mut callers = Callers { queue, in_flight: HashMap::new(), state: publish, report: Box::new(report) };
+        tokio::spawn(async move {
+            let end = match dial(connector, member, group).await {
+                Ok(socket) => {
+                    let mut task = Task::new(member, socket, group, purpose, &mut callers);
+                    poll_fn(|context| task.poll(context)).await
+                }
+                Err(error) => Err(error),
+            };
+            if end.is_err() {
+                (callers.report)(false);
+            }
+            callers
+                .fail(end.err().unwrap_or_else(|| lost(member, "the connection was idle, and is closed").into()))
+                .await;
+        });
+        Self { member, requests, window: Arc::new(Semaphore::new(WINDOW_BYTES)), state }
+    }
+
+    /// Whether it has been closed for at least this long.
+    pub(super) fn is_closed_for(&self, time: Duration) -> bool {
+        matches!(&*self.state.borrow(), State::Closed(_, since) if since.elapsed() >= time)
+    }
+
+    /// Waits until the connection is open, and has room for a request or a response of this size.
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<Room, CallError> {
+        let _ = self.state.clone().wait_for(|state| !matches!(state, State::Connecting)).await;
+        let bytes = (bytes + OVERHEAD_BYTES).min(WINDOW_BYTES) as u32;
+        let permit = Arc::clone(&self.window).acquire_many_owned(bytes).await.expect("it is never closed");
+        let is_open = matches!(*self.state.borrow(), State::Open(_));
+        if is_open { Ok(Room { _permit: permit }) } else { Err(self.failure()) }
+    }
+
+    /// The node's terms. Its clock is at least as far as they say.
+    pub(super) fn terms(&self) -> Result<Terms, CallError> {
+        let State::Open(Some((terms, heard_ns))) = *self.state.borrow() else { return Err(self.failure()) };
+        Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - heard_ns), ..terms })
+    }
+
+    /// Sends a request for which the node may take `wait`.
+    pub(super) async fn send(&self, room: Room, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
+        let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + ANSWER_TIME);
+        let waiter = Waiter { respond, due, request_bytes: body.len(), _room: room };
+        self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
+        response.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
+    }
+
+    /// Sends a request without effects, whose response has up to `response_bytes`. A reported failure becomes an error.
+    pub(super) async fn query(
+        &self,
+        body: Vec<u8>,
+        response_bytes: usize,
+        wait: Duration,
+    ) -> Result<Response, CallError> {
+        match self.send(self.reserve(response_bytes).await?, body, wait).await? {
+            Response::V1(ReplyV1::Failed { text }) => Err(CallError::reported(self.member.node, &text)),
+            response => Ok(response),
+        }
+    }
+
+    pub(super) fn unexpected(&self, response: &Response) -> CallError {
+        CallError::unexpected(self.member.node, response)
+    }
+
+    fn failure(&self) -> CallError {
+        match &*self.state.borrow() {
+            State::Closed(error, _) => error.clone(),
+            State::Connecting | State::Open(_) => lost(self.member, "the connection has ended").into(),
+        }
+    }
+}
+
+/// Name lookups and handshakes block, so they get a thread.
+async fn dial(connector: Arc<Connector>, member: Member, group: GroupId) -> Result<AsyncSocket, CallError> {
+    let dialled = tokio::task::spawn_blocking(move || connector.knock(member, group, CONNECT_TIME)).await;
+    match dialled.map_err(|error| lost(member, error))?? {
+        Ok(socket) => Ok(AsyncSocket::new(socket).map_err(|error| lost(member, error))?),
+        Err(error) if refusal_in(&error).is_some() => Err(CallError::new(ErrorKind::Denied, lost(member, error))),
+        Err(error) => Err(lost(member, error).into()),
+    }
+}
+
+/// The tag of all pings.
+const PING: u64 = 0;
+
+/// The task's end of a [`Connection`].
+struct Callers {
+    queue: mpsc::UnboundedReceiver<Outgoing>,
+    in_flight: HashMap<u64, Waiter>,
+    state: watch::Sender<State>,
+    report: Box<dyn Fn(bool) + Send>,
+}
+
+impl Callers {
+    async fn fail(mut self, error: CallError) {
+        self.state.send_replace(State::Closed(error.clone(), Instant::now()));
+        for (_, waiter) in self.in_flight {
+            let _ = waiter.respond.send(Err(Lost::InFlight(error.clone())));
+        }
+        self.queue.close();
+        while let Some(Outgoing { waiter, .. }) = self.queue.recv().await {
+            let _ = waiter.respond.send(Err(Lost::Unsent(error.clone())));
+        }
+    }
+}
+
+/// The owner of an open socket.
+struct Task<'a> {
+    member: Member,
+    socket: AsyncSocket,
+    callers: &'a mut Callers,
+    decoder: Decoder,
+    /// Frames, of which the first `sent` bytes have left.
+    output: Vec<u8>,
+    sent: usize,
+    last_tag: u64,
+    purpose: Purpose,
+    ping: Vec<u8>,
+    awaits_pong: bool,
+    ticks: Interval,
+    silent_ticks: usize,
+    idle_ticks: usize,
+}
+
+impl<'a> Task<'a> {
+    fn new(member: Member, socket: AsyncSocket, group: GroupId, purpose: Purpose, callers: &'a mut Callers) -> Self {
+        let ping = match purpose {
+            Purpose::Reads => {
+                callers.state.send_replace(State::Open(None));
+                Request::Info { group, behind: 0 }.encode()
+            }
+            // It opens with the first pong, so no submission is in flight when an older node closes it.
+            Purpose::Submissions => SubmitRequest::Terms { group }.encode(),
+        };
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Self {
+            member,
+            socket,
+            callers,
+            decoder: Decoder::new(),
+            output: Vec::new(),
+            sent: 0,
+            last_tag: PING,
+            purpose,
+            ping,
+            awaits_pong: false,
+            ticks,
+            silent_ticks: 0,
+            idle_ticks: 0,
+        }
+    }
+
+    /// Ready with `Ok` when the connection is no longer needed.
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
+        self.receive(context)?;
+        while self.ticks.poll_tick(context).is_ready() {
+            self.tick()?;
+        }
+        while let Poll::Ready(outgoing) = self.callers.queue.poll_recv(context) {
+            let Some(Outgoing { body, waiter }) = outgoing else { return Poll::Ready(Ok(())) };
+            (self.last_tag, self.idle_ticks) = (self.last_tag + 1, 0);
+            append_frame(&mut self.output, CLIENT_REQUEST, self.last_tag, &body);
+            self.callers.in_flight.insert(self.last_tag, waiter);
+        }
+        self.transmit(context)?;
+        if self.idle_ticks > IDLE_TICKS_MAX { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn failed(&self, reason: impl ToString) -> CallError {
+        lost(self.member, reason).into()
+    }
+
+    fn transmit(&mut self, context: &mut Context<'_>) -> Result<(), CallError> {
+        let mut unsent = &self.output[self.sent..];
+        if let Poll::Ready(Err(error)) = self.socket.poll_send(context, &mut unsent) {
+            return Err(self.failed(error));
+        }
+        self.sent = self.output.len() - unsent.len();
+        if self.sent >= unsent.len() {
+            self.output.drain(..std::mem::take(&mut self.sent));
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, context: &mut Context<'_>) -> Result<(), CallError> {
+        while let Poll::Ready(read) = self.socket.poll_read(context, self.decoder.space()) {
+            match read.map_err(|error| self.failed(error))? {
+                0 => return Err(self.failed("closed the connection")),
+                bytes => self.decoder.filled(bytes),
+            }
+            self.silent_ticks = 0;
+            while let Some(frame) = self.decoder.next().map_err(|error| lost(self.member, error))? {
+                let (tag, response) = (frame.header.tag, Response::decode(frame.body));
+                let Some(response) = response.filter(|_| frame.header.kind == CLIENT_REPLY) else {
+                    return Err(self.failed("sent a frame that is no response"));
+                };
+                if tag == PING {
+                    self.on_pong(&response)?;
+                } else if let Some(waiter) = self.callers.in_flight.remove(&tag) {
+                    let _ = waiter.respond.send(Ok(response));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn on_pong(&mut self, response: &Response) -> Result<(), CallError> {
+        self.awaits_pong = false;
+        match response {
+            _ if self.purpose == Purpose::Reads => {}
+            Response::Submit(SubmitResponse::Terms(terms)) => {
+                self.callers.state.send_replace(State::Open(Some((*terms, now_ns()))));
+            }
+            _ if response.is_from_older_release() => return Err(older_release(self.member.node).into()),
+            Response::V1(ReplyV1::Failed { text }) => return Err(CallError::reported(self.member.node, text)),
+            _ => return Err(CallError::unexpected(self.member.node, response)),
+        }
+        (self.callers.report)(true);
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), CallError> {
+        let bytes: usize = self.callers.in_flight.values().map(|waiter| waiter.request_bytes).sum();
+        let (now, is_silent) =
+            (Instant::now(), self.silent_ticks >= SILENT_TICKS_MAX + bytes.min(1 << 20) / BYTES_PER_TICK);
+        if is_silent || self.callers.in_flight.values().any(|waiter| waiter.due < now) {
+            return Err(self.failed("does not answer"));
+        }
+        self.silent_ticks += 1;
+        self.idle_ticks += usize::from(self.callers.in_flight.is_empty());
+        if !std::mem::replace(&mut self.awaits_pong, true) {
+            append_frame(&mut self.output, CLIENT_REQUEST, PING, &self.ping);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! The error of the async client.
+
+use std::fmt::Debug;
+
+use crate::api::outcome::{Committed, GroupId, NodeId};
+use crate::client::error::unexpected;
+use crate::client::{ClientError, ErrorKind};
+
+/// Why a call of an [`AsyncClient`](super::AsyncClient) has failed. The client has retried already where that could help.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct CallError {
+    kind: ErrorKind,
+    text: String,
+    detail: Detail,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Detail {
+    None,
+    Committed(Committed),
+    FirstIndex(u64),
+}
+
+impl CallError {
+    /// What a program can decide by. If the time is up, this is the kind of the last obstacle.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// After [`ErrorKind::AnswerLost`]: where the entries are, if that is still known.
+    pub fn committed(&self) -> Option<Committed> {
+        if let Detail::Committed(committed) = self.detail { Some(committed) } else { None }
+    }
+
+    /// After [`ErrorKind::Trimmed`]: the first index that can be read.
+    pub fn first_index(&self) -> Option<u64> {
+        if let Detail::FirstIndex(index) = self.detail { Some(index) } else { None }
+    }
+
+    pub(super) fn new(kind: ErrorKind, text: impl ToString) -> Self {
+        Self { kind, text: text.to_string(), detail: Detail::None }
+    }
+
+    /// A failure that a node has reported as text. Those without a kind keep only this node from serving the call.
+    pub(super) fn reported(node: NodeId, text: &str) -> Self {
+        let kind = Some(ErrorKind::of_text(text)).filter(|kind| *kind != ErrorKind::Other);
+        Self::new(kind.unwrap_or(ErrorKind::Unavailable), format_args!("node {node}: {text}"))
+    }
+
+    pub(super) fn unexpected(node: NodeId, response: &impl Debug) -> Self {
+        Self::new(ErrorKind::Other, unexpected(node, response))
+    }
+
+    pub(super) fn no_group(group: GroupId) -> Self {
+        Self::new(ErrorKind::NotFound, format_args!("the cluster has no group {group}"))
+    }
+
+    pub(super) fn timed_out(group: GroupId) -> Self {
+        Self::new(ErrorKind::Unavailable, format_args!("no node has served group {group} in time"))
+    }
+
+    pub(super) fn too_large() -> Self {
+        Self::new(ErrorKind::TooLarge, "a submission needs at least one entry, and has room for 1 MiB")
+    }
+
+    pub(super) fn outcome_unknown(cause: &Self) -> Self {
+        Self::new(ErrorKind::OutcomeUnknown, format_args!("the entries may take effect or not, at most once: {cause}"))
+    }
+
+    pub(super) fn answer_lost(committed: Option<Committed>) -> Self {
+        let text =
+            "committed, but the state machine's answer is too large or no longer available: do not submit it again";
+        Self { detail: committed.map_or(Detail::None, Detail::Committed), ..Self::new(ErrorKind::AnswerLost, text) }
+    }
+}
+
+impl From<ClientError> for CallError {
+    fn from(error: ClientError) -> Self {
+        let detail = match error {
+            ClientError::Trimmed { first_index, .. } => Detail::FirstIndex(first_index),
+            _ => Detail::None,
+        };
+        Self { detail, ..Self::new(error.kind(), error) }
+    }
+}

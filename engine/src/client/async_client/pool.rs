@@ -1,0 +1,78 @@
+//! A client's connections, the addresses of the nodes, and which nodes have failed.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::connection::{Connection, Purpose};
+use super::{CallError, lock};
+use crate::api::outcome::{GroupId, NodeId};
+use crate::client::log_requests::PeerInfo;
+use crate::client::{ClientError, Connector};
+use crate::config::{Member, hosts};
+
+/// For so long after a connection has ended, calls fail with its error instead of dialling again.
+const REDIAL_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) struct Pool {
+    connector: Arc<Connector>,
+    /// The members of the cluster file, and those that nodes have named.
+    members: Mutex<BTreeMap<NodeId, Member>>,
+    /// By node and shard.
+    connections: Mutex<HashMap<(NodeId, u64, Purpose), Connection>>,
+    /// When a connection to a node last failed, if none was made since.
+    failures: Arc<Mutex<HashMap<NodeId, Instant>>>,
+}
+
+impl Pool {
+    pub(super) fn new(connector: Connector) -> Self {
+        let members = Mutex::new(connector.members.iter().map(|member| (member.node, *member)).collect());
+        Self { connector: Arc::new(connector), members, connections: Mutex::default(), failures: Arc::default() }
+    }
+
+    /// The connection to the shard of `group` on a node. It may still be connecting.
+    pub(super) fn connection(&self, node: NodeId, group: GroupId, purpose: Purpose) -> Result<Connection, CallError> {
+        let key = (node, group % self.connector.shards.max(1) as u64, purpose);
+        let mut connections = lock(&self.connections);
+        if let Some(connection) = connections.get(&key).filter(|connection| !connection.is_closed_for(REDIAL_PAUSE)) {
+            return Ok(connection.clone());
+        }
+        let member = lock(&self.members).get(&node).copied();
+        let member = member.ok_or_else(|| ClientError::Failed(format!("the address of node {node} is not known")))?;
+        let failures = Arc::clone(&self.failures);
+        let report = move |is_reached| match is_reached {
+            true => drop(lock(&failures).remove(&node)),
+            false => drop(lock(&failures).insert(node, Instant::now())),
+        };
+        let connection = Connection::open(Arc::clone(&self.connector), member, group, purpose, report);
+        connections.insert(key, connection.clone());
+        Ok(connection)
+    }
+
+    /// The nodes whose addresses are known.
+    pub(super) fn nodes(&self) -> Vec<NodeId> {
+        lock(&self.members).keys().copied().collect()
+    }
+
+    /// When a node has failed, unless it was reached since.
+    pub(super) fn failed_at(&self, node: NodeId) -> Option<Instant> {
+        lock(&self.failures).get(&node).copied()
+    }
+
+    /// Whether other nodes should be asked for a node's address: the cluster file lacks it, and none is known that works.
+    pub(super) fn lacks_address(&self, node: NodeId) -> bool {
+        !self.is_configured(node) && (!lock(&self.members).contains_key(&node) || self.failed_at(node).is_some())
+    }
+
+    pub(super) fn learn(&self, peers: &[PeerInfo]) {
+        for PeerInfo { node, address, .. } in peers.iter().filter(|peer| !self.is_configured(peer.node)) {
+            if let Ok(address) = hosts::parse(address) {
+                lock(&self.members).insert(*node, Member { node: *node, address });
+            }
+        }
+    }
+
+    fn is_configured(&self, node: NodeId) -> bool {
+        self.connector.members.iter().any(|member| member.node == node)
+    }
+}

@@ -1,0 +1,140 @@
+//! Reads and subscriptions. They use only requests that every release knows.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+
+use super::CallError;
+use super::connection::{Connection, Purpose};
+use super::routing::{ATTEMPT_TIME, Attempted, Router};
+use crate::api::batch::Entries;
+use crate::api::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX, READ_BYTES_MAX};
+use crate::api::outcome::GroupId;
+use crate::api::reads::{CommittedEntries, Consistency};
+use crate::client::message::Response;
+use crate::client::node_client::PARTS_FLYING;
+use crate::client::protocol::{ReplyV1, Request};
+use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::{ClientError, ErrorKind, milliseconds};
+
+/// How long one request of a subscription waits for entries. One that is dropped stays on the node for so long.
+const TAIL_WAIT: Duration = Duration::from_secs(2);
+/// The entries of a response, and their ends.
+const RESPONSE_BYTES_MAX: usize = READ_BYTES_MAX + 4 * BATCH_ENTRIES_MAX;
+
+pub(super) async fn read_index(
+    router: &Router,
+    group: GroupId,
+    consistency: Consistency,
+    deadline: Deadline,
+) -> Result<u64, CallError> {
+    let attempt = |connection| async move { point(&connection, group, consistency, deadline.left()).await };
+    router.call(group, Purpose::Reads, deadline, attempt).await
+}
+
+pub(super) async fn read(
+    router: &Router,
+    group: GroupId,
+    from_index: u64,
+    consistency: Consistency,
+    deadline: Deadline,
+) -> Result<CommittedEntries, CallError> {
+    let attempt = |connection| async move {
+        if consistency != Consistency::Stale {
+            point(&connection, group, consistency, deadline.left()).await?;
+        }
+        entries(&connection, group, from_index).await
+    };
+    router.call(group, Purpose::Reads, deadline, attempt).await
+}
+
+/// The position of a subscription.
+pub(super) struct Cursor {
+    group: GroupId,
+    next_index: u64,
+    /// The last read has reached the end of the log.
+    is_at_end: bool,
+}
+
+impl Cursor {
+    pub(super) fn new(group: GroupId, next_index: u64) -> Self {
+        Self { group, next_index, is_at_end: false }
+    }
+
+    /// The next entries, at least one. Fails when no node has answered for `timeout`.
+    ///
+    /// It waits with a request whose response is short, and then reads. Reads that wait would each need room for a full
+    /// response, so only a few groups could share a connection.
+    pub(super) async fn next(&mut self, router: &Router, timeout: Duration) -> Result<CommittedEntries, CallError> {
+        loop {
+            let Self { group, next_index, is_at_end } = *self;
+            let deadline = Deadline::after(timeout);
+            let attempt = |connection| async move {
+                let wait = deadline.left().min(TAIL_WAIT);
+                // Usually the wait is just over. The read finds any other failure, and the pause keeps that from spinning.
+                if is_at_end && point(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err() {
+                    tokio::time::sleep(PAUSE / 10).await;
+                }
+                entries(&connection, group, next_index).await
+            };
+            let read = router.call(group, Purpose::Reads, deadline, attempt).await?;
+            self.next_index = next_index.saturating_add(read.entries.len() as u64);
+            self.is_at_end = read.entries.is_empty() || self.next_index >= read.next_index;
+            if !read.entries.is_empty() {
+                return Ok(read);
+            }
+        }
+    }
+}
+
+async fn point(connection: &Connection, group: GroupId, consistency: Consistency, wait: Duration) -> Attempted<u64> {
+    let wait = wait.min(ATTEMPT_TIME);
+    match query(connection, Request::ReadPoint { group, consistency, wait_ms: milliseconds(wait) }, 0, wait).await? {
+        ReplyV1::Point { index, .. } => Ok(index),
+        reply => Err(unexpected(connection, reply)),
+    }
+}
+
+async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> Attempted<CommittedEntries> {
+    let request = Request::Read { group, from_index, bytes_max: READ_BYTES_MAX as u32, wait_ms: 0 };
+    let (entries, next_index) = match query(connection, request, RESPONSE_BYTES_MAX, Duration::ZERO).await? {
+        ReplyV1::Entries { first_index, next_index, ends, bytes } if first_index == from_index => {
+            (Entries::from_parts(ends, bytes), next_index)
+        }
+        ReplyV1::InParts { index, parts, next_index } if index == from_index && parts as usize <= PARTS_MAX => {
+            (Box::pin(large_entry(connection, group, index, parts)).await?, next_index)
+        }
+        reply => return Err(unexpected(connection, reply)),
+    };
+    let malformed = || Failure::transient(CallError::new(ErrorKind::Other, "a node has sent malformed entries"));
+    Ok(CommittedEntries { first_index: from_index, entries: entries.ok_or_else(malformed)?, next_index, parts: 0 })
+}
+
+/// `None` if the parts exceed the limit of an entry.
+async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
+    let fetch = |part| query(connection, Request::ReadPart { group, index, part }, PART_BYTES_MAX, Duration::ZERO);
+    let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_FLYING), Vec::new());
+    while let Some(reply) = replies.next().await {
+        match reply? {
+            ReplyV1::Part { bytes, .. } if entry.len() + bytes.len() > LARGE_ENTRY_BYTES_MAX => return Ok(None),
+            ReplyV1::Part { bytes, .. } => entry.extend_from_slice(&bytes),
+            reply => return Err(unexpected(connection, reply)),
+        }
+    }
+    Ok(Entries::from_parts(vec![entry.len() as u32], entry))
+}
+
+/// Another node may succeed where this one fails, unless the log was trimmed.
+async fn query(connection: &Connection, request: Request, response_bytes: usize, wait: Duration) -> Attempted<ReplyV1> {
+    match connection.query(request.encode(), response_bytes, wait).await.map_err(Failure::transient)? {
+        Response::V1(ReplyV1::Trimmed { first_index }) => {
+            Err(CallError::from(ClientError::Trimmed { group: request.group(), first_index }).into())
+        }
+        Response::V1(reply) => Ok(reply),
+        response => Err(Failure::transient(connection.unexpected(&response))),
+    }
+}
+
+fn unexpected(connection: &Connection, reply: ReplyV1) -> Failure<CallError> {
+    Failure::transient(connection.unexpected(&Response::V1(reply)))
+}

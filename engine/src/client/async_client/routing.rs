@@ -1,0 +1,228 @@
+//! Which node a call goes to: the group's leader where it can be reached, and otherwise the next node that may serve it.
+//!
+//! A route is only a guess. Every node forwards submissions, and every replica with a copy serves reads.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::connection::{Connection, Purpose};
+use super::pool::Pool;
+use super::{CallError, lock};
+use crate::api::groups::{DIRECTORY_NUMBERS, directory_group};
+use crate::api::outcome::{GroupId, NodeId};
+use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::message::Response;
+use crate::client::protocol::{ReplyV1, Request};
+use crate::client::retry::{Deadline, Failure};
+use crate::client::{Connector, ErrorKind};
+use crate::config::SHARDS_MAX;
+
+/// A route is looked up again after this time, so that calls follow the leader and leave a node that is cut off.
+const ROUTE_TIME: Duration = Duration::from_secs(5);
+/// The longest that one node gets for a request, before another is tried.
+pub(super) const ATTEMPT_TIME: Duration = Duration::from_secs(5);
+/// All routes are forgotten when there are so many.
+const ROUTES_MAX: usize = 1 << 16;
+/// About the size of a list of nodes.
+const NODES_BYTES: usize = 16 << 10;
+
+pub(super) type Attempted<T> = Result<T, Failure<CallError>>;
+
+pub(super) struct Router {
+    pool: Pool,
+    routes: Mutex<HashMap<GroupId, Arc<Route>>>,
+}
+
+#[derive(Default)]
+struct Route {
+    /// The nodes to try, best first, and when they were found.
+    nodes: Mutex<Option<(Vec<NodeId>, Instant)>>,
+    /// Held during a lookup, whose result serves all calls that wait.
+    lookup: tokio::sync::Mutex<()>,
+}
+
+impl Route {
+    fn best(&self, age_max: Duration) -> Option<NodeId> {
+        lock(&self.nodes).as_ref().filter(|(_, found)| found.elapsed() < age_max)?.0.first().copied()
+    }
+
+    fn avoid(&self, is_useless: impl Fn(NodeId) -> bool) {
+        lock(&self.nodes).iter_mut().for_each(|(nodes, _)| nodes.retain(|node| !is_useless(*node)));
+    }
+}
+
+/// What one node knows of a group.
+enum View {
+    /// It has a replica.
+    Replica { leader: Option<NodeId> },
+    /// The group is on these nodes, or is on its way there.
+    Elsewhere(Vec<NodeId>),
+    /// It knows no such group. Only the directory's leader is sure to know a new one.
+    Missing { directory_leader: Option<NodeId> },
+}
+
+impl Router {
+    pub(super) fn new(connector: Connector) -> Self {
+        Self { pool: Pool::new(connector), routes: Mutex::default() }
+    }
+
+    /// Makes attempts at one node after another, until one succeeds or fails permanently, or the time is up.
+    pub(super) async fn call<T, F: Future<Output = Attempted<T>>>(
+        &self,
+        group: GroupId,
+        purpose: Purpose,
+        deadline: Deadline,
+        attempt: impl Fn(Connection) -> F,
+    ) -> Result<T, CallError> {
+        if !(1..DIRECTORY_NUMBERS).contains(&group) {
+            return Err(CallError::no_group(group));
+        }
+        let (route, attempt) = (&self.route(group), &attempt);
+        let at_next_node = || async move {
+            let node = self.next_node(group, route).await?;
+            let outcome = match self.pool.connection(node, group, purpose) {
+                Ok(connection) => attempt(connection).await,
+                Err(error) => Err(Failure::transient(error)),
+            };
+            if let Err(Failure::Transient(error, _)) = &outcome {
+                // Only a new lookup tells whether a group has moved or is gone.
+                route.avoid(|other| other == node || error.kind() == ErrorKind::NotFound);
+            }
+            outcome
+        };
+        deadline.retry_async(at_next_node, || CallError::timed_out(group)).await
+    }
+
+    fn route(&self, group: GroupId) -> Arc<Route> {
+        let mut routes = lock(&self.routes);
+        if routes.len() >= ROUTES_MAX && !routes.contains_key(&group) {
+            routes.clear();
+        }
+        Arc::clone(routes.entry(group).or_default())
+    }
+
+    async fn next_node(&self, group: GroupId, route: &Route) -> Attempted<NodeId> {
+        if let Some(node) = route.best(ROUTE_TIME) {
+            return Ok(node);
+        }
+        let _lookup = route.lookup.lock().await;
+        if let Some(node) = route.best(ROUTE_TIME) {
+            return Ok(node);
+        }
+        let nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
+        let best = nodes[0];
+        *lock(&route.nodes) = Some((nodes, Instant::now()));
+        Ok(best)
+    }
+
+    /// Asks nodes until one knows the leader. Returns the nodes to try, at least one.
+    async fn look_up(&self, group: GroupId, previous: Option<NodeId>) -> Attempted<Vec<NodeId>> {
+        let mut known = self.pool.nodes();
+        known.sort_by_key(|node| (self.pool.failed_at(*node), Some(*node) != previous));
+        let (mut queue, mut asked) = (VecDeque::from(known.clone()), Vec::new());
+        let (mut found, mut holders, mut missing, mut errors) = (Vec::new(), Vec::new(), 0, Vec::new());
+        while let Some(node) = queue.pop_front() {
+            let is_needless = !found.is_empty() && !self.is_usable(node, group);
+            if asked.contains(&node) || is_needless {
+                continue;
+            }
+            asked.push(node);
+            match self.view(node, group).await {
+                Ok(View::Replica { leader }) => {
+                    found.insert(0, node);
+                    if let Some(leader) = leader {
+                        found.splice(..0, self.is_usable(leader, group).then_some(leader));
+                        break;
+                    }
+                }
+                Ok(View::Elsewhere(nodes)) => {
+                    found.push(node);
+                    nodes.iter().rev().for_each(|holder| queue.push_front(*holder));
+                    holders = nodes;
+                }
+                Ok(View::Missing { directory_leader }) if directory_leader == Some(node) && found.is_empty() => {
+                    return Err(CallError::no_group(group).into());
+                }
+                Ok(View::Missing { directory_leader }) => {
+                    missing += 1;
+                    directory_leader
+                        .filter(|of| self.is_usable(*of, group))
+                        .into_iter()
+                        .for_each(|of| queue.push_front(of));
+                }
+                Err(error) => errors.push(error),
+            }
+        }
+        if found.is_empty() {
+            return Err(failure_of_lookup(group, missing, errors));
+        }
+        let others = if holders.is_empty() { known } else { holders };
+        let others =
+            Vec::from_iter(others.into_iter().filter(|of| !found.contains(of) && self.pool.failed_at(*of).is_none()));
+        Ok([found, others].concat())
+    }
+
+    /// Whether a node has not failed. One that has is dialled in the background, so that a later lookup may use it again.
+    fn is_usable(&self, node: NodeId, group: GroupId) -> bool {
+        let has_failed = self.pool.failed_at(node).is_some();
+        if has_failed {
+            let _ = self.pool.connection(node, group, Purpose::Reads);
+        }
+        !has_failed
+    }
+
+    /// Asks one node about a group, and for the addresses of the nodes that it names.
+    async fn view(&self, node: NodeId, group: GroupId) -> Result<View, CallError> {
+        let connection = self.pool.connection(node, group, Purpose::Reads)?;
+        let view = match leader_known_to(&connection, group).await? {
+            Some(leader) => View::Replica { leader },
+            None => view_without_replica(&connection, group).await?,
+        };
+        let named = match &view {
+            View::Replica { leader } | View::Missing { directory_leader: leader } => leader.as_slice(),
+            View::Elsewhere(nodes) => nodes,
+        };
+        if named.iter().any(|other| self.pool.lacks_address(*other))
+            && let Ok(Response::Log(LogReply::Peers { peers })) =
+                connection.query(LogRequest::Peers.encode(), NODES_BYTES, Duration::ZERO).await
+        {
+            self.pool.learn(&peers);
+        }
+        Ok(view)
+    }
+}
+
+/// `None` if the node has no replica of the group or directory.
+async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Option<Option<NodeId>>, CallError> {
+    match connection.query(Request::Info { group, behind: 0 }.encode(), 0, Duration::ZERO).await? {
+        Response::V1(ReplyV1::Info { groups, .. }) => Ok(groups.first().map(|of| (of.leader > 0).then_some(of.leader))),
+        response => Err(connection.unexpected(&response)),
+    }
+}
+
+async fn view_without_replica(connection: &Connection, group: GroupId) -> Result<View, CallError> {
+    let request = LogRequest::Layout { group, from: group, count: 1 };
+    let layout = match connection.query(request.encode(), NODES_BYTES, Duration::ZERO).await {
+        Ok(Response::Log(LogReply::Layout { layout })) => layout,
+        Ok(response) => return Err(connection.unexpected(&response)),
+        // The first release has every group on every node.
+        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::Missing { directory_leader: None }),
+        Err(error) => return Err(error),
+    };
+    if let Some(of) = layout.group(group).filter(|of| !of.is_dropped()) {
+        return Ok(View::Elsewhere([&of.nodes[..], &of.leaving].concat()));
+    }
+    let directory = directory_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
+    Ok(View::Missing { directory_leader: leader_known_to(connection, directory).await?.flatten() })
+}
+
+/// No node knows where the group is: `missing` have said so, and the others have failed.
+fn failure_of_lookup(group: GroupId, missing: usize, mut errors: Vec<CallError>) -> Failure<CallError> {
+    let is_denied = missing == 0 && errors.iter().all(|error| error.kind() == ErrorKind::Denied);
+    match errors.pop() {
+        Some(error) if is_denied => error.into(),
+        Some(error) if missing <= errors.len() + 1 => Failure::transient(error),
+        _ => CallError::no_group(group).into(),
+    }
+}

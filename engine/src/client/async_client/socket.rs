@@ -1,0 +1,90 @@
+//! A client's TCP connection on tokio, with or without TLS.
+
+use std::io::{self, IoSlice, Write};
+use std::task::{Context, Poll, ready};
+
+use synod_transport::Socket;
+use synod_transport::tls::{Inbox, Session};
+use tokio::net::TcpStream;
+
+pub(super) struct AsyncSocket {
+    tcp: TcpStream,
+    tls: Option<Box<(Session, Inbox)>>,
+}
+
+impl AsyncSocket {
+    /// Takes over a socket after its handshake.
+    pub(super) fn new(socket: Socket) -> io::Result<Self> {
+        let (tcp, tls) = match socket {
+            Socket::Tcp(tcp) => (tcp, None),
+            Socket::Tls(stream) => {
+                let (tcp, session, inbox) = stream.into_parts();
+                (tcp, Some(Box::new((session, inbox))))
+            }
+            Socket::Own(_) => unreachable!("clients have no other transport"),
+        };
+        tcp.set_nonblocking(true)?;
+        Ok(Self { tcp: TcpStream::from_std(tcp)?, tls })
+    }
+
+    /// Reads some bytes; 0 at the end.
+    pub(super) fn poll_read(&mut self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+        let Some((session, inbox)) = self.tls.as_deref_mut() else { return poll_read(&self.tcp, context, buf) };
+        loop {
+            if let Some(bytes) = session.decrypt(inbox, buf)? {
+                return Poll::Ready(Ok(bytes));
+            }
+            match ready!(poll_read(&self.tcp, context, inbox.space()))? {
+                0 => return Poll::Ready(Ok(0)),
+                bytes => inbox.filled(bytes),
+            }
+        }
+    }
+
+    /// Sends bytes and removes them from `unsent`. Ready once all are with the kernel.
+    pub(super) fn poll_send(&mut self, context: &mut Context<'_>, unsent: &mut &[u8]) -> Poll<io::Result<()>> {
+        while !unsent.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.0.has_unsent()) {
+            ready!(self.tcp.poll_write_ready(context))?;
+            let mut tcp = NonBlocking(&self.tcp);
+            let taken = match self.tls.as_deref_mut() {
+                None => tcp.write(unsent)?,
+                Some((session, _)) => match session.send(&mut tcp)? {
+                    true => session.encrypt(&[IoSlice::new(unsent)])?,
+                    false => 0,
+                },
+            };
+            *unsent = &unsent[taken..];
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+fn poll_read(tcp: &TcpStream, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
+    loop {
+        ready!(tcp.poll_read_ready(context))?;
+        match tcp.try_read(buf) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            read => return Poll::Ready(read),
+        }
+    }
+}
+
+/// Writes 0 bytes to a socket that is full, as a TLS [`Session`] expects.
+struct NonBlocking<'a>(&'a TcpStream);
+
+impl Write for NonBlocking<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self.0.try_write_vectored(slices) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            written => written,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

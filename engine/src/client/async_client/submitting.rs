@@ -1,0 +1,150 @@
+//! One batch under one request id, repeated at node after node until its outcome is known.
+//!
+//! Invariants: no node begins an attempt later than its [`Terms`] allow after the first attempt that may have taken effect, so
+//! the group still knows the id; an error denies an effect only if every attempt was rejected or never sent.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use super::connection::{Connection, Lost, Purpose};
+use super::routing::{ATTEMPT_TIME, Attempted, Router};
+use super::{CallError, lock};
+use crate::api::batch::Entries;
+use crate::api::outcome::{Committed, GroupId, Overload, Rejection};
+use crate::api::submit::{RequestId, SubmitError};
+use crate::client::ErrorKind;
+use crate::client::message::Response;
+use crate::client::protocol::{RejectionV1, ReplyV1};
+use crate::client::retry::{Deadline, Failure, PAUSE};
+use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, SubmitRequest, SubmitResponse, Terms};
+use crate::clock::now_ns;
+
+/// The room that is kept for an answer of whose size nothing is known.
+pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;
+
+/// Committed entries, each with its answer.
+pub(super) struct Answered {
+    pub(super) committed: Committed,
+    pub(super) answers: Vec<Answer>,
+}
+
+pub(super) struct Submission {
+    group: GroupId,
+    id: RequestId,
+    entries: Entries,
+    /// The expected size of each answer.
+    answer_bytes: usize,
+    /// Outlives an attempt that is cancelled.
+    progress: Mutex<Progress>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    /// When the first attempt was sent that may have taken effect.
+    open_since_ns: Option<u64>,
+    /// A node has said that the entries are committed, perhaps where.
+    committed: Option<Option<Committed>>,
+}
+
+impl Submission {
+    pub(super) fn new(group: GroupId, id: RequestId, entries: Entries, answer_bytes: usize) -> Self {
+        Self { group, id, entries, answer_bytes, progress: Mutex::default() }
+    }
+
+    /// May be called again after an error, to go on for longer.
+    pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<Answered, CallError> {
+        let attempt = |connection| self.attempt(connection, deadline);
+        let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
+        outcome.map_err(|error| match *lock(&self.progress) {
+            Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
+            // The id belongs to other entries, so no attempt of these has taken effect.
+            _ if error.kind() == ErrorKind::IdReused => error,
+            Progress { open_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
+            Progress { open_since_ns: None, .. } => error,
+        })
+    }
+
+    pub(super) fn may_have_taken_effect(&self) -> bool {
+        lock(&self.progress).open_since_ns.is_some()
+    }
+
+    async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
+        let answers_bytes = (self.entries.len() * self.answer_bytes).min(ANSWERS_BYTES_MAX);
+        let room = connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
+        // In this order, a pause of the process in between can only shorten the wait.
+        let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;
+        let (sent_ns, earlier) = (now_ns(), lock(&self.progress).open_since_ns);
+        let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
+            let text = "no node has given the outcome within half of `request_id_seconds`";
+            return Err(CallError::new(ErrorKind::Unavailable, text).into());
+        };
+        let wait = deadline.left().min(ATTEMPT_TIME).min(Duration::from_nanos(left_ns));
+        let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
+        let request =
+            SubmitRequest::Submit { group: self.group, id: self.id, deadline_ns, entries: self.entries.clone() };
+
+        lock(&self.progress).open_since_ns = earlier.or(Some(sent_ns));
+        let response = connection.send(room, request.encode(), wait).await;
+        if has_no_effect(&response) {
+            lock(&self.progress).open_since_ns = earlier;
+        }
+        // An obstacle that the node has waited for may still pass.
+        let has_waited = Duration::from_nanos(now_ns() - sent_ns) > wait / 2;
+        let failure = |error| if has_waited { Failure::transient(error) } else { Failure::Final(error) };
+        Err(match response.map_err(|lost| Failure::transient(lost.into()))? {
+            Response::Submit(SubmitResponse::Executed(committed, answers)) if answers.len() == self.entries.len() => {
+                return Ok(Answered { committed, answers });
+            }
+            Response::Submit(SubmitResponse::AnswersLost(committed)) => {
+                lock(&self.progress).committed = Some(committed);
+                failure(CallError::answer_lost(committed))
+            }
+            Response::Submit(SubmitResponse::NeedsUpgrade(node)) => {
+                failure(CallError::new(ErrorKind::NeedsUpgrade, SubmitError::NeedsUpgrade(node)))
+            }
+            Response::Submit(SubmitResponse::IdReused) => {
+                CallError::new(ErrorKind::IdReused, SubmitError::IdReused).into()
+            }
+            Response::Submit(SubmitResponse::IdOutdated) => {
+                CallError::new(ErrorKind::Other, SubmitError::IdOutdated).into()
+            }
+            Response::V1(ReplyV1::Rejected { rejection, .. }) => rejected(self.group, rejection),
+            Response::V1(ReplyV1::Unknown) => Failure::transient(CallError::timed_out(self.group)),
+            response => Failure::transient(connection.unexpected(&response)),
+        })
+    }
+}
+
+fn has_no_effect(response: &Result<Response, Lost>) -> bool {
+    matches!(
+        response,
+        Err(Lost::Unsent(_))
+            | Ok(Response::V1(ReplyV1::Rejected { .. }) | Response::Submit(SubmitResponse::NeedsUpgrade(_)))
+    )
+}
+
+fn not_connected(error: CallError) -> Failure<CallError> {
+    match error.kind() {
+        ErrorKind::Denied | ErrorKind::NeedsUpgrade => Failure::Final(error),
+        _ => Failure::transient(error),
+    }
+}
+
+fn rejected(group: GroupId, rejection: RejectionV1) -> Failure<CallError> {
+    let unavailable = |reason| Failure::transient(CallError::new(ErrorKind::Unavailable, reason));
+    match rejection {
+        RejectionV1::Refused => CallError::new(ErrorKind::Refused, Rejection::Refused).into(),
+        RejectionV1::TooLarge => CallError::too_large().into(),
+        RejectionV1::GroupDropped => CallError::new(ErrorKind::NotFound, Rejection::GroupDropped).into(),
+        RejectionV1::UnknownGroup => Failure::transient(CallError::no_group(group)),
+        RejectionV1::Overloaded { what, retry_after_ms } => {
+            let what = Overload::ALL.get(usize::from(what)).copied().unwrap_or(Overload::Group);
+            let error = CallError::new(ErrorKind::Overloaded, Rejection::Overloaded { what, retry_after_ms });
+            Failure::Transient(error, Duration::from_millis(retry_after_ms.min(1000).into()).max(PAUSE))
+        }
+        RejectionV1::Stopping => unavailable(Rejection::Stopping.to_string()),
+        RejectionV1::NotLeader | RejectionV1::HandleClosed => {
+            unavailable(format!("group {group} has no leader that answers"))
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The messages by which a client submits entries at any node: `docs/internals/wire_format.md` has their bytes. They are framed
+//! like [`log_requests`](super::log_requests), and no release up to `3b0b169` knows them.
+
+use super::log_requests::{MAGIC, halves, put, take, whole};
+use crate::api::batch::{Batch, Entries};
+use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
+use crate::api::outcome::{Committed, GroupId, NodeId};
+use crate::api::submit::RequestId;
+
+const TERMS: u64 = 111;
+const SUBMIT: u64 = 112;
+
+const OF_TERMS: u64 = 8;
+const EXECUTED: u64 = 9;
+const ANSWERS_LOST: u64 = 10;
+const NEEDS_UPGRADE: u64 = 11;
+const ID_REUSED: u64 = 12;
+const ID_OUTDATED: u64 = 13;
+
+/// The answers in one response. The rest of a frame holds their lengths.
+pub(crate) const ANSWERS_BYTES_MAX: usize = 3 << 19;
+const _: () =
+    assert!(ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64 <= synod_transport::frame::FRAME_BODY_BYTES_MAX as usize);
+
+#[derive(Debug)]
+pub(crate) enum SubmitRequest {
+    /// Asks for the node's [`Terms`]. The group only chooses the shard.
+    Terms { group: GroupId },
+    /// The deadline is on the node's clock. A timeout would begin anew at a node that thaws with the request in its socket,
+    /// perhaps after the group has forgotten the id.
+    Submit { group: GroupId, id: RequestId, deadline_ns: u64, entries: Entries },
+}
+
+/// What a client must know of a node to submit there.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Terms {
+    pub(crate) clock_ns: u64,
+    /// How long after its first attempt a request may be repeated.
+    pub(crate) repeat_ns: u64,
+}
+
+/// A state machine's answer to one entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Answer {
+    None,
+    /// There was one, and no room for it.
+    Omitted,
+    Bytes(Vec<u8>),
+}
+
+/// A rejection and an unknown outcome are answered as for an append.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum SubmitResponse {
+    Terms(Terms),
+    /// One answer for each entry.
+    Executed(Committed, Vec<Answer>),
+    AnswersLost(Option<Committed>),
+    NeedsUpgrade(NodeId),
+    IdReused,
+    IdOutdated,
+}
+
+impl SubmitRequest {
+    pub(crate) fn group(&self) -> GroupId {
+        match self {
+            Self::Terms { group } | Self::Submit { group, .. } => *group,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self {
+            Self::Terms { group } => put(&mut out, &[TERMS, *group]),
+            Self::Submit { group, id, deadline_ns, entries } => {
+                let [low, high] = halves(id.client);
+                put(&mut out, &[SUBMIT, *group, low, high, id.sequence.into(), *deadline_ns]);
+                entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
+            }
+        }
+        out
+    }
+
+    pub(crate) fn decode(mut body: &[u8]) -> Option<Self> {
+        let rest = &mut body;
+        match (take(rest)?, take(rest)?) {
+            (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
+            (SUBMIT, group) => {
+                let id = RequestId { client: whole(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
+                let (deadline_ns, mut entries) = (take(rest)?, Entries::new());
+                Batch::decode(rest).ok()?.iter().try_for_each(|entry| entries.push(entry)).ok()?;
+                fits(&entries).then_some(Self::Submit { group, id, deadline_ns, entries })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Whether these entries can be submitted together.
+pub(super) fn fits(entries: &Entries) -> bool {
+    !entries.is_empty() && entries.bytes.len() <= ENTRY_BYTES_MAX
+}
+
+impl Answer {
+    pub(super) fn bytes(&self) -> &[u8] {
+        if let Self::Bytes(bytes) = self { bytes } else { &[] }
+    }
+}
+
+impl SubmitResponse {
+    /// Omits answers over 1 MiB, and then the largest ones until the others fit into `bytes_max`.
+    pub(crate) fn limit_answers(&mut self, bytes_max: usize) {
+        let Self::Executed(_, answers) = self else { return };
+        let mut total: usize = answers.iter().map(|answer| answer.bytes().len()).sum();
+        if total <= bytes_max.min(ENTRY_BYTES_MAX) {
+            return;
+        }
+        let mut by_size = Vec::from_iter(answers.iter_mut());
+        by_size.sort_by_key(|answer| answer.bytes().len());
+        while let Some(largest) = by_size.pop().filter(|of| total > bytes_max || of.bytes().len() > ENTRY_BYTES_MAX) {
+            total -= largest.bytes().len();
+            *largest = Answer::Omitted;
+        }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        match self {
+            Self::Terms(Terms { clock_ns, repeat_ns }) => put(&mut out, &[OF_TERMS, *clock_ns, *repeat_ns]),
+            Self::Executed(committed, answers) => {
+                put(&mut out, &[EXECUTED, committed.slot, committed.first_index, answers.len() as u64]);
+                for answer in answers {
+                    let tag = match answer {
+                        Answer::None => 0,
+                        Answer::Omitted => 1,
+                        Answer::Bytes(bytes) => 2 + bytes.len() as u32,
+                    };
+                    out.extend_from_slice(&tag.to_le_bytes());
+                    out.extend_from_slice(answer.bytes());
+                }
+            }
+            Self::AnswersLost(None) => put(&mut out, &[ANSWERS_LOST]),
+            Self::AnswersLost(Some(at)) => put(&mut out, &[ANSWERS_LOST, at.slot, at.first_index, at.count.into()]),
+            Self::NeedsUpgrade(node) => put(&mut out, &[NEEDS_UPGRADE, *node]),
+            Self::IdReused => put(&mut out, &[ID_REUSED]),
+            Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
+        }
+        out
+    }
+
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        let rest = &mut body.strip_prefix(&MAGIC)?;
+        let response = match take(rest)? {
+            OF_TERMS => Self::Terms(Terms { clock_ns: take(rest)?, repeat_ns: take(rest)? }),
+            EXECUTED => {
+                let committed = take_position(rest)?;
+                Self::Executed(committed, (0..committed.count).map(|_| take_answer(rest)).collect::<Option<_>>()?)
+            }
+            ANSWERS_LOST if rest.is_empty() => Self::AnswersLost(None),
+            ANSWERS_LOST => Self::AnswersLost(Some(take_position(rest)?)),
+            NEEDS_UPGRADE => Self::NeedsUpgrade(take(rest)?),
+            ID_REUSED => Self::IdReused,
+            ID_OUTDATED => Self::IdOutdated,
+            _ => return None,
+        };
+        rest.is_empty().then_some(response)
+    }
+}
+
+fn take_position(rest: &mut &[u8]) -> Option<Committed> {
+    let (slot, first_index, count) = (take(rest)?, take(rest)?, take(rest)?);
+    let is_legal = (1..=BATCH_ENTRIES_MAX as u64).contains(&count) && first_index.checked_add(count).is_some();
+    is_legal.then_some(Committed { slot, first_index, count: count as u32 })
+}
+
+fn take_answer(rest: &mut &[u8]) -> Option<Answer> {
+    Some(match u32::from_le_bytes(rest.split_off(..4)?.try_into().expect("four bytes")) {
+        0 => Answer::None,
+        1 => Answer::Omitted,
+        tag => Answer::Bytes(rest.split_off(..tag as usize - 2)?.to_vec()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::log_requests::{LogReply, LogRequest};
+    use crate::client::protocol::Request;
+
+    const AT: Committed = Committed { slot: 5, first_index: 6, count: 3 };
+
+    fn bytes(numbers: &[u64], tail: &[u8]) -> Vec<u8> {
+        numbers.iter().flat_map(|number| number.to_le_bytes()).chain(tail.iter().copied()).collect()
+    }
+
+    fn submit(entries: Entries) -> SubmitRequest {
+        SubmitRequest::Submit { group: 9, id: RequestId { client: 2 << 64 | 1, sequence: 3 }, deadline_ns: 4, entries }
+    }
+
+    #[test]
+    fn requests_have_their_golden_bytes() {
+        for (request, golden) in [
+            (SubmitRequest::Terms { group: 9 }, bytes(&[111, 9], b"")),
+            (submit(Entries::one(b"hi").unwrap()), bytes(&[112, 9, 1, 2, 3, 4], b"\x01\0\0\0\x02\0\0\0hi")),
+        ] {
+            assert_eq!(request.encode(), golden);
+            assert_eq!(SubmitRequest::decode(&golden).unwrap().encode(), golden);
+            assert!(Request::decode(&golden).is_err() && LogRequest::decode(&golden).is_none());
+        }
+        for entries in [Entries::new(), Entries::one(&vec![0; ENTRY_BYTES_MAX + 1]).unwrap()] {
+            assert!(SubmitRequest::decode(&submit(entries).encode()).is_none());
+        }
+    }
+
+    #[test]
+    fn responses_have_their_golden_bytes() {
+        let answers = vec![Answer::None, Answer::Omitted, Answer::Bytes(b"hi".to_vec())];
+        for (response, golden) in [
+            (SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }), bytes(&[8, 1, 2], b"")),
+            (SubmitResponse::Executed(AT, answers), bytes(&[9, 5, 6, 3], b"\0\0\0\0\x01\0\0\0\x04\0\0\0hi")),
+            (SubmitResponse::AnswersLost(None), bytes(&[10], b"")),
+            (SubmitResponse::AnswersLost(Some(AT)), bytes(&[10, 5, 6, 3], b"")),
+            (SubmitResponse::NeedsUpgrade(2), bytes(&[11, 2], b"")),
+            (SubmitResponse::IdReused, bytes(&[12], b"")),
+            (SubmitResponse::IdOutdated, bytes(&[13], b"")),
+        ] {
+            let golden = [b"SYNODLOG", &golden[..]].concat();
+            assert_eq!(response.encode(), golden);
+            assert_eq!((SubmitResponse::decode(&golden), LogReply::decode(&golden)), (Some(response), None));
+        }
+        assert_eq!(SubmitResponse::decode(&[b"SYNODLOG", &bytes(&[10, 5, u64::MAX, 3], b"")[..]].concat()), None);
+    }
+
+    #[test]
+    fn the_largest_answers_are_omitted_first() {
+        let kept = |sizes: [usize; 3], bytes_max| {
+            let mut response = SubmitResponse::Executed(AT, sizes.map(|size| Answer::Bytes(vec![0; size])).into());
+            response.limit_answers(bytes_max);
+            let SubmitResponse::Executed(_, answers) = response else { unreachable!() };
+            Vec::from_iter(answers.iter().map(|answer| *answer != Answer::Omitted))
+        };
+        assert_eq!(kept([3, 5, 2], 10), [true, true, true]);
+        assert_eq!(kept([3, 5, 2], 9), [true, false, true]);
+        assert_eq!(kept([3, 0, 2], 0), [false, true, false]);
+        assert_eq!(kept([1, ENTRY_BYTES_MAX + 1, 1], ANSWERS_BYTES_MAX), [true, false, true]);
+    }
+}

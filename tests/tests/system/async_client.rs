@@ -1,0 +1,285 @@
+//! The async client, against real nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{FutureExt, Stream, StreamExt};
+use synod::client::{AsyncClient, CallError, Client, Connector, ErrorKind};
+use synod::placement::Replicas;
+use synod::tls::{Access, DevAuthority, Principal};
+use synod::{
+    ClusterConfig, CommittedBatch, CommittedEntries, Config, Consistency, Entries, Executed, MachineError, Options,
+    RequestId, StateMachine, TlsConfig,
+};
+use synod_sim::relay::Relay;
+use synod_sim::{Cluster, PATIENCE, free_addresses};
+
+/// Answers each entry with its index and the entry itself. Some entries get long answers, are refused, or stall a relay.
+struct Echo(Option<Arc<Relay>>);
+
+impl StateMachine for Echo {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        for (index, entry) in batch.iter() {
+            self.0.iter().filter(|_| entry == b"stall").for_each(|relay| relay.stand_still(true));
+            batch.answer(index, || match entry {
+                b"huge" => vec![0; 100 << 20],
+                b"long" => vec![0; 100 << 10],
+                _ => [&index.to_le_bytes(), &entry[..entry.len().min(16)]].concat(),
+            });
+        }
+        Ok(())
+    }
+
+    fn prepares_proposals(&self) -> bool {
+        true
+    }
+
+    fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
+        if entry == b"refuse" { Err("it says so".into()) } else { Ok(None) }
+    }
+}
+
+fn echoing(relay: Option<Arc<Relay>>) -> Options {
+    Options { machines: Some(Arc::new(move |_| Ok(Some(Box::new(Echo(relay.clone())))))), ..Options::default() }
+}
+
+fn start(nodes: u64, change: impl Fn(&mut Config)) -> Cluster {
+    let mut cluster = Cluster::prepare(nodes as usize, change);
+    (1..=nodes).for_each(|node| cluster.start_with(node, echoing(None)));
+    cluster
+}
+
+fn client_of(cluster: impl Into<Connector>) -> AsyncClient {
+    AsyncClient::new(cluster).unwrap().with_timeout(PATIENCE)
+}
+
+/// A cluster whose clients reach node 1 through a relay.
+fn start_relayed(nodes: u64) -> (Cluster, Arc<Relay>, AsyncClient) {
+    let mut cluster = Cluster::prepare(nodes as usize, |config| config.preferred_leader = Some(1));
+    let mut relayed = cluster.configs[0].cluster();
+    let relay = Arc::new(Relay::start(free_addresses(1)[0], relayed.members[0].address));
+    relayed.members[0].address = relay.address();
+    (1..=nodes).for_each(|node| cluster.start_with(node, echoing(Some(Arc::clone(&relay)))));
+    synod_sim::wait_until("node 1 leads", || cluster.leader(1).node() == 1);
+    (cluster, relay, client_of(relayed))
+}
+
+/// The index of an entry that has got its own answer.
+fn index_of(outcome: Result<Executed, CallError>, entry: &[u8]) -> u64 {
+    let Executed { committed, answer } = outcome.unwrap();
+    assert_eq!(answer.unwrap(), [&committed.first_index.to_le_bytes(), &entry[..entry.len().min(16)]].concat());
+    committed.first_index
+}
+
+async fn submit(client: &AsyncClient, group: u64, entry: &[u8]) -> u64 {
+    index_of(client.submit(group, entry).await, entry)
+}
+
+fn kind<T: std::fmt::Debug>(outcome: Result<T, CallError>) -> ErrorKind {
+    outcome.unwrap_err().kind()
+}
+
+/// Adds a subscription's entries to a log until that has `count`.
+async fn follow(
+    tail: &mut (impl Stream<Item = Result<CommittedEntries, CallError>> + Unpin),
+    log: &mut Vec<Vec<u8>>,
+    count: u64,
+) {
+    while (log.len() as u64) < count {
+        let read = tail.next().await.unwrap().unwrap();
+        assert_eq!(read.first_index, log.len() as u64 + 1);
+        log.extend(read.entries.iter().map(<[u8]>::to_vec));
+    }
+}
+
+#[tokio::test]
+async fn concurrent_calls_take_effect_once_and_a_subscription_goes_on_while_leaders_restart() {
+    const TASKS: u64 = 200;
+    const ROUNDS: u64 = 3;
+    let mut cluster = start(3, |_| {});
+    let client = client_of(cluster.configs[0].cluster());
+    let (mut tail, mut log, mut written) = (client.subscribe(1, 0), Vec::new(), Vec::new());
+    for round in 0..ROUNDS {
+        let tasks = Vec::from_iter((0..TASKS).map(|task| {
+            let (client, entry) = (client.clone(), format!("{round} {task}").into_bytes());
+            tokio::spawn(async move { (submit(&client, 1, &entry).await, entry) })
+        }));
+        follow(&mut tail, &mut log, round * TASKS + 1).await;
+        let leader = cluster.leader(1).node();
+        cluster.stop_node(leader);
+        written.extend(join_all(tasks).await.into_iter().map(Result::unwrap));
+        cluster.start_with(leader, echoing(None));
+    }
+    assert_eq!(client.read_index(1, Consistency::Linearizable).await.unwrap(), ROUNDS * TASKS);
+    (1..=3).for_each(|node| cluster.stop_node(node));
+    (1..=3).for_each(|node| cluster.start_with(node, echoing(None)));
+    written.push((submit(&client, 1, b"last").await, b"last".to_vec()));
+    follow(&mut tail, &mut log, ROUNDS * TASKS + 1).await;
+    written.sort();
+    assert_eq!(written, Vec::from_iter((1..).zip(log)));
+}
+
+#[tokio::test]
+async fn an_entry_whose_node_falls_silent_gets_its_first_answer_from_another() {
+    let (_cluster, relay, client) = start_relayed(3);
+    assert_eq!(submit(&client, 1, b"stall").await, 1);
+    assert_eq!(submit(&client, 1, b"next").await, 2);
+    let read = client.read(1, 1, Consistency::Linearizable).await.unwrap();
+    assert_eq!(Vec::from_iter(read.entries.iter()), [&b"stall"[..], b"next"]);
+    relay.stand_still(false);
+}
+
+#[tokio::test]
+async fn a_request_that_arrives_after_its_deadline_has_no_effect() {
+    let (_cluster, relay, client) = start_relayed(1);
+    assert_eq!(submit(&client, 1, b"first").await, 1);
+    relay.stand_still(true);
+    let (hasty, id) = (client.with_timeout(Duration::from_millis(100)), RequestId { client: 7, sequence: 1 });
+    assert_eq!(kind(hasty.submit_once(1, id, b"late").await), ErrorKind::OutcomeUnknown);
+    relay.stand_still(false);
+    assert_eq!(submit(&client, 1, b"second").await, 2);
+}
+
+#[tokio::test]
+async fn a_callers_own_id_takes_effect_once_for_all_clients() {
+    let cluster = start(1, |_| {});
+    let [one, other] = [(); 2].map(|()| client_of(cluster.configs[0].cluster()));
+    let id = |sequence| RequestId { client: u128::MAX, sequence };
+    for client in [&one, &other] {
+        assert_eq!(index_of(client.submit_once(1, id(5), b"pay").await, b"pay"), 1);
+    }
+    assert_eq!(kind(one.submit_once(1, id(5), b"other").await), ErrorKind::IdReused);
+    assert_eq!(index_of(one.submit_once(1, id(u32::MAX), b"pay").await, b"pay"), 2);
+    assert_eq!(kind(other.submit_once(1, id(5), b"pay").await), ErrorKind::OutcomeUnknown);
+}
+
+#[tokio::test]
+async fn a_refusal_a_huge_answer_or_a_dropped_future_harms_no_other_call() {
+    let cluster = start(1, |_| {});
+    let client = client_of(cluster.configs[0].cluster());
+    let mut entries = vec![&b"plain"[..]; 60];
+    (entries[20], entries[21], entries[40]) = (b"refuse", b"refuse", b"huge");
+    let outcomes = join_all(entries.iter().map(|entry| client.submit(1, entry))).await;
+    for (entry, outcome) in entries.into_iter().zip(outcomes) {
+        match entry {
+            b"refuse" => assert_eq!(kind(outcome), ErrorKind::Refused),
+            b"huge" => {
+                let error = outcome.unwrap_err();
+                let read = client.read(1, error.committed().unwrap().first_index, Consistency::Stale).await.unwrap();
+                assert_eq!((error.kind(), read.entries.iter().next()), (ErrorKind::AnswerLost, Some(entry)));
+            }
+            _ => drop(index_of(outcome, entry)),
+        }
+    }
+    // Together they are more than a connection's outbox holds.
+    for outcome in join_all((0..100).map(|_| client.submit(1, b"long"))).await {
+        assert_eq!(outcome.unwrap().answer.unwrap().len(), 100 << 10);
+    }
+    for number in 0..100 {
+        let _ = client.submit(1, &[number]).now_or_never();
+        let _ = client.read(1, 1, Consistency::AtLeast(u64::MAX)).now_or_never();
+    }
+    let last = submit(&client, 1, b"last").await;
+    let mut dropped = cluster.log(1, 1, last).split_off(158);
+    let count = dropped.len();
+    dropped.sort();
+    dropped.dedup();
+    assert_eq!(dropped.len(), count);
+}
+
+#[tokio::test]
+async fn bad_input_gets_an_error_of_its_kind() {
+    let mut cluster = start(1, |config| (config.groups, config.shards) = (2, 2));
+    let client = client_of(cluster.configs[0].cluster()).with_timeout(Duration::MAX);
+    assert_eq!(kind(client.submit(1, &vec![0; (1 << 20) + 1]).await), ErrorKind::TooLarge);
+    assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::TooLarge);
+    let node = cluster.leader(1);
+    node.create_group(9, PATIENCE).await.unwrap();
+    let mut tail = client.subscribe(9, 1);
+    assert_eq!(submit(&client, 9, b"x").await, 1);
+    follow(&mut tail, &mut Vec::new(), 1).await;
+    node.drop_group(9, PATIENCE).await.unwrap();
+    assert_eq!((kind(tail.next().await.unwrap()), tail.next().await.is_none()), (ErrorKind::NotFound, true));
+    for group in [0, 9, 10, u64::MAX, synod::directory_group(0)] {
+        assert_eq!(kind(client.submit(group, b"x").await), ErrorKind::NotFound, "group {group}");
+        assert_eq!(kind(client.read(group, 1, Consistency::Stale).await), ErrorKind::NotFound, "group {group}");
+    }
+    assert!(client.read(2, u64::MAX, Consistency::Quorum).await.unwrap().entries.is_empty());
+
+    let mut pair = Entries::one(b"a").unwrap();
+    pair.push(b"b").unwrap();
+    let executed = client.submit_batch(2, pair).await.unwrap();
+    assert_eq!((executed.committed.count, executed.answers[1].as_deref()), (2, Some(&b"\x02\0\0\0\0\0\0\0b"[..])));
+
+    let foreign = synod::Cluster { cluster: "1".repeat(32), ..cluster.configs[0].cluster() };
+    assert_eq!(kind(client_of(foreign).submit(1, b"x").await), ErrorKind::Denied);
+    cluster.stop_node(1);
+    // Nothing was sent, so the outcome is known.
+    let hasty = client_of(cluster.configs[0].cluster()).with_timeout(Duration::from_millis(100));
+    assert!(matches!(kind(hasty.submit(1, b"x").await), ErrorKind::Unreachable | ErrorKind::Unavailable));
+}
+
+#[tokio::test]
+async fn a_trimmed_log_says_where_it_begins() {
+    let cluster = Cluster::start(1, |_| {});
+    let client = client_of(cluster.configs[0].cluster());
+    for _ in 0..3 {
+        assert_eq!(client.submit(1, b"x").await.unwrap().answer, None);
+    }
+    let first_index = cluster.node(1).trim(1, 3, PATIENCE).await.unwrap();
+    let error = client.subscribe(1, 1).next().await.unwrap().unwrap_err();
+    assert_eq!((error.kind(), error.first_index()), (ErrorKind::Trimmed, Some(first_index)));
+}
+
+#[tokio::test]
+async fn a_client_that_knows_only_a_witness_follows_a_group_from_node_to_node() {
+    let cluster = start(3, |config| config.witnesses = vec![3]);
+    let mut only_witness = cluster.configs[0].cluster();
+    only_witness.members.drain(..2);
+    let (client, mut admin) = (client_of(only_witness), Client::new(cluster.configs[0].cluster()));
+    assert_eq!(submit(&client, 1, b"everywhere").await, 1);
+    admin.create_group_on(9, 0, &Replicas::Nodes(vec![1])).unwrap();
+    let (mut tail, mut log) = (client.subscribe(9, 1), Vec::new());
+    assert_eq!(submit(&client, 9, b"here").await, 1);
+    follow(&mut tail, &mut log, 1).await;
+    admin
+        .place(&synod::placement::Order::Place { group: 9, replicas: Replicas::Nodes(vec![2]), force: false })
+        .unwrap();
+    synod_sim::wait_until("the group has left node 1", || cluster.node(1).info(9).is_none());
+    assert_eq!(submit(&client, 9, b"there").await, 2);
+    follow(&mut tail, &mut log, 2).await;
+    assert_eq!(log, [&b"here"[..], b"there"]);
+}
+
+#[tokio::test]
+async fn tls_carries_long_messages_and_roles_apply() {
+    let certify = |config: &Config, principal| {
+        let dir = config.dir.with_file_name("certs");
+        DevAuthority::open(&dir).unwrap().issue(config.cluster().id().unwrap(), principal).unwrap();
+        Some(TlsConfig::dev(&dir, principal))
+    };
+    let cluster = start(1, |config| config.tls = certify(config, Principal::Node(1)));
+    let config = &cluster.configs[0];
+    let [reader, writer] = [Access::Read, Access::Write].map(|role| {
+        client_of(
+            Connector::new(ClusterConfig::new(config.cluster(), certify(config, Principal::Client(role)))).unwrap(),
+        )
+    });
+    let (long, large) = (vec![7; 1 << 20], Vec::from_iter((0..1_200_000).map(|at: u32| (at >> 10) as u8)));
+    join_all((0..3).map(|_| submit(&writer, 1, &long))).await;
+    cluster.leader(1).propose(1, &large).await.unwrap();
+    let mut log = Vec::new();
+    follow(&mut reader.subscribe(1, 1), &mut log, 4).await;
+    assert!(log == [&long[..], &long, &long, &large]);
+    // Together they are more than a connection's outbox holds.
+    for read in join_all((0..12).map(|_| reader.read(1, 1, Consistency::Stale))).await {
+        assert_eq!(read.unwrap().entries.len(), 1);
+    }
+    assert_eq!(kind(reader.submit(1, b"x").await), ErrorKind::Denied);
+    assert_eq!(kind(client_of(config.cluster()).submit(1, b"x").await), ErrorKind::Denied);
+}
