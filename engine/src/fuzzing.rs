@@ -95,6 +95,7 @@ pub fn submission_specimens() -> Vec<Vec<u8>> {
         SubmitResponse::Terms(Terms { clock_ns: 1, repeat_ns: 2 }),
         SubmitResponse::AnswersLost(Some(committed)),
         SubmitResponse::NeedsUpgrade(2),
+        SubmitResponse::Part { is_last: false, bytes: b"a part".to_vec() },
     ];
     requests.iter().map(SubmitRequest::encode).chain(responses.iter().map(SubmitResponse::encode)).collect()
 }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The stream is a sequence of whole frames: a bulk frame that has begun is finished before anything overtakes it.
 //! - Control goes before bulk at every other frame boundary; each lane keeps its own order.
-//! - Each lane holds at most `bytes_max` bytes; what does not fit is refused as a whole.
+//! - Each lane holds a bounded number of bytes; what does not fit is refused as a whole.
 //! - [`Outbox::advance`] removes exactly what [`Outbox::next_slices`] returned, as long as nothing was pushed in
 //!   between; after [`Outbox::copy_pinned`] even if something was.
 
@@ -73,7 +73,8 @@ pub struct Outbox<S> {
     bulk_begun: bool,
     /// A copy of what goes next is being written elsewhere.
     pinned: bool,
-    bytes_max: usize,
+    control_bytes_max: usize,
+    bulk_bytes_max: usize,
 }
 
 /// One or more whole frames, sent up to `sent`.
@@ -97,6 +98,12 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// An empty outbox. Each lane takes at most `bytes_max` bytes.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
+        Self::with_limits(bytes_max, bytes_max)
+    }
+
+    /// An empty outbox, with a limit for each lane.
+    #[must_use]
+    pub fn with_limits(control_bytes_max: usize, bulk_bytes_max: usize) -> Self {
         Self {
             control: VecDeque::new(),
             control_bytes: 0,
@@ -106,7 +113,8 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
             bulk_bytes: 0,
             bulk_begun: false,
             pinned: false,
-            bytes_max,
+            control_bytes_max,
+            bulk_bytes_max,
         }
     }
 
@@ -119,7 +127,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// When these cannot be whole frames.
     pub fn push_control(&mut self, frames: Vec<u8>, now_us: u64) -> Result<(), Full> {
         assert_whole_frames(frames.len());
-        self.check_room(self.control_bytes, frames.len())?;
+        check_room(self.control_bytes, frames.len(), self.control_bytes_max)?;
         self.control_bytes += frames.len();
         match self.control.back_mut() {
             // A piece that is partly sent is left alone, so that its age is that of the bytes still waiting.
@@ -143,7 +151,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         self.bulk.extend(parts.into_iter().filter(|part| !part.as_slice().is_empty()));
         let bytes = self.bulk.range(chunks_before..).map(|part| part.as_slice().len()).sum();
         assert_whole_frames(bytes);
-        if let Err(full) = self.check_room(self.bulk_bytes, bytes) {
+        if let Err(full) = check_room(self.bulk_bytes, bytes, self.bulk_bytes_max) {
             self.bulk.truncate(chunks_before);
             return Err(full);
         }
@@ -156,7 +164,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// Whether the bulk lane takes a frame of `frame_bytes` bytes now.
     #[must_use]
     pub fn has_room(&self, frame_bytes: usize) -> bool {
-        self.check_room(self.bulk_bytes, frame_bytes).is_ok()
+        check_room(self.bulk_bytes, frame_bytes, self.bulk_bytes_max).is_ok()
     }
 
     /// Bytes in both lanes that are not sent yet.
@@ -254,15 +262,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
 
     /// Drops everything queued. The connection is over: half a frame may be on the wire.
     pub fn clear(&mut self) {
-        *self = Self::new(self.bytes_max);
-    }
-
-    fn check_room(&self, queued_bytes: usize, frame_bytes: usize) -> Result<(), Full> {
-        if frame_bytes <= self.bytes_max - queued_bytes {
-            Ok(())
-        } else {
-            Err(Full { queued_bytes, frame_bytes, bytes_max: self.bytes_max })
-        }
+        *self = Self::with_limits(self.control_bytes_max, self.bulk_bytes_max);
     }
 
     /// Everything queued, in the order of the wire.
@@ -348,6 +348,10 @@ fn copy_up_to<'a>(bytes_max: usize, slices: impl Iterator<Item = &'a [u8]>, out:
             return;
         }
     }
+}
+
+fn check_room(queued_bytes: usize, frame_bytes: usize, bytes_max: usize) -> Result<(), Full> {
+    if frame_bytes <= bytes_max - queued_bytes { Ok(()) } else { Err(Full { queued_bytes, frame_bytes, bytes_max }) }
 }
 
 #[cfg(test)]

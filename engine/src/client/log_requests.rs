@@ -31,7 +31,7 @@ const PLACE: u8 = 107;
 const LAYOUT: u8 = 108;
 const DROP_GROUP: u8 = 109;
 const HOLD: u8 = 110;
-// 111 and 112 are in `submissions`, as are the kinds 8 to 13.
+// 111 and 112 are in `submissions`, as are the kinds 8 to 14.
 const ADMIN: u8 = 120;
 
 pub(super) const MAGIC: [u8; 8] = *b"SYNODLOG";

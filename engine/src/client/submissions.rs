@@ -16,11 +16,14 @@ const ANSWERS_LOST: u64 = 10;
 const NEEDS_UPGRADE: u64 = 11;
 const ID_REUSED: u64 = 12;
 const ID_OUTDATED: u64 = 13;
+const PART: u64 = 14;
 
-/// The answers in one response. The rest of a frame holds their lengths.
-pub(crate) const ANSWERS_BYTES_MAX: usize = 3 << 19;
-const _: () =
-    assert!(ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64 <= synod_transport::frame::FRAME_BODY_BYTES_MAX as usize);
+/// The answers to one batch.
+pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
+/// A response: answers, their lengths, and its head.
+pub(crate) const RESPONSE_BYTES_MAX: usize = ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64;
+/// A longer response is sent in parts of this size.
+const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
@@ -58,6 +61,11 @@ pub(crate) enum SubmitResponse {
     NeedsUpgrade(NodeId),
     IdReused,
     IdOutdated,
+    /// Some bytes of a long response. The parts of two responses do not mix.
+    Part {
+        is_last: bool,
+        bytes: Vec<u8>,
+    },
 }
 
 impl SubmitRequest {
@@ -107,16 +115,32 @@ impl Answer {
 }
 
 impl SubmitResponse {
-    /// Omits answers over 1 MiB, and then the largest ones until the others fit into `bytes_max`.
+    pub(crate) fn answers_bytes(&self) -> usize {
+        let Self::Executed(_, answers) = self else { return 0 };
+        answers.iter().map(|answer| answer.bytes().len()).sum()
+    }
+
+    /// The bodies of its frames.
+    pub(crate) fn encode_in_parts(&self) -> Vec<Vec<u8>> {
+        let body = self.encode();
+        let count = body.len().div_ceil(RESPONSE_PART_BYTES);
+        if count == 1 {
+            return vec![body];
+        }
+        let parts = (1..).zip(body.chunks(RESPONSE_PART_BYTES));
+        parts.map(|(number, bytes)| Self::Part { is_last: number == count, bytes: bytes.to_vec() }.encode()).collect()
+    }
+
+    /// Omits the largest answers until the others fit into `bytes_max`.
     pub(crate) fn limit_answers(&mut self, bytes_max: usize) {
+        let mut total = self.answers_bytes();
         let Self::Executed(_, answers) = self else { return };
-        let mut total: usize = answers.iter().map(|answer| answer.bytes().len()).sum();
-        if total <= bytes_max.min(ENTRY_BYTES_MAX) {
+        if total <= bytes_max {
             return;
         }
         let mut by_size = Vec::from_iter(answers.iter_mut());
         by_size.sort_by_key(|answer| answer.bytes().len());
-        while let Some(largest) = by_size.pop().filter(|of| total > bytes_max || of.bytes().len() > ENTRY_BYTES_MAX) {
+        while let Some(largest) = by_size.pop().filter(|_| total > bytes_max) {
             total -= largest.bytes().len();
             *largest = Answer::Omitted;
         }
@@ -143,6 +167,10 @@ impl SubmitResponse {
             Self::NeedsUpgrade(node) => put(&mut out, &[NEEDS_UPGRADE, *node]),
             Self::IdReused => put(&mut out, &[ID_REUSED]),
             Self::IdOutdated => put(&mut out, &[ID_OUTDATED]),
+            Self::Part { is_last, bytes } => {
+                put(&mut out, &[PART, u64::from(*is_last)]);
+                out.extend_from_slice(bytes);
+            }
         }
         out
     }
@@ -160,6 +188,9 @@ impl SubmitResponse {
             NEEDS_UPGRADE => Self::NeedsUpgrade(take(rest)?),
             ID_REUSED => Self::IdReused,
             ID_OUTDATED => Self::IdOutdated,
+            PART => {
+                Self::Part { is_last: take(rest).filter(|flag| *flag <= 1)? == 1, bytes: std::mem::take(rest).to_vec() }
+            }
             _ => return None,
         };
         rest.is_empty().then_some(response)
@@ -222,6 +253,7 @@ mod tests {
             (SubmitResponse::NeedsUpgrade(2), bytes(&[11, 2], b"")),
             (SubmitResponse::IdReused, bytes(&[12], b"")),
             (SubmitResponse::IdOutdated, bytes(&[13], b"")),
+            (SubmitResponse::Part { is_last: true, bytes: b"hi".to_vec() }, bytes(&[14, 1], b"hi")),
         ] {
             let golden = [b"SYNODLOG", &golden[..]].concat();
             assert_eq!(response.encode(), golden);
@@ -241,6 +273,5 @@ mod tests {
         assert_eq!(kept([3, 5, 2], 10), [true, true, true]);
         assert_eq!(kept([3, 5, 2], 9), [true, false, true]);
         assert_eq!(kept([3, 0, 2], 0), [false, true, false]);
-        assert_eq!(kept([1, ENTRY_BYTES_MAX + 1, 1], ANSWERS_BYTES_MAX), [true, false, true]);
     }
 }

@@ -32,9 +32,6 @@ use translation::needs_callback;
 /// The largest body of a client's frame: a full batch and the rest of the request.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 
-/// Answers leave the rest of an outbox to responses without any.
-const ANSWERS_OUTBOX_BYTES_MAX: usize = CLIENT_OUTBOX_BYTES_MAX / 8 * 7;
-
 /// A large entry is forgotten if no part of it has arrived for this long.
 const UPLOAD_NS: u64 = 10_000_000_000;
 
@@ -67,7 +64,10 @@ impl Clients {
         if self.connections.len() >= CLIENTS_MAX {
             return false;
         }
-        self.connections.insert(connection, (Outgoing::new(CLIENT_OUTBOX_BYTES_MAX), Arc::default(), access));
+        self.connections.insert(
+            connection,
+            (Outgoing::with_limits(CLIENT_OUTBOX_BYTES_MAX, submissions::LANE_BYTES_MAX), Arc::default(), access),
+        );
         true
     }
 
@@ -216,11 +216,10 @@ impl Shard {
         match response {
             Response::V1(reply) => self.reply(connection, request, &reply),
             Response::Log(reply) => self.send_reply(connection, request, &reply.encode()),
-            Response::Submit(mut response) => {
-                // An outbox that overflows would cost the client the outcomes of all its submissions.
-                let queued_bytes = self.clients.outbox(connection).map_or(0, |outbox| outbox.queued_bytes());
-                response.limit_answers(ANSWERS_OUTBOX_BYTES_MAX.saturating_sub(queued_bytes));
-                self.send_reply(connection, request, &response.encode());
+            Response::Submit(response) => {
+                if let Some(short) = self.clients.queue_answers(connection, request, response, self.now_ns / 1000) {
+                    self.send_reply(connection, request, &short.encode());
+                }
             }
         }
     }

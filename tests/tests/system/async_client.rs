@@ -13,7 +13,7 @@ use synod::{
     RequestId, StateMachine, TlsConfig,
 };
 use synod_sim::relay::Relay;
-use synod_sim::{Cluster, PATIENCE, free_addresses};
+use synod_sim::{Cluster, PATIENCE, SEGMENT_MIB, free_addresses};
 
 /// Answers each entry with its index and the entry itself. Some entries get long answers, are refused, or stall a relay.
 struct Echo(Option<Arc<Relay>>);
@@ -176,7 +176,7 @@ async fn a_refusal_a_huge_answer_or_a_dropped_future_harms_no_other_call() {
             _ => drop(index_of(outcome, entry)),
         }
     }
-    // Together they are more than a connection's outbox holds.
+    // The client expects short answers by now, and these fill several frames.
     for outcome in join_all((0..100).map(|_| client.submit(1, b"long"))).await {
         assert_eq!(outcome.unwrap().answer.unwrap().len(), 100 << 10);
     }
@@ -228,10 +228,11 @@ async fn bad_input_gets_an_error_of_its_kind() {
 async fn a_trimmed_log_says_where_it_begins() {
     let cluster = Cluster::start(1, |_| {});
     let client = client_of(cluster.configs[0].cluster());
-    for _ in 0..3 {
-        assert_eq!(client.submit(1, b"x").await.unwrap().answer, None);
+    // The log is freed a segment at a time.
+    for _ in 0..=SEGMENT_MIB {
+        assert_eq!(client.submit(1, &vec![0; 1 << 20]).await.unwrap().answer, None);
     }
-    let first_index = cluster.node(1).trim(1, 3, PATIENCE).await.unwrap();
+    let first_index = cluster.node(1).trim(1, SEGMENT_MIB + 1, PATIENCE).await.unwrap();
     let error = client.subscribe(1, 1).next().await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.first_index()), (ErrorKind::Trimmed, Some(first_index)));
 }

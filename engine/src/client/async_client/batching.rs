@@ -16,7 +16,7 @@ use super::routing::Router;
 use super::submitting::{Answered, Submission, UNKNOWN_ANSWER_BYTES};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
-use crate::api::limits::{BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
+use crate::api::limits::BATCH_BYTES_MAX;
 use crate::api::outcome::{Committed, GroupId};
 use crate::api::submit::RequestId;
 use crate::client::ErrorKind;
@@ -32,7 +32,9 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 /// What a call takes besides its entries, about.
 const OVERHEAD_BYTES: usize = 256;
 /// Answers are never expected to be smaller.
-const ANSWER_BYTES_MIN: usize = 512;
+const ANSWER_BYTES_MIN: usize = 2 << 10;
+/// The answers that a batch is expected to get. A node has room for many times as much.
+const EXPECTED_ANSWERS_BYTES_MAX: usize = 1 << 20;
 /// Idle groups are forgotten when there are so many groups.
 const GROUPS_MAX: usize = 1 << 16;
 
@@ -50,7 +52,7 @@ struct Queue {
     /// The calls that are in no batch, by number.
     calls: BTreeMap<u64, Call>,
     is_sending: [bool; SENDERS_MAX],
-    /// About the largest recent answer. A batch takes only as many entries as a response has room for such answers.
+    /// About the largest recent answer. It limits the entries of a batch.
     answer_bytes: usize,
 }
 
@@ -194,7 +196,7 @@ impl Batcher {
 
 impl Queue {
     fn new() -> Self {
-        Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: 4 * UNKNOWN_ANSWER_BYTES }
+        Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: UNKNOWN_ANSWER_BYTES }
     }
 
     /// The next calls for a sender. If there are none, the sender ends.
@@ -202,7 +204,8 @@ impl Queue {
         let (mut calls, mut count, mut bytes) = (Vec::new(), 0, 0);
         while let Some(next) = self.calls.first_entry() {
             (count, bytes) = (count + next.get().entries.len(), bytes + next.get().entries.body_bytes());
-            if !calls.is_empty() && (bytes > MERGED_BYTES_MAX || count * self.answer_bytes > ENTRY_BYTES_MAX) {
+            if !calls.is_empty() && (bytes > MERGED_BYTES_MAX || count * self.answer_bytes > EXPECTED_ANSWERS_BYTES_MAX)
+            {
                 break;
             }
             calls.push(next.remove());
@@ -212,7 +215,10 @@ impl Queue {
     }
 
     fn observe(&mut self, answers: &[Answer]) {
-        let size = |answer: &Answer| if *answer == Answer::Omitted { ENTRY_BYTES_MAX } else { answer.bytes().len() };
+        let size = |answer: &Answer| match answer {
+            Answer::Omitted => EXPECTED_ANSWERS_BYTES_MAX,
+            answer => answer.bytes().len().min(EXPECTED_ANSWERS_BYTES_MAX),
+        };
         self.answer_bytes = answers.iter().map(size).fold(ANSWER_BYTES_MIN.max(self.answer_bytes / 4 * 3), usize::max);
     }
 }

@@ -1,8 +1,8 @@
 //! One connection to a node, with many requests in flight. A task owns the socket, matches responses to requests, and pings the
 //! node to find out when it is frozen or cut off.
 //!
-//! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes has left; the responses that the node owes fit into
-//! its outbox, since it closes a connection whose outbox overflows.
+//! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes has left; the responses that the node owes are expected
+//! to fit into its outbox, since it would close the connection or omit answers.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ use crate::client::connector::refusal_in;
 use crate::client::error::{lost, older_release};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
-use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms};
 use crate::client::{ANSWER_TIME, CONNECT_TIME, Connector, ErrorKind};
 use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
@@ -219,6 +219,8 @@ struct Task<'a> {
     socket: AsyncSocket,
     callers: &'a mut Callers,
     decoder: Decoder,
+    /// The first parts of a long response.
+    parts: Vec<u8>,
     /// Frames, of which the first `sent` bytes have left.
     output: Vec<u8>,
     sent: usize,
@@ -248,6 +250,7 @@ impl<'a> Task<'a> {
             socket,
             callers,
             decoder: Decoder::new(),
+            parts: Vec::new(),
             output: Vec::new(),
             sent: 0,
             last_tag: PING,
@@ -301,15 +304,35 @@ impl<'a> Task<'a> {
             self.silent_ticks = 0;
             while let Some(frame) = self.decoder.next().map_err(|error| lost(self.member, error))? {
                 let (tag, response) = (frame.header.tag, Response::decode(frame.body));
-                let Some(response) = response.filter(|_| frame.header.kind == CLIENT_REPLY) else {
-                    return Err(self.failed("sent a frame that is no response"));
-                };
-                if tag == PING {
-                    self.on_pong(&response)?;
-                } else if let Some(waiter) = self.callers.in_flight.remove(&tag) {
-                    let _ = waiter.respond.send(Ok(response));
-                }
+                let response = response.filter(|_| frame.header.kind == CLIENT_REPLY);
+                self.on_response(tag, response)?;
             }
+        }
+        Ok(())
+    }
+
+    fn on_response(&mut self, tag: u64, response: Option<Response>) -> Result<(), CallError> {
+        let response = match response {
+            Some(Response::Submit(SubmitResponse::Part { bytes, .. }))
+                if self.parts.len() + bytes.len() > RESPONSE_BYTES_MAX =>
+            {
+                None
+            }
+            Some(Response::Submit(SubmitResponse::Part { is_last, bytes })) => {
+                self.parts.extend_from_slice(&bytes);
+                if !is_last {
+                    return Ok(());
+                }
+                Response::decode(&std::mem::take(&mut self.parts))
+            }
+            response => response,
+        };
+        let response = response.ok_or_else(|| self.failed("sent a frame that is no response"))?;
+        if tag == PING {
+            return self.on_pong(&response);
+        }
+        if let Some(waiter) = self.callers.in_flight.remove(&tag) {
+            let _ = waiter.respond.send(Ok(response));
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::client::ErrorKind;
 use crate::client::message::Response;
 use crate::client::protocol::{RejectionV1, ReplyV1};
 use crate::client::retry::{Deadline, Failure, PAUSE};
-use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, SubmitRequest, SubmitResponse, Terms};
+use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 
 /// The room that is kept for an answer of whose size nothing is known.
@@ -69,7 +69,7 @@ impl Submission {
     }
 
     async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
-        let answers_bytes = (self.entries.len() * self.answer_bytes).min(ANSWERS_BYTES_MAX);
+        let answers_bytes = self.entries.len() * self.answer_bytes;
         let room = connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
         // In this order, a pause of the process in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;

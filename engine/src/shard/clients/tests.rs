@@ -5,6 +5,7 @@ use synod_transport::Decoder;
 use super::*;
 use crate::api::groups::directory_group;
 use crate::api::limits::LOG_READS_MAX;
+use crate::api::outcome::{Committed, ExecutedBatch};
 use crate::api::reads::{Consistency, ReadError};
 use crate::shard::points::PointReply;
 use crate::shard::request::ReplyTo;
@@ -49,6 +50,18 @@ fn a_reply_that_no_frame_holds_is_a_failure() {
     shard.reply(CLIENT, 7, &ReplyV1::Part { index: 1, part: 0, parts: 2, next_index: 2, bytes });
     let [(7, ReplyV1::Failed { text })] = &replies(&mut shard)[..] else { panic!("another answer") };
     assert!(text.contains("longer than"), "{text}");
+}
+
+#[test]
+fn a_client_that_takes_no_answers_holds_bounded_memory_and_keeps_its_connection() {
+    let mut shard = with_client(1);
+    let committed = Committed { slot: 1, first_index: 1, count: 1 };
+    for request in 0..7 {
+        let executed = ExecutedBatch { committed, answers: vec![Some(vec![0; 15 << 20])] };
+        shard.respond(CLIENT, request, submissions::response(Ok(executed)));
+    }
+    assert_eq!(shard.clients.outbox(CLIENT).unwrap().queued_bytes() >> 20, 4 * 15);
+    assert!(!shard.notices.iter().any(|notice| matches!(notice, Notice::Close(_))));
 }
 
 #[test]
