@@ -40,7 +40,7 @@ fn entries_in_flight_at_a_leader_that_is_killed_take_effect_once() {
         let mut written = Vec::new();
         while !is_over.load(Ordering::Relaxed) {
             let entry = format!("{}\n", count.fetch_add(1, Ordering::Relaxed));
-            let executed = block_on(client.submit(1, entry.trim_end().as_bytes())).unwrap();
+            let executed = block_on(client.submit(1, entry.as_bytes())).unwrap();
             written.push((executed.committed.first_index, entry));
         }
         written

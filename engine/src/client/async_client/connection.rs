@@ -109,19 +109,15 @@ impl Connection {
         let ((requests, queue), (publish, state)) = (mpsc::unbounded_channel(), watch::channel(State::Connecting));
         let mut callers = Callers { queue, in_flight: HashMap::new(), state: publish, report: Box::new(report) };
         tokio::spawn(async move {
-            let end = match dial(connector, member, group).await {
+            let end = match dial(connector, member, group, purpose).await {
                 Ok(socket) => {
                     let mut task = Task::new(member, socket, group, purpose, &mut callers);
                     poll_fn(|context| task.poll(context)).await
                 }
                 Err(error) => Err(error),
             };
-            if end.is_err() {
-                (callers.report)(false);
-            }
-            callers
-                .fail(end.err().unwrap_or_else(|| lost(member, "the connection was idle, and is closed").into()))
-                .await;
+            let error = end.inspect_err(|_| (callers.report)(false)).err();
+            callers.fail(error.unwrap_or_else(|| lost(member, "the idle connection is closed").into())).await;
         });
         Self { member, requests, window: Arc::new(Semaphore::new(WINDOW_BYTES)), state }
     }
@@ -180,11 +176,19 @@ impl Connection {
 }
 
 /// Name lookups and handshakes block, so they get a thread.
-async fn dial(connector: Arc<Connector>, member: Member, group: GroupId) -> Result<AsyncSocket, CallError> {
+async fn dial(
+    connector: Arc<Connector>,
+    member: Member,
+    group: GroupId,
+    purpose: Purpose,
+) -> Result<AsyncSocket, CallError> {
     let dialled = tokio::task::spawn_blocking(move || connector.knock(member, group, CONNECT_TIME)).await;
     match dialled.map_err(|error| lost(member, error))?? {
         Ok(socket) => Ok(AsyncSocket::new(socket).map_err(|error| lost(member, error))?),
-        Err(error) if refusal_in(&error).is_some() => Err(CallError::new(ErrorKind::Denied, lost(member, error))),
+        // A denial ends a submission. But other nodes may accept the client, which a lookup finds out.
+        Err(error) if purpose == Purpose::Reads && refusal_in(&error).is_some() => {
+            Err(CallError::new(ErrorKind::Denied, lost(member, error)))
+        }
         Err(error) => Err(lost(member, error).into()),
     }
 }

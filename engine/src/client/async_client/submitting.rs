@@ -96,8 +96,10 @@ impl Submission {
                 return Ok(Answered { committed, answers });
             }
             Response::Submit(SubmitResponse::AnswersLost(committed)) => {
-                lock(&self.progress).committed = Some(committed);
-                failure(CallError::answer_lost(committed))
+                let earlier = lock(&self.progress).committed.replace(committed);
+                // A node that is stopping has no answers, so a second one is asked.
+                let error = CallError::answer_lost(committed);
+                if earlier.is_some() { failure(error) } else { Failure::transient(error) }
             }
             Response::Submit(SubmitResponse::NeedsUpgrade(node)) => {
                 failure(CallError::new(ErrorKind::NeedsUpgrade, SubmitError::NeedsUpgrade(node)))
