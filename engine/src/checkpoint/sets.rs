@@ -40,6 +40,9 @@ struct Set {
     bytes: Option<u64>,
 }
 
+/// The directory, a set's layout, and how much of the set is stored if that is known.
+type OpenSet<'a> = (&'a mut dyn Files, &'a Layout, &'a mut Option<u64>);
+
 pub(super) struct Sets {
     files: Box<dyn Files>,
     sets: BTreeMap<String, Set>,
@@ -86,7 +89,7 @@ impl Sets {
     }
 
     /// The layout of a set. `None` for another file, and for a set whose head is damaged: its reader finds that out.
-    fn layout(&mut self, name: &str) -> io::Result<Option<(&mut dyn Files, &Layout, &mut Option<u64>)>> {
+    fn layout(&mut self, name: &str) -> io::Result<Option<OpenSet<'_>>> {
         let Some(set) = self.sets.get_mut(name) else { return Ok(None) };
         if set.layout.is_none() {
             set.layout = match Head::decode(&mut Reading::new(&mut *self.files, (name.into(), 0..u64::MAX))) {

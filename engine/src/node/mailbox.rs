@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 use std::net::TcpStream;
+use std::num::NonZeroU32;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex};
@@ -80,6 +81,16 @@ impl Mail {
             _ => COUNTS,
         }
     }
+}
+
+/// When proposals end a shard's sleep.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ProposalsWake {
+    AtOnce,
+    /// When so many have come.
+    After(NonZeroU32),
+    /// They would only wait for a round.
+    Never,
 }
 
 /// What both ends of a mailbox share.
@@ -282,13 +293,16 @@ impl Mailbox {
         self.shared.refuse_all();
     }
 
-    /// Whether there is no mail; if so, [`Mailbox::signal`] will be raised when some comes, though not for proposals while the
-    /// shard `delays` them: until so many have come or, with 0, for as long as it sleeps. Only one task of the shard may call this.
-    pub(crate) fn may_sleep(&self, delays: Option<u32>) -> bool {
-        self.shared.awaited.store(delays.unwrap_or(0), Ordering::Relaxed);
-        self.shared
-            .sleep
-            .store(delays.map_or(ASLEEP, |awaited| if awaited > 0 { COUNTS } else { DELAYS }), Ordering::SeqCst);
+    /// Whether there is no mail; if so, [`Mailbox::signal`] will be raised when some comes. Only one task of the shard may call
+    /// this.
+    pub(crate) fn may_sleep(&self, proposals: ProposalsWake) -> bool {
+        let (sleep, awaited) = match proposals {
+            ProposalsWake::AtOnce => (ASLEEP, 0),
+            ProposalsWake::After(count) => (COUNTS, count.get()),
+            ProposalsWake::Never => (DELAYS, 0),
+        };
+        self.shared.awaited.store(awaited, Ordering::Relaxed);
+        self.shared.sleep.store(sleep, Ordering::SeqCst);
         // Mail may have come before senders could see that no one is looking.
         fence(Ordering::SeqCst);
         let empty = self.shared.mail.is_empty();
@@ -446,23 +460,23 @@ mod tests {
             rustix::event::poll(&mut fds, Some(&rustix::event::Timespec::default())).unwrap() == 1
         };
         post.send(Mail::Wake).ok().unwrap();
-        assert!(!raised() && !mailbox.may_sleep(None), "it looks for mail by itself");
+        assert!(!raised() && !mailbox.may_sleep(ProposalsWake::AtOnce), "it looks for mail by itself");
         post.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "it was told that there is some");
         while mailbox.take().is_some() {}
-        assert!(mailbox.may_sleep(Some(0)));
+        assert!(mailbox.may_sleep(ProposalsWake::Never));
         post.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "proposals would only wait");
         post.send(Mail::Stop).ok().unwrap();
         assert!(raised());
         while mailbox.take().is_some() {}
         rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
-        assert!(mailbox.may_sleep(None));
+        assert!(mailbox.may_sleep(ProposalsWake::AtOnce));
         post.send(Mail::Wake).ok().unwrap();
         assert!(raised());
         while mailbox.take().is_some() {}
         rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
-        assert!(mailbox.may_sleep(Some(3)));
+        assert!(mailbox.may_sleep(ProposalsWake::After(3.try_into().unwrap())));
         let handle = handle(post);
         assert_eq!([(); 3].map(|()| (handle.propose(1, b"entry"), raised()).1), [false, false, true]);
     }

@@ -35,7 +35,7 @@ use crate::node::checkpoint_thread::Helper;
 use crate::node::dialers::News;
 use crate::node::handover::Handover;
 use crate::node::introductions::{Introducer, Introducing};
-use crate::node::mailbox::{Mail, Mailbox, Post};
+use crate::node::mailbox::{Mail, Mailbox, Post, ProposalsWake};
 use crate::node::pairs::Pair;
 use crate::node::shard_stream;
 use crate::node::yielding::yield_now;
@@ -175,7 +175,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
             turn: Signal::default(),
             spawner: Spawner::default(),
             ticks: RefCell::new(Ticks::new()),
-            delays: Cell::new(None),
+            proposals_wake: Cell::new(ProposalsWake::AtOnce),
             may_have_guests: Cell::new(false),
             streams: Cell::new(0),
             end: RefCell::new(None),
@@ -212,7 +212,7 @@ pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), Stri
             let until_ns = driver.tick().min(guests.due_ns());
             let time = Duration::from_nanos(until_ns.saturating_sub(now_ns()));
             if driver.end.borrow().is_none()
-                && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.delays.get())
+                && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.proposals_wake.get())
             {
                 driver.finish(Err(format!("the shard's io_uring: {error}")));
             }
@@ -320,8 +320,8 @@ struct Driver {
     turn: Signal,
     spawner: Spawner,
     ticks: RefCell<Ticks>,
-    /// New proposals would only wait: they need not wake the shard, unless so many come.
-    delays: Cell<Option<u32>>,
+    /// New proposals that would only wait need not wake the shard.
+    proposals_wake: Cell<ProposalsWake>,
     /// An embedder's code has run on this thread, and may have left tasks with its executor.
     may_have_guests: Cell<bool>,
     /// How many connections an embedder serves on this thread.
@@ -572,8 +572,16 @@ impl Driver {
             )
         };
         // A delay that ends because its time is over ends without an event.
-        let before = self.delays.replace(delay.map(|_| awaited));
-        if is_any && before.is_some_and(|before| delay.is_none() || before > 0 && awaited == 0) {
+        let wake = match delay {
+            None => ProposalsWake::AtOnce,
+            Some(_) => awaited.try_into().map_or(ProposalsWake::Never, ProposalsWake::After),
+        };
+        let has_ended = matches!(
+            (self.proposals_wake.replace(wake), wake),
+            (ProposalsWake::After(_), ProposalsWake::AtOnce | ProposalsWake::Never)
+                | (ProposalsWake::Never, ProposalsWake::AtOnce)
+        );
+        if is_any && has_ended {
             self.turn.set();
         }
         if delay.is_none() && due_ns <= now_ns {

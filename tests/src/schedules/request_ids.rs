@@ -57,15 +57,15 @@ fn request_ids_outlive_restarts_and_answers_are_made_again_or_reported_lost() {
 }
 
 fn request_ids_outlive_the_log_and_come_with_a_checkpoint() {
-    let setup = Setup { machines: Some(Kind::InMemory), segment_bytes: 64 << 10, ..Setup::default() };
+    let setup = Setup { machines: Some(Kind::InMemory), segment_bytes: 256 << 10, ..Setup::default() };
     let configure = |config: &mut synod::Config| (config.retain_mib, config.checkpoint_entries) = (0, 10);
     let mut world = Shards::new(setup).configured(configure).led();
     check_request(&mut world, 1, (6, 1), 1);
     world.kill(2);
     check_request(&mut world, 1, (7, 1), 2);
     for _ in 0..60 {
-        world.propose_in(1, 0, &[7; 10_000]);
-        world.run(200);
+        world.propose_in(1, 0, &[7; 30_000]);
+        world.run(10);
     }
     assert!((0..2).all(|at| world.info(at).first_index > 2), "the logs were trimmed");
     world.start(2);

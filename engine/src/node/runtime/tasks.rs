@@ -17,7 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use synod_transport::net::reactor::{Event, Reactor};
 
 use crate::clock::now_ns;
-use crate::node::mailbox::{Mailbox, Post};
+use crate::node::mailbox::{Mailbox, Post, ProposalsWake};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -82,8 +82,7 @@ impl Tasks {
         }
     }
 
-    /// Finds out which tasks are ready. If none is, and there is no mail, sleeps until that changes, for at most `time`; with
-    /// `delays`, proposals count only as [`Mailbox::may_sleep`] says.
+    /// Finds out which tasks are ready. If none is, and there is no mail, sleeps until that changes, for at most `time`.
     ///
     /// # Errors
     /// When the ring fails.
@@ -92,7 +91,7 @@ impl Tasks {
         mailbox: &Mailbox,
         mail: &Event<'_>,
         mut time: Duration,
-        delays: Option<u32>,
+        proposals: ProposalsWake,
     ) -> io::Result<()> {
         let is_idle = || !self.woken.is_woken.load(Ordering::SeqCst);
         if !self.spin.is_zero() {
@@ -105,7 +104,7 @@ impl Tasks {
         }
         // From `Mailbox::may_sleep` on, posts and wakes raise its signal. It may have been raised for an earlier sleep too.
         let may_sleep = is_idle()
-            && mailbox.may_sleep(delays)
+            && mailbox.may_sleep(proposals)
             && mail.poll(&Context::from_waker(&self.waker)).is_pending()
             && is_idle();
         let entered = self.reactor.enter(if may_sleep { time } else { Duration::ZERO });
