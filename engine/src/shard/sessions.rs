@@ -42,7 +42,28 @@ struct Noted {
 pub(crate) struct Expiry {
     sessions_max: u64,
     sessions: Periods,
+    /// By the time of `running`.
     requests: Periods,
+    running: RunningTime,
+}
+
+/// The time for which the shard has been seen to run. A request id that is forgotten early may take effect twice, so a clock that
+/// jumps ahead, or a pause with repetitions waiting in the sockets, must not count.
+#[derive(Debug, Default)]
+struct RunningTime {
+    ns: u64,
+    last_tick_ns: u64,
+}
+
+impl RunningTime {
+    /// Ticks are much more frequent than this.
+    const STEP_NS_MAX: u64 = 500_000_000;
+
+    fn tick(&mut self, now_ns: u64) -> u64 {
+        self.ns += now_ns.saturating_sub(self.last_tick_ns).min(Self::STEP_NS_MAX);
+        self.last_tick_ns = now_ns;
+        self.ns
+    }
 }
 
 impl Expiry {
@@ -51,6 +72,7 @@ impl Expiry {
             sessions_max: config.sessions_max as u64,
             sessions: Periods::new(config.session_idle_seconds),
             requests: Periods::new(config.request_id_seconds),
+            running: RunningTime::default(),
         }
     }
 
@@ -61,13 +83,13 @@ impl Expiry {
 
     /// A group has applied a request with an id in `slot`.
     pub(super) fn note_request(&mut self, at: u32, slot: Slot, now_ns: u64) {
-        self.requests.note(at, slot, now_ns);
+        self.requests.note(at, slot, self.running.tick(now_ns));
     }
 
     /// This node has become a group's leader.
     pub(super) fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.sessions.begin(at, slot, now_ns);
-        self.requests.begin(at, slot, now_ns);
+        self.requests.begin(at, slot, self.running.tick(now_ns));
     }
 
     pub(super) fn forget(&mut self, at: u32) {
@@ -150,12 +172,13 @@ impl Shard {
                 self.propose_expiry(at, Command::Expire { unused_since });
             }
         }
-        while let Some((at, through)) = self.expiry.requests.first_due(self.now_ns) {
+        let running_ns = self.expiry.running.tick(self.now_ns);
+        while let Some((at, through)) = self.expiry.requests.first_due(running_ns) {
             let apply = &self.groups[at as usize].apply;
             let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
             match oldest {
                 None => self.expiry.requests.forget(at),
-                Some(_) => self.expiry.requests.begin(at, apply.slot, self.now_ns),
+                Some(_) => self.expiry.requests.begin(at, apply.slot, running_ns),
             }
             if oldest.is_some_and(|(slot, _)| slot <= through) {
                 self.propose_expiry(at, Command::ForgetRequests { through });

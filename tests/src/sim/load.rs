@@ -438,7 +438,9 @@ impl Load {
         }
         *self.outcomes.entry(name).or_default() += 1;
         if let Some(wrong) = client.wrong(&flying, outcome) {
-            observer.wrong(format!("group {}: {flying:?} in {:?}: {wrong}", flying.group, client.seat));
+            let (group, entry) = (flying.group, payload(&flying.entry));
+            let flying = Flying { entry: Vec::new(), ..flying.clone() };
+            observer.wrong(format!("group {group}: payload {entry}, {flying:?} in {:?}: {wrong}", client.seat));
         }
         if let Ok(committed) = outcome {
             self.reads.acknowledged(flying.group, committed.first_index);
