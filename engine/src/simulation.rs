@@ -1,11 +1,19 @@
 //! The entry point for a simulator: one shard's event machine, exactly as in production, but without a driver.
 //!
 //! The simulator plays the driver's part (see the runtime): it feeds in events, each with the shard's clock, lets a turn run
-//! after them, and carries out what the turn asks for, using its own disk, network and clock.
+//! after them, and carries out what the turn asks for, using its own disk, network and clock. [`disk`] and [`SimFiles`] are such
+//! storage; [`memory_logs`] and [`pipes`] serve real nodes.
+//!
+//! This module is for Synod's own tests, and changes with any release. Users have `synod::testing`.
 
+pub mod disk;
 mod embedding;
+mod files;
+pub mod memory_logs;
+pub mod pipes;
 
 pub use self::embedding::SimJob;
+pub use self::files::SimFiles;
 pub use crate::codec::voted::{Voted, vote_of};
 pub use crate::shard::census::Bound;
 use std::convert::Infallible;
@@ -32,9 +40,9 @@ use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreDone, StoreOp};
 use crate::client::protocol::GroupInfoV1;
 use crate::codec::wire::kind;
-use crate::config::Config;
 use crate::config::introductions::Introduction;
 pub use crate::config::introductions::Introductions;
+use crate::config::{Config, Member};
 use crate::data_dir::meta::{MovedGroup, Noted, begin_anew, groups_on, named_on, note_moved, places};
 use crate::data_dir::seen::Seen;
 pub use crate::log_store::failing::FailingStore;
@@ -69,6 +77,11 @@ pub struct HeldVotes {
     pub chosen: u64,
     /// Above it: (slot, ballot of the vote, origin, checksum of the batch); ballot 0: learned to be chosen.
     pub values: Vec<(u64, u64, u64, u32)>,
+}
+
+/// A node, and an address for it that is never bound.
+pub fn member(node: NodeId) -> Member {
+    Member { node, address: ([127, 0, 0, 1], 1000 + node as u16).into() }
 }
 
 /// The uid of the directory of a shard.

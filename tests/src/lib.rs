@@ -8,8 +8,7 @@
 //! - [`schedules`]: what takes exact timing, on a few [`shards`] driven by hand.
 //! - [`placed`]: larger clusters of such shards, whose groups move between nodes.
 //! - [`orders`]: an operator's orders to real nodes.
-//! - [`memory_logs`], [`pipes`]: custom log stores and transports; [`relay`]: TCP that stalls; [`small_disk`]: a disk that
-//!   fills up.
+//! - [`relay`]: TCP that stalls; [`small_disk`]: a disk that fills up.
 //! - [`Cluster`]: a cluster in this process, over real disks and sockets. It waits with a generous limit and reports what
 //!   it waited for; no test asserts a duration.
 
@@ -23,11 +22,9 @@ pub mod leases;
 pub mod lone;
 #[cfg(test)]
 mod made;
-pub mod memory_logs;
 pub mod model;
 mod moved;
 pub mod orders;
-pub mod pipes;
 pub mod placed;
 pub mod relay;
 pub mod schedules;

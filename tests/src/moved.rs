@@ -4,14 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use synod::simulation::{SimMoves, SimPass, SimPeer, SimPlace, SimShard, SimStore};
+use synod::simulation::{SimFiles, SimMoves, SimPass, SimPeer, SimPlace, SimShard, SimStore};
 use synod::{Config, Consistency, Entries, GroupOutcome, MachineFactory, Member, Outcome, ProposeError};
 use synod_transport::frame::Decoder;
 
 use crate::disk::{Dice, SimDisk};
 use crate::schedules::{Schedule, schedules};
 use crate::shards::Told;
-use crate::sim::files::SimFiles;
 use crate::sim::machine::{Held, Kind, Machine, hash_behind};
 
 const MS: u64 = 1_000_000;

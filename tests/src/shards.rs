@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use crate::disk::{CrashChoice, Dice, OpId, OpKind, Pending, SimDisk};
-use crate::sim::files::SimFiles;
 use crate::sim::machine::{Held, Kind, Machine};
 use synod::client::protocol::GroupInfoV1;
-use synod::simulation::{Introductions, NoShard, SimJob, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
+use synod::simulation::{Introductions, NoShard, SimFiles, SimJob, SimMoves, SimPeer, SimPlace, SimShard, SimStore};
 use synod::{
     Config, Consistency, Entries, Epoch, GroupId, GroupOutcome, Introduction, MachineFactory, Member, MembershipChange,
     MembershipOutcome, Outcome, ReadError, ReadPoint, TransferError,
@@ -21,6 +20,7 @@ mod datagrams;
 mod tls;
 
 pub use datagrams::Post;
+pub use synod::simulation::member;
 
 /// Nanoseconds of a millisecond.
 pub const MS: u64 = 1_000_000;
@@ -117,11 +117,6 @@ pub struct Node {
     /// Bytes that it has sent.
     pub sent: u64,
     held: BTreeMap<GroupId, Arc<Mutex<Held>>>,
-}
-
-/// A node and where it listens.
-pub fn member(node: u64) -> Member {
-    Member { node, address: ([127, 0, 0, 1], 1000 + node as u16).into() }
 }
 
 /// The replica that a node is until its directory is replaced.

@@ -11,7 +11,6 @@ mod clock;
 mod datagrams;
 mod drills;
 mod faults;
-pub(crate) mod files;
 mod groups;
 mod growth;
 mod jobs;

@@ -6,11 +6,11 @@
 use std::rc::Rc;
 
 use synod_wal::{
-    AlignedBuf, DiskDone, Expect, FRAME_HEADER_BYTES, Frame, FrameHeader, RecordHeader, Recovery, SegmentHeader,
-    SharedFrame, Verdict, WalError, WalEvent, Writer, WriterConfig, body_crc, recover, segment_name,
+    AlignedBuf, DiskDone, Expect, FRAME_HEADER_BYTES, Frame, FrameHeader, PAGE_BYTES as PAGE, RecordHeader, Recovery,
+    SegmentHeader, SharedFrame, Verdict, WalError, WalEvent, Writer, WriterConfig, body_crc, recover, segment_name,
 };
 
-use super::{Dice, OpId, Outcome, SimDisk, content::PAGE};
+use super::{Dice, OpId, Outcome, SimDisk};
 
 /// Looks at the disk and at the log's history, between two steps.
 pub type Watch<'a> = dyn FnMut(&SimDisk, &History) + 'a;

@@ -7,13 +7,12 @@
 //! reached, and for a while nothing else goes wrong.
 
 use synod::GroupId;
-use synod::simulation::SimPlace;
+use synod::simulation::{SimFiles, SimPlace};
 use synod_core::ReplicaId;
 use synod_core::planted::{Bug, is};
 use synod_wal::recover::RecoverError;
 use synod_wal::{Expect, PAGE_BYTES, recover};
 
-use super::files::SimFiles;
 use super::plan::{MS, around};
 use super::world::{Event, World};
 use crate::disk::{Dice, SECTOR_BYTES, SimDisk};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
-use synod::simulation::{Introductions, SimMoves, SimPass, SimShard, SimStore, SimStoreOp, Voted};
+use synod::simulation::{Introductions, SimFiles, SimMoves, SimPass, SimShard, SimStore, SimStoreOp, Voted};
 use synod::{Config, GroupId};
 use synod_core::ReplicaId;
 
@@ -13,7 +13,6 @@ use super::agenda::Agenda;
 use super::clock::Clock;
 use super::datagrams::Datagram;
 use super::drills::Drills;
-use super::files::SimFiles;
 use super::groups::Groups;
 use super::growth::{STRANGER, member};
 use super::load::{Load, Step};

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use synod::log_store::{DiskError, DiskOp, LogStore};
 use synod::simulation::FailingStore;
+use synod::simulation::memory_logs::MemoryLogs;
 use synod::{DiskBackend, Entries, Node, Options, StartError};
-use synod_sim::memory_logs::MemoryLogs;
 use synod_sim::{Cluster, PATIENCE};
 
 /// A node on this store, and the channel on which it reports why it ends.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
+use synod::simulation::pipes::Network;
 use synod::{Entries, Node, Options, StartError};
-use synod_sim::pipes::Network;
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
 fn start_node(cluster: &mut Cluster, network: &Arc<Network>, node: u64) {

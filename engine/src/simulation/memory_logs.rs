@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use rustix::event::{EventfdFlags, eventfd};
-use synod::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, RecordPlace, SegmentSource};
+
+use crate::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, RecordPlace, SegmentSource};
 
 /// A log's segments, by generation.
 type Segments = Arc<Mutex<BTreeMap<u64, Vec<u8>>>>;

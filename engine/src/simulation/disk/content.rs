@@ -5,7 +5,7 @@
 use std::rc::Rc;
 
 /// Bytes of a page of this model; also the log's.
-pub(super) const PAGE: usize = synod_wal::PAGE_BYTES;
+const PAGE: usize = synod_wal::PAGE_BYTES;
 
 type Page = [u8; PAGE];
 

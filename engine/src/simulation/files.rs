@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use synod::simulation::Files;
-
-use crate::disk::Dice;
+use super::disk::Dice;
+use crate::checkpoint::files::Files;
 
 /// One file: what readers see, and what is durable.
 #[derive(Clone, Debug, Default)]
@@ -36,7 +35,7 @@ struct Directory {
 
 /// The files; a copy is the same directory.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SimFiles(Arc<Mutex<Directory>>);
+pub struct SimFiles(Arc<Mutex<Directory>>);
 
 fn apply(names: &mut BTreeMap<String, usize>, (from, to): &Change) {
     if let Some(from) = from {
@@ -103,12 +102,12 @@ impl SimFiles {
     }
 
     /// After this many further operations all fail.
-    pub(super) fn end_after(&self, steps: usize) {
+    pub fn end_after(&self, steps: usize) {
         self.lock().left = Some(steps);
     }
 
     /// The process has ended; with `power`, each unsynced change may or may not be there.
-    pub(crate) fn end(&self, power: bool, dice: &mut Dice) {
+    pub fn end(&self, power: bool, dice: &mut Dice) {
         let mut directory = self.lock();
         directory.left = None;
         directory.fails = false;
@@ -118,17 +117,17 @@ impl SimFiles {
     }
 
     /// The next write fails.
-    pub(super) fn fail_next(&self) {
+    pub fn fail_next(&self) {
         self.lock().fails = true;
     }
 
     /// The disk is full, or has room again.
-    pub(super) fn set_full(&self, full: bool) {
+    pub fn set_full(&self, full: bool) {
         self.lock().full = full;
     }
 
     /// Flips a bit in one of the intact checkpoints; false when there is none.
-    pub(crate) fn rot(&self, dice: &mut Dice) -> bool {
+    pub fn rot(&self, dice: &mut Dice) -> bool {
         let mut directory = self.lock();
         let is_whole = |name: &str| name.ends_with(".checkpoint") || name.ends_with(".pack");
         let whole: Vec<usize> =
@@ -238,11 +237,9 @@ impl Files for SimFiles {
 
 #[cfg(test)]
 mod tests {
-    use synod::Config;
-    use synod::simulation::SimStore;
-
     use super::*;
-    use crate::shards::member;
+    use crate::config::Config;
+    use crate::simulation::{SimStore, member};
 
     #[test]
     fn a_checkpoint_that_a_start_has_found_survives_a_power_cut() {

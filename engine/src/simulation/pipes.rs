@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use synod::transport::{Acceptor, ByteStream, Transport};
+use synod_transport::net::transport::{Acceptor, ByteStream, Transport};
 
 /// Bytes that a pipe holds: few, so that writers have to wait.
 const PIPE_BYTES: usize = 16 << 10;
