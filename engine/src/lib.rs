@@ -25,6 +25,8 @@
 //! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
 //! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
 //!
+//! With the feature `testing`, the module `testing` has a cluster and a simulator for your own tests.
+//!
 //! # What an outcome means
 //! `Ok`: the entry is durable on a quorum and applied here; every replica's log will have it at this index. Of the errors,
 //! [`ProposeError::Rejected`] and [`ProposeError::Superseded`] mean that it never takes effect, and [`ProposeError::Unknown`]
@@ -43,6 +45,7 @@ mod data_dir;
 #[cfg(test)]
 mod formats_test;
 #[cfg(feature = "simulation")]
+#[doc(hidden)]
 pub mod fuzzing;
 pub mod log_store;
 mod marks;
@@ -52,9 +55,12 @@ mod node;
 mod random;
 mod shard;
 #[cfg(feature = "simulation")]
+#[doc(hidden)]
 pub mod simulation;
 mod start;
 mod state;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 pub use api::{batch, limits, placement};
 pub use config::hosts;

@@ -565,6 +565,13 @@ impl Node {
         pending
     }
 
+    /// Ends the node as a failure would: no group is handed over, and no proposal is waited for. Each shard calls `on_fatal`.
+    #[cfg(feature = "testing")]
+    pub(crate) fn kill(self) {
+        self.shared.leaving.store(true, Ordering::Relaxed);
+        self.posts.iter().for_each(|post| post.send_wait(Mail::Failed("the node was killed".into())));
+    }
+
     fn stop(&mut self) {
         self.prepare_shutdown();
         self.shared.stopping.store(true, Ordering::Relaxed);

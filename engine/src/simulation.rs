@@ -292,6 +292,11 @@ impl SimStoreOp {
     pub fn name(&self) -> &'static str {
         self.0.name()
     }
+
+    /// Whether it restores a state machine.
+    pub fn is_restore(&self) -> bool {
+        matches!(self.0, StoreOp::Restore { .. })
+    }
 }
 
 impl SimStore {

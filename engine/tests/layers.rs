@@ -26,6 +26,7 @@ const LAYERS: [(&str, &[&str]); 3] = [
             "node",
             "simulation",
             "fuzzing",
+            "testing",
         ],
     ),
     (

@@ -40,6 +40,8 @@ mod pages {
     mod client {}
     #[doc = include_str!("../../docs/embedding.md")]
     mod embedding {}
+    #[doc = include_str!("../../docs/testing.md")]
+    mod testing {}
     #[doc = include_str!("../../README.md")]
     mod readme {}
 }

@@ -30,6 +30,7 @@ mod schedules;
 mod shard_streams;
 mod shards;
 mod simulator;
+mod testing;
 mod tls;
 mod transport;
 mod wal_crash;

@@ -1,0 +1,268 @@
+//! Real nodes in one process, connected by pipes, with their logs in memory.
+
+use std::fs;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use crate::api::groups::directory_group;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::config::{Config, ConfigError, Member};
+use crate::node::handle::Handle;
+use crate::node::{Node, Options, StartError, new_cluster_id};
+use crate::simulation::member;
+use crate::simulation::memory_logs::MemoryLogs;
+use crate::simulation::pipes::Network;
+
+/// Each node has a dozen threads, and a connection to each other node.
+const NODES_MAX: u64 = 64;
+/// How long the groups of a new cluster may take to begin, on a busy host.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_PAUSE: Duration = Duration::from_millis(2);
+
+type Setup = dyn Fn(&mut Config) -> Options + Send + Sync;
+
+/// A cluster of real nodes in this process, numbered from 1. They run on real threads and clocks, and need io_uring.
+///
+/// It binds no port, and keeps the logs in memory. The nodes' metadata and checkpoints are files in a temporary directory, which
+/// is removed with the cluster: in `/dev/shm`, which is memory, or else in [`std::env::temp_dir`].
+///
+/// # Panics
+/// A node that cannot go on does not end the process. Unless the node has an [`Options::on_fatal`], the next call of a method
+/// panics with the reason, or the drop of the cluster does. Methods also panic for a node that the cluster does not have.
+pub struct TestCluster {
+    id: u128,
+    setup: Box<Setup>,
+    network: Arc<Network>,
+    hosts: Vec<Host>,
+    /// The first failure of a node that has no `on_fatal` of its own.
+    failure: Arc<OnceLock<String>>,
+    /// Dropped after the nodes.
+    directory: TemporaryDirectory,
+}
+
+/// Everything of a node that outlives its process.
+#[derive(Default)]
+struct Host {
+    logs: Arc<MemoryLogs>,
+    is_initialized: bool,
+    is_cut_off: bool,
+    process: Option<Process>,
+}
+
+struct Process {
+    node: Node,
+    /// The shards of a killed node report a failure, which is expected.
+    is_killed: Arc<AtomicBool>,
+}
+
+impl Process {
+    fn kill(self) {
+        self.is_killed.store(true, Ordering::SeqCst);
+        self.node.kill();
+    }
+}
+
+impl TestCluster {
+    /// Starts a cluster, and waits until all nodes know a leader of each group.
+    ///
+    /// `setup` is called at each start of a node. It gets the node's config, which it may change, and returns the node's options.
+    /// [`Config::node`] tells which node starts.
+    ///
+    /// # Errors
+    /// When `nodes` is not between 1 and 64, the options have a transport, or a node does not start.
+    pub fn start(
+        nodes: u64,
+        setup: impl Fn(&mut Config) -> Options + Send + Sync + 'static,
+    ) -> Result<Self, StartError> {
+        if !(1..=NODES_MAX).contains(&nodes) {
+            return Err(invalid(format!("a test cluster has between 1 and {NODES_MAX} nodes, not {nodes}")));
+        }
+        let id = new_cluster_id();
+        let mut cluster = Self {
+            id,
+            setup: Box::new(setup),
+            network: Arc::default(),
+            hosts: (0..nodes).map(|_| Host::default()).collect(),
+            failure: Arc::default(),
+            directory: TemporaryDirectory::create(id)?,
+        };
+        let configs = (1..=nodes).map(|node| cluster.start_node(node)).collect::<Result<Vec<_>, _>>()?;
+        // Groups begin only when all nodes have met, so a node that was killed earlier would hold them up.
+        configs.iter().try_for_each(|config| cluster.wait_for_groups(config))?;
+        Ok(cluster)
+    }
+
+    /// The handle of a running node. A handle belongs to one start of its node: take a new one after a restart.
+    ///
+    /// # Panics
+    /// When the node is not running.
+    #[track_caller]
+    pub fn handle(&self, node: NodeId) -> Handle {
+        let Some(process) = &self.hosts[self.position(node)].process else { panic!("node {node} is not running") };
+        process.node.handle()
+    }
+
+    /// Waits until a node that runs and is not cut off leads a group and takes its proposals. Returns that node.
+    #[track_caller]
+    pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
+        let begin = Instant::now();
+        loop {
+            self.report_failure();
+            let reachable = self.hosts.iter().filter(|host| !host.is_cut_off).filter_map(|host| host.process.as_ref());
+            let infos = reachable.filter_map(|process| process.node.handle().info(group));
+            // A node that has just been reconnected may not know of its successor yet.
+            let newest = infos.filter(|info| info.epoch > 0).max_by_key(|info| info.epoch);
+            if newest.is_some() || begin.elapsed() >= timeout {
+                return newest.map(|info| info.leader);
+            }
+            std::thread::sleep(POLL_PAUSE);
+        }
+    }
+
+    /// Ends a node abruptly, if it runs: it hands no group over, and waits for no proposal. Its log and checkpoints stay. Unlike
+    /// in a killed process, its state machines finish their calls and are dropped.
+    #[track_caller]
+    pub fn kill(&mut self, node: NodeId) {
+        self.host(node).process.take().into_iter().for_each(Process::kill);
+    }
+
+    /// Stops a node gracefully, if it runs: see [`Node::shutdown`].
+    #[track_caller]
+    pub fn shutdown(&mut self, node: NodeId) {
+        self.host(node).process.take().into_iter().for_each(|process| process.node.shutdown());
+    }
+
+    /// Starts a node again, from its log and checkpoints. If it still runs, it is killed first.
+    ///
+    /// # Errors
+    /// When the node does not start.
+    #[track_caller]
+    pub fn restart(&mut self, node: NodeId) -> Result<(), StartError> {
+        self.kill(node);
+        self.start_node(node).map(drop)
+    }
+
+    /// Breaks all connections of a node, and refuses new ones until [`TestCluster::reconnect`], also after a restart.
+    #[track_caller]
+    pub fn cut_off(&mut self, node: NodeId) {
+        self.host(node).is_cut_off = true;
+        self.network.cut(node);
+    }
+
+    /// Lets a node that was cut off connect again.
+    #[track_caller]
+    pub fn reconnect(&mut self, node: NodeId) {
+        self.host(node).is_cut_off = false;
+        self.network.heal(node);
+    }
+
+    fn start_node(&mut self, node: NodeId) -> Result<Config, StartError> {
+        let members: Vec<Member> = (1..=self.hosts.len() as u64).map(member).collect();
+        let mut config = Config::new(self.id, node, self.directory.0.join(format!("node-{node}")), members);
+        // Segments take memory, and the tests of a program run side by side.
+        (config.segment_mib, config.retain_mib, config.pin) = (4, 64, Some(false));
+        let mut options = (self.setup)(&mut config);
+        if options.transport.is_some() {
+            return Err(invalid("a test cluster connects its nodes itself: leave `Options::transport` out".into()));
+        }
+        options.transport = Some(self.network.transport(node));
+
+        let is_killed = Arc::new(AtomicBool::new(false));
+        let (is_expected, failure, own) = (Arc::clone(&is_killed), Arc::clone(&self.failure), options.on_fatal.take());
+        options.on_fatal = Some(Arc::new(move |reason| match &own {
+            _ if is_expected.load(Ordering::SeqCst) => {}
+            Some(on_fatal) => on_fatal(reason),
+            None => drop(failure.set(format!("node {node} has failed: {reason}"))),
+        }));
+
+        let host = &mut self.hosts[node as usize - 1];
+        options.log_store.get_or_insert_with(|| Arc::clone(&host.logs) as _);
+        if !std::mem::replace(&mut host.is_initialized, true) {
+            Node::init(&config)?;
+        }
+        host.process = Some(Process { node: Node::start(config.clone(), options)?, is_killed });
+        Ok(config)
+    }
+
+    fn wait_for_groups(&self, config: &Config) -> Result<(), StartError> {
+        let (handle, begin) = (self.handle(config.node), Instant::now());
+        for group in (1..=config.groups).chain((0..config.shards as u64).map(directory_group)) {
+            while handle.wait_leader(group, POLL_PAUSE).is_none() {
+                self.report_failure();
+                if begin.elapsed() >= BEGIN_TIMEOUT {
+                    let reason = format!(
+                        "node {} finds no leader of group {group}: `groups`, `shards`, `phase_2` and `witnesses` must be the \
+                         same on all nodes",
+                        config.node
+                    );
+                    return Err(StartError::Shard { shard: handle.shard_of(group), reason });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    #[track_caller]
+    fn host(&mut self, node: NodeId) -> &mut Host {
+        let position = self.position(node);
+        &mut self.hosts[position]
+    }
+
+    #[track_caller]
+    fn position(&self, node: NodeId) -> usize {
+        self.report_failure();
+        let nodes = self.hosts.len() as u64;
+        assert!((1..=nodes).contains(&node), "there is no node {node}: the cluster has nodes 1 to {nodes}");
+        node as usize - 1
+    }
+
+    #[track_caller]
+    fn report_failure(&self) {
+        if let Some(failure) = self.failure.get() {
+            panic!("{failure}");
+        }
+    }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        for process in self.hosts.iter_mut().filter_map(|host| host.process.take()) {
+            process.kill();
+        }
+        match self.failure.get() {
+            // The test may have panicked over a mere consequence.
+            Some(failure) if std::thread::panicking() => eprintln!("{failure}"),
+            _ => self.report_failure(),
+        }
+    }
+}
+
+fn invalid(text: String) -> StartError {
+    ConfigError::Invalid(text).into()
+}
+
+/// A directory that is removed when this is dropped.
+struct TemporaryDirectory(PathBuf);
+
+impl TemporaryDirectory {
+    fn create(cluster: u128) -> Result<Self, StartError> {
+        let create_in = |parent: PathBuf| {
+            let path = parent.join(format!("synod-test-{cluster:032x}"));
+            match fs::DirBuilder::new().mode(0o700).create(&path) {
+                Ok(()) => Ok(Self(path)),
+                Err(error) => Err(invalid(format!("cannot create {}: {error}; set TMPDIR", path.display()))),
+            }
+        };
+        create_in("/dev/shm".into()).or_else(|_| create_in(std::env::temp_dir()))
+    }
+}
+
+impl Drop for TemporaryDirectory {
+    fn drop(&mut self) {
+        // A leftover must not fail a test.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}

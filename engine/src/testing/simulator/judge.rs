@@ -1,0 +1,314 @@
+//! Compares the replicas' machines with a reference machine, which applies each batch when the first replica has.
+//!
+//! After a crash a machine may hold more than its durable index says, if it skips or tolerates entries that come again. So a
+//! replica is compared only once it is back at the highest index that it has ever held. Only the first failure counts.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use super::outcome::{Check, Failure, Report};
+use crate::api::batch::{Batch, Entries};
+use crate::api::machine::{CommittedBatch, MachineError, StateMachine};
+use crate::api::outcome::NodeId;
+use crate::testing::Disk;
+
+/// New machines that replay the log after a mismatch, to tell a machine that is not deterministic from one that recovers badly.
+const REPLAYS: usize = 16;
+/// Characters of a state that a failure shows, before and after the first difference.
+const EXCERPT_CHARS: usize = 100;
+
+/// A user's view of a machine's state.
+pub(super) trait State: Any + Debug + Send {
+    fn equals(&self, other: &dyn State) -> bool;
+}
+
+impl<S: PartialEq + Debug + Send + 'static> State for S {
+    fn equals(&self, other: &dyn State) -> bool {
+        (other as &dyn Any).downcast_ref() == Some(self)
+    }
+}
+
+type Opened = Result<Box<dyn StateMachine>, MachineError>;
+type StateOf = dyn Fn(&dyn StateMachine) -> Box<dyn State> + Send + Sync;
+
+/// The machine under test.
+pub(super) struct Subject {
+    pub(super) open: Box<dyn Fn(&Disk) -> Opened + Send + Sync>,
+    pub(super) state: Box<StateOf>,
+}
+
+/// Where a machine's state came from, before the entries that it has applied since.
+#[derive(Clone, Copy, Default)]
+enum Origin {
+    #[default]
+    New,
+    /// Its disk after a crash, with this durable index.
+    Disk(u64),
+    /// The checkpoint at this index.
+    Checkpoint(u64),
+}
+
+#[derive(Clone, Copy, Default)]
+struct Replica {
+    origin: Origin,
+    applied: u64,
+    /// The highest index whose effects it may hold.
+    held: u64,
+    /// The highest durable index that it has reported.
+    promised: u64,
+}
+
+pub(super) struct Judge {
+    subject: Arc<Subject>,
+    seed: u64,
+    reference: Option<Box<dyn StateMachine>>,
+    /// The committed batches, encoded, by first index, each with its slot.
+    log: BTreeMap<u64, (u64, Vec<u8>)>,
+    /// The reference's state when it was new, and after each batch, by last index.
+    states: BTreeMap<u64, Box<dyn State>>,
+    replicas: Vec<Replica>,
+    /// By the index of a checkpoint: the highest index whose effects it may hold.
+    checkpoints: BTreeMap<u64, u64>,
+    /// The engine retries a checkpoint, so an error counts only if no checkpoint ever succeeds.
+    checkpoint_error: Option<String>,
+    has_checkpoint: bool,
+    /// The node whose machine was called last, and the index.
+    position: (Option<NodeId>, u64),
+    events: Vec<String>,
+    failure: Option<Failure>,
+    /// The largest entry that the log's segments are sized for.
+    pub(super) entry_bytes_max: usize,
+    /// The size of a larger entry that `before_propose` has made. It ends the run.
+    pub(super) oversized: Option<usize>,
+    pub(super) now_ms: u64,
+    pub(super) report: Report,
+}
+
+impl Judge {
+    pub(super) fn new(subject: Arc<Subject>, seed: u64, nodes: u64, entry_bytes_max: usize, report: Report) -> Self {
+        Self {
+            subject,
+            seed,
+            reference: None,
+            log: BTreeMap::new(),
+            states: BTreeMap::new(),
+            replicas: vec![Replica::default(); nodes as usize],
+            checkpoints: BTreeMap::new(),
+            checkpoint_error: None,
+            has_checkpoint: false,
+            position: (None, 0),
+            events: Vec::new(),
+            failure: None,
+            entry_bytes_max,
+            oversized: None,
+            now_ms: 0,
+            report,
+        }
+    }
+
+    /// Names the node and index of the next failure.
+    pub(super) fn enter(&mut self, node: NodeId, index: u64) {
+        self.position = (Some(node), index);
+    }
+
+    pub(super) fn record(&mut self, node: NodeId, event: &str) {
+        self.events.push(format!("{:>6} ms: node {node} {event}", self.now_ms));
+    }
+
+    pub(super) fn fail(&mut self, check: Check, detail: String) {
+        let (seed, (node, index)) = (self.seed, self.position);
+        self.failure.get_or_insert_with(|| Failure { seed, check, node, index, detail, events: self.events.clone() });
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.is_some() || self.oversized.is_some()
+    }
+
+    /// The last index that any replica has applied.
+    pub(super) fn last_index(&self) -> u64 {
+        self.states.last_key_value().map_or(0, |(index, _)| *index)
+    }
+
+    /// The last index that a node's machine has applied.
+    pub(super) fn applied(&self, node: NodeId) -> u64 {
+        self.replicas[node as usize - 1].applied
+    }
+
+    pub(super) fn verdict(&mut self) -> Result<Report, Failure> {
+        if self.last_index() == 0 {
+            self.fail(Check::Progress, "no entry was committed: does `before_propose` refuse the whole load?".into());
+        }
+        if let Some(error) = self.checkpoint_error.take().filter(|_| !self.has_checkpoint) {
+            self.fail(Check::Checkpoint, format!("every checkpoint has failed, the last one with: {error}"));
+        }
+        self.report.entries += self.last_index();
+        self.failure.take().map_or_else(|| Ok(self.report.clone()), Err)
+    }
+
+    /// Opens a node's machine, and checks what has survived on its disk.
+    pub(super) fn open(&mut self, node: NodeId, disk: &Disk) -> Opened {
+        self.enter(node, self.applied(node));
+        if self.reference.is_none() {
+            let reference = (self.subject.open)(&Disk::default())?;
+            self.states.insert(0, (self.subject.state)(&*reference));
+            self.reference = Some(reference);
+        }
+        let machine = (self.subject.open)(disk)?;
+        let durable = machine.durable_index();
+        self.enter(node, durable);
+        let replica = self.replica(node);
+        replica.applied = durable;
+        replica.origin = if replica.held == 0 { Origin::New } else { Origin::Disk(durable) };
+        let promised = replica.promised;
+        if durable < promised {
+            let detail =
+                format!("`durable_index` returned {promised} before the crash, and returns {durable} after it");
+            self.fail(Check::DurableIndex, detail + ": report only what is synced");
+        }
+        self.on_durable_index(node, durable, disk);
+        self.compare(node, &*machine);
+        Ok(machine)
+    }
+
+    pub(super) fn on_durable_index(&mut self, node: NodeId, durable: u64, disk: &Disk) {
+        let replica = self.replica(node);
+        // A process that has crashed in the middle of a call runs on for a moment, but promises nothing.
+        if !disk.has_crashed() {
+            replica.promised = replica.promised.max(durable);
+        }
+        let held = replica.held;
+        if durable > held {
+            self.enter(node, held);
+            self.fail(
+                Check::DurableIndex,
+                format!("`durable_index` returns {durable}, an index that was never applied"),
+            );
+        }
+    }
+
+    pub(super) fn on_applied(&mut self, node: NodeId, batches: &[CommittedBatch<'_>], machine: &dyn StateMachine) {
+        for batch in batches {
+            self.extend_reference(batch);
+            let replica = self.replica(node);
+            replica.applied = last_index(batch);
+            replica.held = replica.held.max(replica.applied);
+        }
+        self.compare(node, machine);
+    }
+
+    pub(super) fn on_restored(&mut self, node: NodeId, index: u64, machine: &dyn StateMachine) {
+        self.record(node, &format!("restores the checkpoint of index {index}"));
+        let held = self.checkpoints[&index];
+        let replica = self.replica(node);
+        *replica =
+            Replica { origin: Origin::Checkpoint(index), applied: index, held: replica.held.max(held), ..*replica };
+        self.compare(node, machine);
+    }
+
+    /// A node freezes its machine. Returns the index of the checkpoint.
+    pub(super) fn on_checkpoint_taken(&mut self, node: NodeId) -> u64 {
+        let Replica { applied, held, .. } = *self.replica(node);
+        self.enter(node, applied);
+        let highest = self.checkpoints.entry(applied).or_default();
+        *highest = held.max(*highest);
+        applied
+    }
+
+    pub(super) fn on_checkpoint_error(&mut self, error: String) {
+        self.checkpoint_error = Some(error);
+    }
+
+    /// Restores a checkpoint into a new machine, since few checkpoints are ever restored by a replica.
+    pub(super) fn on_checkpoint_written(&mut self, index: u64, mut bytes: &[u8]) {
+        self.has_checkpoint = true;
+        self.report.checkpoints += 1;
+        let restored = (self.subject.open)(&Disk::default())
+            .and_then(|mut machine| machine.restore(index, &mut bytes).map(|()| machine));
+        match restored {
+            Ok(machine) if self.checkpoints[&index] == index => {
+                self.expect(&*machine, index, Origin::Checkpoint(index))
+            }
+            Ok(_) => {}
+            Err(error) => self.fail(Check::Checkpoint, format!("a new machine cannot restore the checkpoint: {error}")),
+        }
+    }
+
+    fn replica(&mut self, node: NodeId) -> &mut Replica {
+        &mut self.replicas[node as usize - 1]
+    }
+
+    fn extend_reference(&mut self, batch: &CommittedBatch<'_>) {
+        let mut entries = Entries::new();
+        batch.entries.iter().for_each(|entry| entries.append_one(entry));
+        let committed = (batch.slot, entries.with_parts(|parts| parts.concat()));
+        if let Some(known) = self.log.get(&batch.first_index) {
+            return assert!(*known == committed, "a bug in Synod: replicas have different entries");
+        }
+        assert_eq!(batch.first_index, self.last_index() + 1, "a bug in Synod: the log has a gap");
+        let reference = self.reference.as_mut().expect("it is opened before the first replica");
+        match apply(&mut **reference, batch.first_index, &committed) {
+            Ok(()) => drop(self.states.insert(last_index(batch), (self.subject.state)(&**reference))),
+            Err(error) => self.fail(Check::Error, format!("the reference machine cannot apply the batch: {error}")),
+        }
+        self.log.insert(batch.first_index, committed);
+    }
+
+    fn compare(&mut self, node: NodeId, machine: &dyn StateMachine) {
+        let Replica { origin, applied, held, .. } = *self.replica(node);
+        if applied == held {
+            self.expect(machine, applied, origin);
+        }
+    }
+
+    fn expect(&mut self, machine: &dyn StateMachine, index: u64, origin: Origin) {
+        if self.has_failed() {
+            return;
+        }
+        let (found, expected) = ((self.subject.state)(machine), &*self.states[&index]);
+        if found.equals(expected) {
+            return;
+        }
+        let is_deterministic = || (0..REPLAYS).all(|_| self.replay(index).is_ok_and(|state| state.equals(expected)));
+        let (check, what) = match origin {
+            Origin::Checkpoint(from) if is_deterministic() => (
+                Check::Checkpoint,
+                format!("a machine restored from the checkpoint of index {from} differs from the log"),
+            ),
+            Origin::Disk(from) if is_deterministic() => (
+                Check::DurableIndex,
+                format!("a machine that restarted with durable index {from} differs from the log"),
+            ),
+            _ => (Check::Determinism, "machines that applied the same entries differ".into()),
+        };
+        let [found, expected] = excerpts([format!("{found:?}"), format!("{expected:?}")]);
+        self.fail(check, format!("{what}\n     found: {found}\n  expected: {expected}"));
+    }
+
+    /// The state of a new machine that has applied the log up to an index.
+    fn replay(&self, index: u64) -> Result<Box<dyn State>, MachineError> {
+        let mut machine = (self.subject.open)(&Disk::default())?;
+        self.log.range(..=index).try_for_each(|(first_index, batch)| apply(&mut *machine, *first_index, batch))?;
+        Ok((self.subject.state)(&*machine))
+    }
+}
+
+pub(super) fn last_index(batch: &CommittedBatch<'_>) -> u64 {
+    batch.first_index + batch.entries.len() as u64 - 1
+}
+
+fn apply(machine: &mut dyn StateMachine, first_index: u64, (slot, body): &(u64, Vec<u8>)) -> Result<(), MachineError> {
+    machine.apply(&CommittedBatch::new(*slot, first_index, Batch::decode(body).expect("the judge has encoded it")))
+}
+
+/// The parts of two texts around their first difference.
+fn excerpts(texts: [String; 2]) -> [String; 2] {
+    let common = texts[0].chars().zip(texts[1].chars()).take_while(|(one, other)| one == other).count();
+    let (start, end) = (common.saturating_sub(EXCERPT_CHARS), common + EXCERPT_CHARS);
+    texts.map(|text| {
+        let dots = |is_cut| if is_cut { "..." } else { "" };
+        let excerpt: String = text.chars().take(end).skip(start).collect();
+        format!("{}{excerpt}{}", dots(start > 0), dots(text.chars().count() > end))
+    })
+}

@@ -1,0 +1,134 @@
+//! A user's state machine, wrapped so that the judge sees each call.
+
+use std::io;
+use std::sync::{Arc, Mutex};
+
+use super::judge::{Judge, last_index};
+use crate::api::formats::{Format, Formats};
+use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFactory, StateMachine};
+use crate::api::outcome::NodeId;
+use crate::testing::{Disk, lock};
+
+/// Makes the machine of a node's process.
+pub(super) fn factory(judge: &Arc<Mutex<Judge>>, node: NodeId, disk: &Disk) -> MachineFactory {
+    let (judge, disk) = (Arc::clone(judge), disk.clone());
+    Arc::new(move |_| {
+        let machine = lock(&judge).open(node, &disk)?;
+        Ok(Some(Box::new(Watched { machine, node, disk: disk.clone(), judge: Arc::clone(&judge) })))
+    })
+}
+
+struct Watched {
+    machine: Box<dyn StateMachine>,
+    node: NodeId,
+    disk: Disk,
+    judge: Arc<Mutex<Judge>>,
+}
+
+impl Watched {
+    fn watch_apply(
+        &mut self,
+        batches: &[CommittedBatch<'_>],
+        apply: impl FnOnce(&mut dyn StateMachine) -> Result<(), MachineError>,
+    ) -> Result<(), MachineError> {
+        lock(&self.judge).enter(self.node, batches.last().map_or(0, last_index));
+        apply(&mut *self.machine)?;
+        lock(&self.judge).on_applied(self.node, batches, &*self.machine);
+        // The shard asks only now and then, but may ask at any time.
+        self.durable_index();
+        Ok(())
+    }
+}
+
+// A method that is not passed on would silently have its default in simulations.
+#[warn(clippy::missing_trait_methods)]
+impl StateMachine for Watched {
+    fn durable_index(&self) -> u64 {
+        let durable = self.machine.durable_index();
+        lock(&self.judge).on_durable_index(self.node, durable, &self.disk);
+        durable
+    }
+
+    fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
+        self.watch_apply(&[*batch], |machine| machine.apply(batch))
+    }
+
+    fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
+        self.watch_apply(batches, |machine| machine.apply_batches(batches))
+    }
+
+    fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
+        let index = lock(&self.judge).on_checkpoint_taken(self.node);
+        let view =
+            self.machine.checkpoint().inspect_err(|error| lock(&self.judge).on_checkpoint_error(error.to_string()))?;
+        Ok(Box::new(WatchedView { view, node: self.node, index, judge: Arc::clone(&self.judge) }))
+    }
+
+    fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
+        lock(&self.judge).enter(self.node, index);
+        self.machine.restore(index, input)?;
+        lock(&self.judge).on_restored(self.node, index, &*self.machine);
+        self.durable_index();
+        Ok(())
+    }
+
+    fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
+        let mut judge = lock(&self.judge);
+        let applied = judge.applied(self.node);
+        judge.enter(self.node, applied);
+        match self.machine.before_propose(entry)? {
+            Some(prepared) if prepared.len() > judge.entry_bytes_max => {
+                judge.oversized = Some(prepared.len());
+                Err("the simulation begins again with larger segments".into())
+            }
+            prepared => Ok(prepared),
+        }
+    }
+
+    fn prepares_proposals(&self) -> bool {
+        self.machine.prepares_proposals()
+    }
+
+    fn takes_checkpoints(&self) -> bool {
+        self.machine.takes_checkpoints()
+    }
+
+    fn passed(&mut self, index: u64) {
+        self.machine.passed(index);
+    }
+
+    fn dropped(&mut self) {
+        self.machine.dropped();
+    }
+
+    fn skips_what_it_holds(&self) -> bool {
+        self.machine.skips_what_it_holds()
+    }
+
+    fn formats(&self) -> Formats {
+        self.machine.formats()
+    }
+
+    fn formats_of_state(&self) -> Vec<Format> {
+        self.machine.formats_of_state()
+    }
+}
+
+/// A frozen view, which is written after its machine has gone on.
+struct WatchedView {
+    view: Box<dyn Checkpoint>,
+    node: NodeId,
+    index: u64,
+    judge: Arc<Mutex<Judge>>,
+}
+
+#[warn(clippy::missing_trait_methods)]
+impl Checkpoint for WatchedView {
+    fn write(self: Box<Self>, out: &mut dyn io::Write) -> io::Result<()> {
+        let (mut judge, mut bytes) = (lock(&self.judge), Vec::new());
+        judge.enter(self.node, self.index);
+        self.view.write(&mut bytes).inspect_err(|error| judge.on_checkpoint_error(error.to_string()))?;
+        judge.on_checkpoint_written(self.index, &bytes);
+        out.write_all(&bytes)
+    }
+}
