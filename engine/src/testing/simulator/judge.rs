@@ -73,7 +73,7 @@ pub(super) struct Judge {
     checkpoints: BTreeMap<u64, u64>,
     /// The engine retries a checkpoint, so an error counts only if no checkpoint ever succeeds.
     checkpoint_error: Option<String>,
-    has_checkpoint: bool,
+    pub(super) has_checkpoint: bool,
     /// The node whose machine was called last, and the index.
     position: (Option<NodeId>, u64),
     events: Vec<String>,

@@ -19,7 +19,7 @@ pub struct Report {
     pub power_cuts: u64,
     /// Nodes that were cut off from the others.
     pub partitions: u64,
-    /// Checkpoints that were written, restored into a new machine, and compared.
+    /// Checkpoints that were written, restored into a new machine, and compared. Sets of files are not counted.
     pub checkpoints: u64,
     /// Running replicas that lagged, and were restored from a checkpoint.
     pub restores: u64,

@@ -1,9 +1,11 @@
 //! A user's state machine, wrapped so that the judge sees each call.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use super::judge::{Judge, last_index};
+use crate::api::checkpoint_files::ReceivedFiles;
 use crate::api::formats::{Format, Formats};
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, MachineFactory, StateMachine};
 use crate::api::outcome::NodeId;
@@ -38,6 +40,18 @@ impl Watched {
         self.durable_index();
         Ok(())
     }
+
+    fn watch_restore(
+        &mut self,
+        index: u64,
+        restore: impl FnOnce(&mut dyn StateMachine) -> Result<(), MachineError>,
+    ) -> Result<(), MachineError> {
+        lock(&self.judge).enter(self.node, index);
+        restore(&mut *self.machine)?;
+        lock(&self.judge).on_restored(self.node, index, &*self.machine);
+        self.durable_index();
+        Ok(())
+    }
 }
 
 // A method that is not passed on would silently have its default in simulations.
@@ -65,11 +79,11 @@ impl StateMachine for Watched {
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
-        lock(&self.judge).enter(self.node, index);
-        self.machine.restore(index, input)?;
-        lock(&self.judge).on_restored(self.node, index, &*self.machine);
-        self.durable_index();
-        Ok(())
+        self.watch_restore(index, |machine| machine.restore(index, input))
+    }
+
+    fn restore_files(&mut self, index: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
+        self.watch_restore(index, |machine| machine.restore_files(index, files))
     }
 
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
@@ -91,6 +105,10 @@ impl StateMachine for Watched {
 
     fn takes_checkpoints(&self) -> bool {
         self.machine.takes_checkpoints()
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
+        self.machine.checkpoints_on_demand()
     }
 
     fn passed(&mut self, index: u64) {
@@ -130,5 +148,10 @@ impl Checkpoint for WatchedView {
         self.view.write(&mut bytes).inspect_err(|error| judge.on_checkpoint_error(error.to_string()))?;
         judge.on_checkpoint_written(self.index, &bytes);
         out.write_all(&bytes)
+    }
+
+    /// A set of files is never written as a stream, so it is checked only when a replica restores it.
+    fn directory(&self) -> Option<&Path> {
+        self.view.directory().inspect(|_| lock(&self.judge).has_checkpoint = true)
     }
 }

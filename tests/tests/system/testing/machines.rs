@@ -5,7 +5,7 @@ use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex};
 
 use synod::testing::{Disk, File};
-use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
+use synod::{Checkpoint, CheckpointFiles, CommittedBatch, MachineError, ReceivedFiles, StateMachine};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Flaw {
@@ -25,6 +25,8 @@ pub(super) enum Flaw {
     TrustsUnsyncedFile,
     WritesIndexSeparately,
     RestoresInTwoSteps,
+    /// No flaw: checkpoints on demand, as sets of files.
+    SendsFiles,
 }
 
 /// An entry on which a [`Cache`] fails.
@@ -167,7 +169,22 @@ impl StateMachine for Counter {
     }
 
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
-        Ok(Box::new(self.sum.to_le_bytes().to_vec()))
+        if self.flaw != Flaw::SendsFiles {
+            return Ok(Box::new(self.sum.to_le_bytes().to_vec()));
+        }
+        let directory = tempfile::tempdir()?.keep();
+        std::fs::write(directory.join("sum"), self.sum.to_le_bytes())?;
+        Ok(Box::new(CheckpointFiles::new(directory)))
+    }
+
+    fn checkpoints_on_demand(&self) -> bool {
+        self.flaw == Flaw::SendsFiles
+    }
+
+    fn restore_files(&mut self, index: u64, files: ReceivedFiles<'_>) -> Result<(), MachineError> {
+        let parent = tempfile::tempdir()?;
+        files.install(&parent.path().join("received"))?;
+        self.restore(index, &mut std::fs::File::open(parent.path().join("received/sum"))?)
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {

@@ -37,6 +37,11 @@ fn correct_machines_pass_under_all_faults() {
 }
 
 #[test]
+fn a_machine_that_sends_files_on_demand_passes() {
+    assert!(counter(Flaw::SendsFiles).run(0..3).unwrap().restores > 0);
+}
+
+#[test]
 fn other_sizes_of_clusters_and_entries_pass() {
     for nodes in [1, 2, 5] {
         assert!(counter(Flaw::None).nodes(nodes).entries(40).run([nodes]).unwrap().entries > 0);
