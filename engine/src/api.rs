@@ -9,6 +9,7 @@ pub(crate) mod keep;
 pub mod limits;
 pub(crate) mod machine;
 pub(crate) mod membership;
+pub(crate) mod oneshot;
 pub(crate) mod outcome;
 pub mod placement;
 pub(crate) mod reads;

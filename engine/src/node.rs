@@ -674,7 +674,7 @@ impl Shared {
                         seen: hello.wal_sequence_seen,
                     };
                     let peer = self.peer_hello(pair, said);
-                    return posts[shard].send(Mail::Peer { node: hello.node, stream, peer }).is_ok();
+                    return posts[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
                 }
             }
             None if answered.is_ok() => drop(posts[shard].send(Mail::Client { stream })),

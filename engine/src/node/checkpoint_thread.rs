@@ -87,7 +87,7 @@ fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sen
                     None => is_last = true,
                 }
             }
-            store.carry_out(short, |done| post.send_wait(Mail::Store(done)));
+            store.carry_out(short, |done| post.send_wait(Mail::Store(Box::new(done))));
         }
     });
 }

@@ -258,7 +258,7 @@ impl Shared {
     fn connect(&self, node: NodeId, address: SocketAddr, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
         let (peer, stream) = self.dial_shard(node, address, pair, posts)?;
         let full = |_| DialFailure::NotNow("this node has too much to do to take the connection".into());
-        posts[pair.own].send(Mail::Peer { node, stream, peer }).map_err(full)
+        posts[pair.own].send(Mail::Peer { node, stream, peer: Box::new(peer) }).map_err(full)
     }
 
     /// Dials a node, and as a peer one of its shards. The outer error means that its name leads nowhere.

@@ -19,6 +19,7 @@ use crate::api::keep::Keep;
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
+use crate::api::oneshot::Completer;
 use crate::api::outcome::{
     Committed, Epoch, Executed, ExecutedBatch, GroupId, NodeId, Outcome, ProposeError, Rejection, TransferError,
 };
@@ -113,9 +114,19 @@ impl Handle {
         lost: T,
         request: impl FnOnce(Callback<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
+        self.ask_directly(target, lost, |completer| request(callback(completer)))
+    }
+
+    /// Like [`Self::ask`], without the allocation for a callback.
+    fn ask_directly<T>(
+        &self,
+        target: Target,
+        lost: T,
+        request: impl FnOnce(Completer<T>) -> ShardRequest,
+    ) -> Result<Pending<T>, Rejection> {
         let (completer, pending) = pending(lost);
         let post = &self.posts[self.placement.shard_for(target)];
-        post.deliver(Mail::Ask(target, request(Box::new(|answer| completer.complete(answer)))))?;
+        post.deliver(Mail::Ask(target, request(completer)))?;
         Ok(pending.answered_by(post.shard()))
     }
 
@@ -149,7 +160,7 @@ impl Handle {
 
     /// Proposes entries that take effect together, in order, at consecutive indexes.
     pub fn propose_batch(&self, group: GroupId, entries: Entries) -> Pending<Outcome> {
-        self.propose_with(group, entries, None, None, Reply::Callback).unwrap_or_else(refused)
+        self.propose_with(group, entries, None, None, Reply::Awaited).unwrap_or_else(refused)
     }
 
     /// Proposes entries in a session opened earlier ([`Handle::open_session`], [`Session::id`]), for callers who number their
@@ -167,7 +178,7 @@ impl Handle {
         if let Err(error) = session::check_numbers(session, sequence) {
             return answered(Err(error));
         }
-        self.propose_with(group, entries, Some((session, sequence)), None, Reply::Callback).unwrap_or_else(refused)
+        self.propose_with(group, entries, Some((session, sequence)), None, Reply::Awaited).unwrap_or_else(refused)
     }
 
     fn propose_with<T: Send + 'static>(
@@ -176,13 +187,13 @@ impl Handle {
         entries: Entries,
         session: Option<(u64, u64)>,
         handle: Option<(u64, Epoch)>,
-        reply_by: impl FnOnce(Callback<Result<T, ProposeError>>) -> Reply,
+        reply_by: impl FnOnce(Completer<Result<T, ProposeError>>) -> Reply,
     ) -> Result<Pending<Result<T, ProposeError>>, Rejection> {
         if entries.is_empty() {
             return Err(Rejection::TooLarge);
         }
         let (permit, submitted_ns) = (self.large.admit(&entries)?, now_ns());
-        self.ask(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
+        self.ask_directly(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
             entries,
             session,
             handle,
@@ -198,14 +209,15 @@ impl Handle {
     /// The outcome may be unknown if the leader changes; [`Handle::submit`] finds it out.
     pub fn execute(&self, group: GroupId, entry: &[u8]) -> Pending<Result<Executed, ProposeError>> {
         let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge);
-        let sent = entries.and_then(|entries| self.propose_with(group, entries, None, None, Reply::Executed));
+        let sent = entries
+            .and_then(|entries| self.propose_with(group, entries, None, None, |to| Reply::Executed(callback(to))));
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
     /// Like [`Handle::execute`], for entries that take effect together, in order, at consecutive indexes. Many small entries cost
     /// much less this way than one by one.
     pub fn execute_batch(&self, group: GroupId, entries: Entries) -> Pending<Result<ExecutedBatch, ProposeError>> {
-        let sent = self.propose_with(group, entries, None, None, Reply::ExecutedBatch);
+        let sent = self.propose_with(group, entries, None, None, |to| Reply::ExecutedBatch(callback(to)));
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
@@ -615,6 +627,10 @@ impl Handle {
     }
 }
 
+fn callback<T: Send + 'static>(completer: Completer<T>) -> Callback<T> {
+    Box::new(|answer| completer.complete(answer))
+}
+
 /// For a request whose answer is `None` if it is lost.
 fn some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
     Box::new(|answer| reply(Some(answer)))
@@ -646,7 +662,7 @@ impl Proposer {
             return refused(Rejection::HandleClosed);
         }
         let proposed =
-            self.handle.propose_with(self.group, entries, None, Some((self.number, self.epoch)), Reply::Callback);
+            self.handle.propose_with(self.group, entries, None, Some((self.number, self.epoch)), Reply::Awaited);
         self.closed = proposed.is_err();
         proposed.unwrap_or_else(refused)
     }

@@ -39,7 +39,7 @@ pub(crate) enum Mail {
     /// These introductions are durable: they are everything the node knows.
     Introduced(Vec<Introduction>),
     /// The store of the shard's checkpoints has answered.
-    Store(StoreDone),
+    Store(Box<StoreDone>),
     /// An apply thread has finished a job.
     Applied(Box<ApplyDone>),
     /// A thread that works for the shard has panicked: the shard must stop for this reason.
@@ -47,7 +47,7 @@ pub(crate) enum Mail {
     /// Run on the shard's thread.
     Run(Box<dyn FnOnce(&mut LocalShard<'_>) + Send>),
     /// A handshake has ended: a peer's connection.
-    Peer { node: u64, stream: Socket, peer: PeerHello },
+    Peer { node: u64, stream: Socket, peer: Box<PeerHello> },
     /// A handshake has ended: a client's connection.
     Client { stream: Socket },
     /// A connection that the embedder serves on the shard's thread.
@@ -57,7 +57,7 @@ pub(crate) enum Mail {
     /// The last of the shard's founders has been met.
     Genesis(usize, Genesis),
     /// Another shard of the node sends something about a group that is moving.
-    Pass(Pass),
+    Pass(Box<Pass>),
     /// Certificates may have been revoked: their connections are to be closed.
     Revoked,
     /// Let the producers propose.
@@ -65,6 +65,9 @@ pub(crate) enum Mail {
     /// Refuse proposals, answer whatever is waiting, then stop.
     Stop,
 }
+
+// Each proposal moves this many bytes between two cores, so whatever is larger than a proposal is boxed.
+const _: () = assert!(size_of::<Mail>() <= 176);
 
 impl Mail {
     /// How much it counts towards the bytes that may wait in a mailbox.
@@ -401,8 +404,8 @@ mod tests {
                 panic!("it was posted")
             };
             if at % 2 == 0 {
-                let Reply::Callback(reply) = reply else { panic!("it waits for the outcome") };
-                reply(Ok(committed));
+                let Reply::Awaited(caller) = reply else { panic!("it waits for the outcome") };
+                caller.complete(Ok(committed));
             }
         }
         let told: Vec<Outcome> = waiting.into_iter().map(|pending| pending.wait()).collect();

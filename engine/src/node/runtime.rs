@@ -489,10 +489,10 @@ impl Driver {
     fn send_passes(&self) {
         let mut passes = self.passes.borrow_mut();
         while let Some((to, pass)) = passes.pop_front() {
-            if let Err(refused) = self.posts[to].send(Mail::Pass(pass))
+            if let Err(refused) = self.posts[to].send(Mail::Pass(Box::new(pass)))
                 && let Mail::Pass(pass) = *refused
             {
-                return passes.push_front((to, pass));
+                return passes.push_front((to, *pass));
             }
         }
     }
@@ -603,7 +603,7 @@ impl Driver {
         match mail {
             Mail::Peer { node, stream, peer } => {
                 tracing::debug!(node, log = format!("{:032x}", peer.log), seen = peer.seen, "a peer is connected");
-                self.add_link(stream, Some((node, peer)));
+                self.add_link(stream, Some((node, *peer)));
             }
             Mail::Client { stream } => self.add_link(stream, None),
             Mail::Serve { stream, serve } => {

@@ -5,7 +5,7 @@ use synod_core::{Body, Slot, Value};
 
 use super::Shard;
 use super::group::{GroupKind, Reply, rewind};
-use super::prefetch::Work;
+use super::prefetch::{CALLERS_AHEAD, Work, prefetch_caller};
 use crate::api::outcome::{Committed, Executed, ExecutedBatch, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
@@ -158,7 +158,9 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            for (run, at, outcome) in completions {
+            let mut completions = completions.into_iter();
+            while let Some((run, at, outcome)) = completions.next() {
+                completions.as_slice().get(CALLERS_AHEAD).into_iter().for_each(|(run, ..)| prefetch_caller(run));
                 self.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // The leader counts submitted entries.
                 let is_counted = !matches!(run.reply, Reply::Watched(_));
@@ -169,12 +171,13 @@ impl Shard {
                     let total = self.now_ns.saturating_sub(run.submitted_ns);
                     self.phases.total.record_weighted(total, u64::from(run.count));
                 }
-                if outcome.is_ok() && matches!(run.reply, Reply::Callback(_) | Reply::Executed(_)) {
+                if outcome.is_ok() && matches!(run.reply, Reply::Awaited(_) | Reply::Callback(_) | Reply::Executed(_)) {
                     (callers, took_ns) = (callers + 1, self.now_ns.saturating_sub(run.submitted_ns));
                 }
                 match run.reply {
                     Reply::Local(producer) => self.complete_producer(producer, at, run.tag, run.count, outcome),
                     Reply::Client(connection, request) => self.reply_append(connection, request, outcome),
+                    Reply::Awaited(caller) => caller.complete(outcome),
                     Reply::Callback(reply) => reply(outcome),
                     Reply::Executed(reply) => reply(outcome.map(|committed| {
                         let answer = self.groups[at as usize].answers.take(committed.first_index);

@@ -28,6 +28,7 @@ use crate::api::answers::Answers;
 use crate::api::batch::Entries;
 use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
+use crate::api::oneshot::Completer;
 use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
@@ -42,6 +43,8 @@ pub(crate) enum Reply {
     Local(u32),
     /// A client's request: connection and request id.
     Client(u64, u64),
+    /// A caller of [`Handle::propose`](crate::Handle::propose).
+    Awaited(Completer<Outcome>),
     /// Anyone else.
     Callback(Box<dyn FnOnce(Outcome) + Send>),
     /// Anyone else who waits for the state machine's answer to a single entry.
@@ -58,6 +61,7 @@ impl Reply {
     /// Tells a proposer outside the shard that nothing was proposed.
     pub(crate) fn refuse(self, rejection: Rejection) {
         match self {
+            Self::Awaited(caller) => caller.complete(Err(rejection.into())),
             Self::Callback(reply) => reply(Err(rejection.into())),
             Self::Executed(reply) => reply(Err(rejection.into())),
             Self::ExecutedBatch(reply) => reply(Err(rejection.into())),

@@ -2,54 +2,24 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use crate::api::oneshot::{Completer, Receiver, oneshot};
 use crate::node::mailbox::ShardId;
 
 /// An answer for an async caller, as a future or by a blocking wait.
 pub struct Pending<T> {
-    slot: Arc<Mutex<Answer<T>>>,
+    answer: Receiver<T>,
     /// The shard that answers, if one does.
     shard: Option<ShardId>,
 }
 
-enum Answer<T> {
-    Waiting(Option<Waker>),
-    There(Option<T>),
-}
-
-/// Answers a [`Pending`], once; if it is dropped without an answer, it gives `lost`.
-pub(in crate::node) struct Completer<T> {
-    slot: Arc<Mutex<Answer<T>>>,
-    lost: Option<T>,
-}
-
-impl<T> Completer<T> {
-    pub(in crate::node) fn complete(mut self, value: T) {
-        self.lost = Some(value);
-    }
-}
-
-impl<T> Drop for Completer<T> {
-    fn drop(&mut self) {
-        let mut slot = self.slot.lock().expect("no holder panics");
-        let waker = match &mut *slot {
-            Answer::Waiting(waker) => waker.take(),
-            Answer::There(_) => return,
-        };
-        *slot = Answer::There(self.lost.take());
-        drop(slot);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-}
-
+/// If the completer is dropped without an answer, the answer is `lost`.
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
-    let slot = Arc::new(Mutex::new(Answer::Waiting(None)));
-    (Completer { slot: Arc::clone(&slot), lost: Some(lost) }, Pending { slot, shard: None })
+    let (completer, answer) = oneshot(lost);
+    (completer, Pending { answer, shard: None })
 }
 
 fn unparks_this_thread() -> Waker {
@@ -66,14 +36,7 @@ impl<T> Future for Pending<T> {
     type Output = T;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        let mut slot = self.slot.lock().expect("no holder panics");
-        match &mut *slot {
-            Answer::Waiting(waker) => {
-                *waker = Some(context.waker().clone());
-                Poll::Pending
-            }
-            Answer::There(value) => Poll::Ready(value.take().expect("a future is not polled after its end")),
-        }
+        self.answer.poll(context.waker())
     }
 }
 

@@ -11,11 +11,11 @@ use crate::shard::producers::LocalShard;
 pub(super) fn tell(shard: &mut Shard, mail: Mail) {
     match mail {
         Mail::Introduced(list) => shard.introduce(list),
-        Mail::Store(done) => shard.on_store(done),
+        Mail::Store(done) => shard.on_store(*done),
         Mail::Applied(done) => shard.on_applied_job(*done),
         Mail::Failed(reason) => shard.fail(reason),
         Mail::Genesis(of, genesis) => shard.found(of, &genesis),
-        Mail::Pass(pass) => shard.on_pass(pass),
+        Mail::Pass(pass) => shard.on_pass(*pass),
         Mail::Wake => shard.producers.due = true,
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
         Mail::Reply { connection, request, response } => shard.respond(connection, request, response),

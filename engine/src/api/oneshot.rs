@@ -1,0 +1,68 @@
+//! One value from one thread to a task on another, in a single allocation.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+
+pub(crate) struct Shared<T> {
+    /// Until it is final, the value for a sender that is dropped.
+    value: Option<T>,
+    is_final: bool,
+    waker: Option<Waker>,
+}
+
+/// Sends a value, once.
+pub(crate) struct Completer<T>(Option<Arc<Mutex<Shared<T>>>>);
+
+pub(crate) struct Receiver<T>(Arc<Mutex<Shared<T>>>);
+
+/// The receiver gets `lost` if the completer is dropped without a value.
+pub(crate) fn oneshot<T>(lost: T) -> (Completer<T>, Receiver<T>) {
+    let shared = Arc::new(Mutex::new(Shared { value: Some(lost), is_final: false, waker: None }));
+    (Completer(Some(Arc::clone(&shared))), Receiver(shared))
+}
+
+fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
+    shared.lock().expect("no holder panics")
+}
+
+impl<T> Completer<T> {
+    pub(crate) fn complete(mut self, value: T) {
+        self.finish(Some(value));
+    }
+
+    /// The memory that a completion writes, for a prefetch.
+    pub(crate) fn memory(&self) -> Option<&Mutex<Shared<T>>> {
+        self.0.as_deref()
+    }
+
+    fn finish(&mut self, value: Option<T>) {
+        let Some(shared) = self.0.take() else { return };
+        let mut locked = lock(&shared);
+        if value.is_some() {
+            locked.value = value;
+        }
+        locked.is_final = true;
+        let waker = locked.waker.take();
+        // First, so that the receiver's thread, which has allocated the memory, also frees it.
+        drop(locked);
+        drop(shared);
+        waker.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl<T> Drop for Completer<T> {
+    fn drop(&mut self) {
+        self.finish(None);
+    }
+}
+
+impl<T> Receiver<T> {
+    pub(crate) fn poll(&self, waker: &Waker) -> Poll<T> {
+        let mut locked = lock(&self.0);
+        if locked.is_final {
+            return Poll::Ready(locked.value.take().expect("a future is not polled after its end"));
+        }
+        locked.waker = Some(waker.clone());
+        Poll::Pending
+    }
+}
