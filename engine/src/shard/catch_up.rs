@@ -93,7 +93,7 @@ impl Shard {
         }
     }
 
-    fn offer_newest(&mut self, at: u32, peer: usize) {
+    pub(super) fn offer_newest(&mut self, at: u32, peer: usize) {
         if let Some(kept) = self.groups[at as usize].checkpoints.newest() {
             self.offer(at, peer, kept.clone());
         }

@@ -473,6 +473,7 @@ impl Shard {
                         let index = kept.index();
                         self.checkpoints.last_bytes = kept.bytes;
                         self.keep_checkpoint(group, kept);
+                        self.offer_demanded_checkpoint(group);
                         self.tell_event(Event::CheckpointTaken { group: self.groups[group as usize].names.id, index });
                         let of = &mut self.groups[group as usize].checkpoints;
                         of.waiters.drain(..of.asked_before.min(of.waiters.len())).for_each(|reply| reply(Ok(index)));

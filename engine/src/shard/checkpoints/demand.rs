@@ -29,6 +29,15 @@ impl Shard {
         false
     }
 
+    /// Offers a new checkpoint to the peers that wait. By the time they ask again, a short log may have been trimmed past it, and
+    /// so past each later one.
+    pub(super) fn offer_demanded_checkpoint(&mut self, at: u32) {
+        let of = &self.groups[at as usize].checkpoints;
+        if of.on_demand {
+            Vec::from_iter(of.served.keys().copied()).into_iter().for_each(|peer| self.offer_newest(at, peer));
+        }
+    }
+
     /// Whether a machine is ahead of its log, as after a crash, and its checkpoint cannot wait for the log. The group may have no
     /// quorum without the peer that needs it.
     pub(super) fn may_checkpoint_ahead(&self, at: u32) -> bool {
