@@ -2,8 +2,9 @@
 //! there.
 //!
 //! `format` defines a checkpoint's bytes, and `packs` puts small ones into one file. `files` is the directory, and `contents`
-//! says what is where in it; `sets` stores those that are a set of files. `store` carries out what shards ask for. The store blocks: in production it runs on a helper
-//! thread, and in a simulation when the simulator says so.
+//! says what is where in it; `sets` stores those that are a set of files. `writing` and `reading` connect them to state
+//! machines, and `store` carries out what shards ask for. The store blocks: in production it runs on helper threads, and in a
+//! simulation when the simulator says so.
 
 pub(crate) mod contents;
 pub(crate) mod files;

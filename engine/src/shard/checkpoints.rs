@@ -105,7 +105,7 @@ pub(crate) struct GroupCheckpoints {
     /// Its machine takes checkpoints.
     pub(crate) taken: bool,
     /// Only when a replica needs one.
-    on_demand: bool,
+    pub(super) on_demand: bool,
     /// Applied since the last one was taken.
     entries: u64,
     bytes: u64,

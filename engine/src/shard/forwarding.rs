@@ -1,8 +1,8 @@
 //! Entries that are submitted at any node: `docs/internals/forwarding.md`.
 //!
-//! A [`submitter`] for each group sends batches to the leader, in a session of its own or under [request ids](identified). The answers come from this node's replica
-//! as it applies them or, where there is none, from the replicas that watch the session ([`serving`]). This file finds the leader
-//! and carries the messages.
+//! A [`submitter`] for each group sends batches to the leader, in a session of its own or under [request ids](identified).
+//! The answers come from this node's replica as it applies them or, where there is none, from the replicas that watch the
+//! session ([`serving`]). This file finds the leader and carries the messages.
 //!
 //! Invariant: any message may be lost. That delays a submission or loses its answer, and never repeats its effect.
 

@@ -48,12 +48,12 @@ pub(super) enum Keeps {
 }
 
 impl Keeps {
-    /// The reason in words. `takes_checkpoints`: whether the group's state machine does so periodically. `keep`: what the group promises.
-    fn text(self, takes_checkpoints: bool, keep: Option<Keep>) -> &'static str {
+    /// The reason in words. `is_periodic`: whether the group takes periodic checkpoints. `keep`: what it promises.
+    fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
         match self {
             Self::Voter => "a voter that is away lacks what is in it: bring it back, or replace it",
             Self::Unchosen => "it holds what is not chosen yet: enough voters must be up",
-            Self::Machine if takes_checkpoints => "the state machine needs a newer checkpoint, which is not taken",
+            Self::Machine if is_periodic => "the state machine needs a newer checkpoint, which is not taken",
             Self::Machine => {
                 "the state machine has its effects nowhere else: it must take checkpoints, or tell what it holds durably"
             }
@@ -93,8 +93,7 @@ impl Group {
         if self.checkpoints.trimming_paused {
             return Slot::ZERO;
         }
-        let is_on_demand = self.checkpoints.taken && !self.checkpoints.is_periodic();
-        let covered = || if is_on_demand { self.restored_index() } else { self.checkpoints.index() };
+        let covered = || if self.checkpoints.on_demand { self.restored_index() } else { self.checkpoints.index() };
         let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
         let pinned = self.checkpoints.pins.values().map(|pin| pin.index).chain(held).min();
         let unpinned = match pinned {
@@ -325,7 +324,8 @@ impl Shard {
         let (group, slot) = (&self.groups[at], up_to.slot);
         let of = &group.checkpoints;
         // A replica that needs what the log no longer has is given the newest checkpoint. If the log began after that one, the
-        // replica would be stuck until there is a newer checkpoint, and none may come while it is stuck. On demand, one always can.
+        // replica would be stuck until there is a newer checkpoint, and none may come while it is stuck. Checkpoints on
+        // demand are taken for that replica instead.
         let uncovered = of.is_periodic() && slot > of.slot();
         if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
             return Some(Keeps::Machine);

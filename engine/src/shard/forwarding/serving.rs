@@ -76,11 +76,14 @@ impl Shard {
     fn obstacle_to_request(&mut self, at: u32, standing: Standing) -> Option<Obstacle> {
         let apply = &self.groups[at as usize].apply;
         let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
-        let releases = self.sharers(at).into_iter().map(|peer| (self.is_upgraded(peer), self.peers[peer].node));
-        match releases.filter(|(is_upgraded, _)| !is_upgraded.unwrap_or(!is_first)).max() {
-            Some((Some(_), node)) => return Some(Obstacle::OldReplica(node)),
-            Some((None, node)) => return Some(Obstacle::UnseenReplica(node)),
-            None => {}
+        let replicas = self.sharers(at);
+        let node_that_is = |upgraded| {
+            replicas.iter().filter(|peer| self.is_upgraded(**peer) == upgraded).map(|peer| self.peers[*peer].node).max()
+        };
+        if let Some(node) = node_that_is(Some(false)) {
+            return Some(Obstacle::OldReplica(node));
+        } else if let Some(node) = node_that_is(None).filter(|_| is_first) {
+            return Some(Obstacle::UnseenReplica(node));
         }
         let has_room = standing != Standing::First || !is_full && self.admit_to_summary(REQUEST_BYTES);
         let what = if is_full { Overload::Group } else { Overload::Log };
