@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex};
 use synod::{Checkpoint, CheckpointFiles, CommittedBatch, MachineError, Options, ReceivedFiles, StateMachine};
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
+use crate::formats::recorded;
+
 const ENTRY_BYTES: usize = 512 << 10;
 
 /// Each entry becomes a file that is named for its index. The tests only stop nodes cleanly, so nothing is synced.
@@ -55,6 +57,8 @@ impl StateMachine for Shelf {
 fn a_node_that_was_away_gets_the_files_and_no_node_stores_them_twice() {
     let mut cluster = Cluster::prepare(3, |config| {
         (config.groups, config.shards, config.segment_mib, config.retain_mib) = (1, 1, 4, 4);
+        // A larger cache would still have the trimmed entries, and no checkpoint would be needed.
+        config.cache_mib = 1;
     });
     let dirs = Vec::from_iter(cluster.configs.iter().map(|config| config.dir.clone()));
     let start = |cluster: &mut Cluster, node: u64| {
@@ -72,12 +76,14 @@ fn a_node_that_was_away_gets_the_files_and_no_node_stores_them_twice() {
     }
     let checkpoints = |dir: &PathBuf| files(&dir.join("shard-0/checkpoints"));
     assert_eq!(dirs.iter().flat_map(checkpoints).count(), 0, "nobody has needed a checkpoint");
+    assert_eq!(recorded(&cluster, 1), ["8"]);
 
     start(&mut cluster, 3);
     wait_until("node 3 has all files", || files(&dirs[2].join("shelf")).len() == usize::from(last));
     for index in 1..=last {
         assert!(fs::read(dirs[2].join("shelf").join(index.to_string())).unwrap() == [index; ENTRY_BYTES]);
     }
+    assert_eq!(recorded(&cluster, 3), ["9", "synod.checkpoint version 6"]);
     let stored = dirs.iter().flat_map(checkpoints).filter_map(|file| fs::metadata(file).ok());
     assert!(stored.filter(|file| file.nlink() == 1).map(|file| file.len()).sum::<u64>() < ENTRY_BYTES as u64 / 10);
 }

@@ -5,7 +5,8 @@ use std::sync::{Arc, mpsc};
 
 use synod::inspect::Inspector;
 use synod::{
-    Checkpoint, CommittedBatch, Config, Entries, Format, Formats, MachineError, Node, Options, Router, StateMachine,
+    Checkpoint, CommittedBatch, Config, Entries, Format, Formats, MachineError, Node, Options, RequestId, Router,
+    StateMachine,
 };
 use synod_sim::{Cluster, PATIENCE, wait_until};
 
@@ -71,7 +72,7 @@ fn started(nodes: usize, change: impl Fn(&mut Config)) -> Cluster {
 }
 
 /// The version of a node's `meta`, followed by the formats that it lists.
-fn recorded(cluster: &Cluster, node: usize) -> Vec<String> {
+pub(crate) fn recorded(cluster: &Cluster, node: usize) -> Vec<String> {
     let facts = Inspector::open(&cluster.configs[node - 1].dir).unwrap().facts();
     facts.into_iter().filter(|(name, _)| ["format", "uses"].contains(name)).map(|(_, value)| value).collect()
 }
@@ -163,4 +164,19 @@ fn an_entry_is_not_stored_if_its_format_cannot_be_recorded() {
     cluster.commit(1, 1, 2, &batch(&[b"next"]));
     assert_eq!(cluster.log(1, 1, 2), [&b"old"[..], b"next"]);
     assert_eq!(recorded(&cluster, 1), ["8"]);
+}
+
+#[test]
+fn a_request_id_marks_every_replica_and_a_plain_submission_none() {
+    let cluster = Cluster::start(3, |_| {});
+    let check = |index, formats: &[&str]| {
+        for node in 1..=3 {
+            cluster.log(node as u64, 1, index);
+            assert_eq!(recorded(&cluster, node), formats);
+        }
+    };
+    cluster.node(2).submit(1, b"plain", PATIENCE).wait().unwrap();
+    check(1, &["8"]);
+    cluster.node(2).submit_once(1, RequestId { client: 7, sequence: 1 }, b"once", PATIENCE).wait().unwrap();
+    check(2, &["9", "synod.requests version 1"]);
 }
