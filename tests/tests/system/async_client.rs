@@ -199,6 +199,7 @@ async fn bad_input_gets_an_error_of_its_kind() {
     assert_eq!(kind(client.submit(1, &vec![0; (1 << 20) + 1]).await), ErrorKind::TooLarge);
     assert_eq!(kind(client.submit_batch(1, Entries::new()).await), ErrorKind::TooLarge);
     let node = cluster.leader(1);
+    (0..2).for_each(|shard| drop(cluster.leader(synod::directory_group(shard))));
     node.create_group(9, PATIENCE).await.unwrap();
     let mut tail = client.subscribe(9, 1);
     assert_eq!(submit(&client, 9, b"x").await, 1);
