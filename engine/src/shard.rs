@@ -189,6 +189,17 @@ pub(crate) enum Notice {
     Pass(usize, Pass),
 }
 
+/// How long a stopping shard waits for proposals in flight, and for its log to be written.
+pub(crate) const STOP_NS: u64 = 1_000_000_000;
+
+/// The moment at which a shard was told to stop.
+#[derive(Default)]
+struct Stop {
+    began_ns: u64,
+    /// The newest frame at that time.
+    last_frame: u64,
+}
+
 pub(crate) struct Shard {
     pub(crate) groups: Vec<Group>,
     by_uid: FxHashMap<u128, u32>,
@@ -260,8 +271,7 @@ pub(crate) struct Shard {
     /// When each group's idle sessions may end.
     expiry: Expiry,
     stopping: bool,
-    /// The newest frame at the time when the shard was told to stop.
-    last_frame: u64,
+    stop: Stop,
     /// The listener, which is told what happens to the groups.
     pub(crate) events: Option<OnEvent>,
     points: Points,
@@ -351,7 +361,7 @@ impl Shard {
             seen: parts.seen,
             expiry: parts.expiry,
             stopping: false,
-            last_frame: 0,
+            stop: Stop::default(),
             events: None,
             points: Points::default(),
             transfers: Transfers::default(),
@@ -872,14 +882,15 @@ impl Shard {
 
     /// The node is stopping: no more proposals are taken.
     pub(crate) fn stop(&mut self) {
-        (self.stopping, self.last_frame) = (true, self.frames.newest());
+        self.stopping = true;
+        self.stop = Stop { began_ns: self.now_ns, last_frame: self.frames.newest() };
     }
 
     /// Whether a shard that is stopping has answered its proposals, and has written what it held when it was told to stop.
     /// Readers may have seen that, and beside a witness it may be the only other copy. What arrives later is not waited for:
     /// under load it would never end.
     pub(crate) fn may_end(&mut self) -> bool {
-        self.is_idle() && (self.frames.waits(self.last_frame).is_none() || is_any(AnyBug::StopsWriteNothing))
+        self.is_idle() && (self.frames.waits(self.stop.last_frame).is_none() || is_any(AnyBug::StopsWriteNothing))
     }
 
     /// Gives up all leadership, because the node is stopping. Everything that waits gets an answer.

@@ -57,8 +57,6 @@ use lane::LaneSocket;
 use tasks::{Guests, Spawner, Tasks};
 use ticks::Ticks;
 
-/// How long a stopping shard waits for proposals in flight, and for its log to be written.
-const STOP_NS: u64 = 1_000_000_000;
 /// glommio does not start an executor with less.
 const LOCKED_BYTES_MIN: u64 = 512 << 10;
 /// How much mail is handled before the turn gets its chance.
@@ -619,7 +617,7 @@ impl Driver {
                 links.into_iter().for_each(|id| self.close_if_revoked(id));
             }
             Mail::Stop => {
-                self.stop_by_ns.set(now_ns() + STOP_NS);
+                self.stop_by_ns.set(now_ns() + crate::shard::STOP_NS);
                 self.event(Shard::stop);
             }
             Mail::Run(_) => {

@@ -199,6 +199,7 @@ impl Shard {
             }
         }
         self.release_peers();
+        self.reject_late_proposals();
         self.step_leaving(is_evacuated);
     }
 

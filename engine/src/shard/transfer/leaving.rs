@@ -13,7 +13,7 @@ use synod_core::planted::{AnyBug, is_any};
 use super::evacuation::TRY_NS;
 use crate::api::outcome::Rejection;
 use crate::codec::wire::condition::Condition;
-use crate::shard::Shard;
+use crate::shard::{STOP_NS, Shard};
 
 /// Long enough to try a second successor.
 const STALL_NS: u64 = 5 * TRY_NS / 2;
@@ -118,11 +118,15 @@ impl Shard {
                 self.send_heartbeat(peer);
             }
         }
+    }
+
+    /// Rejects the queued proposals of a stopping shard that might not be chosen before the stop times out: once proposed,
+    /// their outcomes would be unknown. Called once a turn.
+    pub(super) fn reject_late_proposals(&mut self) {
         if self.stopping {
-            // These would wait until the stop times out.
-            let waiting: Vec<u32> =
-                self.proposals.dirty.iter().copied().filter(|at| self.quorum_is_leaving(*at)).collect();
-            waiting.into_iter().for_each(|at| self.reject_open(at, Rejection::Stopping));
+            let is_late = |at: &u32| self.now_ns >= self.stop.began_ns + STOP_NS / 2 || self.quorum_is_leaving(*at);
+            let late: Vec<u32> = self.proposals.dirty.iter().copied().filter(is_late).collect();
+            late.into_iter().for_each(|at| self.reject_open(at, Rejection::Stopping));
         }
     }
 }
