@@ -20,10 +20,12 @@ impl World {
         }
     }
 
-    pub(super) fn finish_job(&mut self, node: usize, shard: usize, group: u64) {
+    pub(super) fn finish_job(&mut self, node: usize, shard: usize, group: u64) -> Result<(), String> {
         if let Some(job) = self.nodes[node].process.as_mut().and_then(|process| process.jobs.remove(&group)) {
             self.mark("job of an apply thread");
             self.with_shard(node, shard, |sim| sim.run_job(job));
         }
+        // The machine may have synced these entries, and the node may crash before its next turn.
+        self.observer.delivered(node)
     }
 }

@@ -48,7 +48,12 @@ impl World {
                 _ => 1,
             };
             let promised = window_from.max(self.trimmed[group as usize - 1]).max(1);
-            if info.first_index > promised {
+            // With a window of a few entries, a run of batches without effect can exceed the allowance for them.
+            let is_filled_by_sessions = || {
+                let batches = self.load.session_batches_after(group, info.first_index - 1);
+                promise == Keep::Window && batches >= self.plan.window_entries().max(1) * OVERHEAD
+            };
+            if info.first_index > promised && !is_filled_by_sessions() {
                 return Err(format!(
                     "node {} has group {group} from index {} to {}, and has promised to keep all from {promised} on",
                     node + 1,

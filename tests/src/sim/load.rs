@@ -105,6 +105,8 @@ pub struct Load {
     next_payload: u64,
     next_handle: u64,
     unknown: u64,
+    /// Each batch that was sent in a session: its group, and the length of the group's log at that time.
+    session_batches: Vec<(GroupId, u64)>,
     /// Reads of a known age.
     pub reads: Reads,
     /// Outcomes by name.
@@ -146,6 +148,7 @@ impl Load {
             next_payload: 1,
             next_handle: 1,
             unknown: 0,
+            session_batches: Vec::new(),
             reads: Reads::new(plan.groups),
             outcomes: Default::default(),
         }
@@ -280,6 +283,7 @@ impl Load {
         self.next_ticket += 1;
         let (ticket, told) = (flying.ticket, Arc::clone(&self.told));
         let session = session.map(|id| (id, flying.sequence));
+        self.session_batches.extend(session.map(|_| (group, observer.log_len(group))));
         let entries = Entries::one(&flying.entry).expect("it is small");
         let tell = move |outcome| told.lock().expect("no holder panics").push((ticket, outcome));
         if submits {
@@ -301,6 +305,12 @@ impl Load {
     /// Proposals whose outcome a node has reported as unknown, or that were unanswered when their node ended.
     pub fn unknown(&self) -> u64 {
         self.unknown
+    }
+
+    /// How many batches were sent in a group's sessions after an index was committed. Those that are repeated, or whose
+    /// session has expired, are written to the log and add no entry.
+    pub fn session_batches_after(&self, group: GroupId, index: u64) -> u64 {
+        self.session_batches.iter().filter(|(of, length)| *of == group && *length >= index).count() as u64
     }
 
     /// Takes in what shards have reported since the last call. `applied` returns the last index of a group that the

@@ -319,7 +319,8 @@ impl World {
             let state = &self.nodes[other];
             let (network, there_and_back) = (&self.network, [(node, other), (other, node)]);
             let passes = |(from, to)| network.passes(from, to) && network.lag_ns(from, to) == 0;
-            let is_up = state.process.is_some() && !state.paused && !state.hung && !state.full && state.slow_ns == 0;
+            let stays = state.process.as_ref().is_some_and(|process| process.stop.is_none());
+            let is_up = stays && !state.paused && !state.hung && !state.full && state.slow_ns == 0;
             is_up && there_and_back.into_iter().all(passes)
         };
         let is_unheld = |link: &super::network::Link| {

@@ -572,10 +572,7 @@ impl World {
             }
             Event::Disk { node, shard, op, .. } => self.disk_done(node, shard, op),
             Event::Store { node, shard, .. } => self.store_done(node, shard),
-            Event::Job { node, shard, group, .. } => {
-                self.finish_job(node, shard, group);
-                Ok(())
-            }
+            Event::Job { node, shard, group, .. } => self.finish_job(node, shard, group),
             Event::Pass { node, .. } => {
                 self.pass(node);
                 Ok(())
