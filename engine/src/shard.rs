@@ -41,6 +41,7 @@ pub(crate) mod admission;
 pub(crate) mod agreement;
 mod announcements;
 mod applying;
+mod callers;
 mod catch_up;
 pub(crate) mod catch_up_limit;
 #[cfg(feature = "simulation")]

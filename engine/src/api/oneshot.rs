@@ -27,7 +27,13 @@ fn lock<T>(shared: &Mutex<Shared<T>>) -> MutexGuard<'_, Shared<T>> {
 
 impl<T> Completer<T> {
     pub(crate) fn complete(mut self, value: T) {
-        self.finish(Some(value));
+        self.finish(Some(value)).into_iter().for_each(Waker::wake);
+    }
+
+    /// Like [`Completer::complete`], but the caller wakes the receiver.
+    #[must_use]
+    pub(crate) fn complete_unwoken(mut self, value: T) -> Option<Waker> {
+        self.finish(Some(value))
     }
 
     /// The memory that a completion writes, for a prefetch.
@@ -35,24 +41,21 @@ impl<T> Completer<T> {
         self.0.as_deref()
     }
 
-    fn finish(&mut self, value: Option<T>) {
-        let Some(shared) = self.0.take() else { return };
+    /// The reference is dropped before the wake-up, so the receiver's thread, which has allocated the memory, also frees it.
+    fn finish(&mut self, value: Option<T>) -> Option<Waker> {
+        let shared = self.0.take()?;
         let mut locked = lock(&shared);
         if value.is_some() {
             locked.value = value;
         }
         locked.is_final = true;
-        let waker = locked.waker.take();
-        // First, so that the receiver's thread, which has allocated the memory, also frees it.
-        drop(locked);
-        drop(shared);
-        waker.into_iter().for_each(Waker::wake);
+        locked.waker.take()
     }
 }
 
 impl<T> Drop for Completer<T> {
     fn drop(&mut self) {
-        self.finish(None);
+        self.finish(None).into_iter().for_each(Waker::wake);
     }
 }
 

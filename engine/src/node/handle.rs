@@ -31,7 +31,7 @@ use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::data_dir::pins::{NotedPin, Pins, Placing};
 use crate::monitoring::reports::{Report, Reports};
-use crate::node::mailbox::{Mail, Post};
+use crate::node::mailbox::{InlineProposal, Mail, Post};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::group::Reply;
 use crate::shard::pins::PlaceStep;
@@ -152,10 +152,16 @@ impl Handle {
 
     /// Proposes one entry, of at most 64 MiB. When the future gives `Ok`, the entry is committed, and applied on this node.
     pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {
-        match Entries::one(entry) {
-            Ok(entries) => self.propose_batch(group, entries),
-            Err(_) => refused(Rejection::TooLarge),
+        if !InlineProposal::fits(entry) {
+            return match Entries::one(entry) {
+                Ok(entries) => self.propose_batch(group, entries),
+                Err(_) => refused(Rejection::TooLarge),
+            };
         }
+        let (completer, pending) = pending(Err(ProposeError::Unknown));
+        let post = &self.posts[self.placement.shard(group)];
+        let posted = post.propose(InlineProposal::new(group, entry, now_ns(), completer));
+        posted.map_or_else(refused, |()| pending.answered_by(post.shard()))
     }
 
     /// Proposes entries that take effect together, in order, at consecutive indexes.

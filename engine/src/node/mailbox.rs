@@ -14,12 +14,14 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use synod_transport::Socket;
 use synod_wal::disk::Signal;
 
-use crate::api::limits::{MAILBOX_BYTES_MAX, MAILBOX_MAX};
-use crate::api::outcome::{Overload, Rejection};
+use crate::api::batch::Entries;
+use crate::api::limits::{MAIL_BYTES_UNCOUNTED, MAILBOX_BYTES_MAX, MAILBOX_MAX};
+use crate::api::oneshot::Completer;
+use crate::api::outcome::{GroupId, Outcome, Overload, Rejection};
 use crate::api::shard_map::Target;
 use crate::checkpoint::StoreDone;
 use crate::client::message::Response;
@@ -27,6 +29,7 @@ use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
 use crate::shard::feeding::job::ApplyDone;
+use crate::shard::group::Reply;
 use crate::shard::links::PeerHello;
 use crate::shard::moving::Pass;
 use crate::shard::producers::LocalShard;
@@ -66,8 +69,55 @@ pub(crate) enum Mail {
     Stop,
 }
 
+/// The element of the channel.
+enum Posted {
+    Mail(Mail),
+    /// It becomes mail on the shard's thread, so no buffer is allocated on one core and freed on another.
+    Inline(InlineProposal),
+}
+
 // Each proposal moves this many bytes between two cores, so whatever is larger than a proposal is boxed.
-const _: () = assert!(size_of::<Mail>() <= 176);
+const _: () = assert!(size_of::<Posted>() <= 192);
+
+/// The largest entry that fits into an element of the channel.
+const INLINE_BYTES_MAX: usize = 152;
+
+/// The proposal of one short entry, outside any session.
+pub(crate) struct InlineProposal {
+    group: GroupId,
+    submitted_ns: u64,
+    reply: Completer<Outcome>,
+    len: u8,
+    bytes: [u8; INLINE_BYTES_MAX],
+}
+
+impl InlineProposal {
+    pub(crate) fn fits(entry: &[u8]) -> bool {
+        entry.len() <= INLINE_BYTES_MAX
+    }
+
+    /// # Panics
+    /// Unless the entry [fits](Self::fits).
+    pub(crate) fn new(group: GroupId, entry: &[u8], submitted_ns: u64, reply: Completer<Outcome>) -> Self {
+        let mut bytes = [0; INLINE_BYTES_MAX];
+        bytes[..entry.len()].copy_from_slice(entry);
+        Self { group, submitted_ns, reply, len: entry.len() as u8, bytes }
+    }
+}
+
+impl Posted {
+    fn into_mail(self) -> Mail {
+        match self {
+            Self::Mail(mail) => mail,
+            Self::Inline(InlineProposal { group, submitted_ns, reply, len, bytes }) => {
+                let entries = Entries::one(&bytes[..usize::from(len)]).expect("the entry is short");
+                let (session, handle, permit, reply) = (None, None, None, Reply::Awaited(reply));
+                let request = ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply };
+                Mail::Ask(Target::Group(group), request)
+            }
+        }
+    }
+}
 
 impl Mail {
     /// How much it counts towards the bytes that may wait in a mailbox.
@@ -99,7 +149,7 @@ pub(crate) enum ProposalsWake {
 /// What both ends of a mailbox share.
 struct Shared {
     /// Read by the shard; once it has ended, by whoever finds mail left.
-    mail: Receiver<Mail>,
+    mail: Receiver<Posted>,
     signal: Signal,
     /// What the signal must be raised for.
     sleep: AtomicU8,
@@ -125,7 +175,7 @@ const ASLEEP: u8 = 3;
 
 impl Shared {
     fn take(&self) -> Option<Mail> {
-        let mail = self.mail.try_recv().ok()?;
+        let mail = self.mail.try_recv().ok()?.into_mail();
         match mail.weight() {
             0 => {}
             weight => drop(self.bytes.fetch_sub(weight, Ordering::Relaxed)),
@@ -185,7 +235,7 @@ impl ShardId {
 /// The sending end.
 #[derive(Clone)]
 pub(crate) struct Post {
-    mail: Sender<Mail>,
+    mail: Sender<Posted>,
     shared: Arc<Shared>,
 }
 
@@ -196,20 +246,27 @@ impl Post {
 
     /// Posts mail; if the mailbox is full or gone, the mail is returned.
     pub(crate) fn send(&self, mail: Mail) -> Result<(), Box<Mail>> {
-        if self.is_closed() {
-            return Err(Box::new(mail));
-        }
         let (weight, wakes_from) = (mail.weight(), mail.wakes_from());
-        if weight > 0 && self.shared.bytes.fetch_add(weight, Ordering::Relaxed) + weight > MAILBOX_BYTES_MAX {
+        let has_room =
+            weight == 0 || self.shared.bytes.fetch_add(weight, Ordering::Relaxed) + weight <= MAILBOX_BYTES_MAX;
+        let sent = if has_room { self.push(Posted::Mail(mail), wakes_from) } else { Err(Box::new(mail)) };
+        if sent.is_err() {
             self.shared.bytes.fetch_sub(weight, Ordering::Relaxed);
-            return Err(Box::new(mail));
         }
-        let sent = self.mail.try_send(mail).map_err(|refused| match refused {
-            TrySendError::Full(mail) | TrySendError::Disconnected(mail) => {
-                self.shared.bytes.fetch_sub(weight, Ordering::Relaxed);
-                Box::new(mail)
-            }
-        });
+        sent
+    }
+
+    /// Like [`Post::deliver`], for a short entry.
+    pub(crate) fn propose(&self, proposal: InlineProposal) -> Result<(), Rejection> {
+        const { assert!(INLINE_BYTES_MAX <= MAIL_BYTES_UNCOUNTED, "its mail must have no weight") };
+        self.push(Posted::Inline(proposal), ASLEEP).map_err(|_| self.refusal())
+    }
+
+    fn push(&self, posted: Posted, wakes_from: u8) -> Result<(), Box<Mail>> {
+        if self.is_closed() {
+            return Err(Box::new(posted.into_mail()));
+        }
+        let sent = self.mail.try_send(posted).map_err(|refused| Box::new(refused.into_inner().into_mail()));
         self.shared.wake(wakes_from);
         if self.is_closed() {
             // The shard may have looked for the last time before this mail came.
@@ -369,11 +426,10 @@ mod tests {
     use crate::Handle;
     use crate::api::limits::BATCH_BYTES_MAX;
     use crate::api::membership::MembershipChange;
-    use crate::api::outcome::{Committed, Outcome, ProposeError};
+    use crate::api::outcome::{Committed, ProposeError};
     use crate::api::reads::ReadError;
     use crate::api::shard_map::{Placement, ShardMap};
     use crate::data_dir::pins::Pins;
-    use crate::shard::group::Reply;
     use crate::state::large::LargeBudget;
 
     fn handle(post: Post) -> Handle {

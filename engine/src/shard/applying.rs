@@ -4,8 +4,9 @@ use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot, Value};
 
 use super::Shard;
+use super::callers::Callers;
 use super::group::{GroupKind, Reply, rewind};
-use super::prefetch::{CALLERS_AHEAD, Work, prefetch_caller};
+use super::prefetch::Work;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
@@ -158,9 +159,9 @@ impl Shard {
             if is(Bug::AnswersAreDropped) {
                 completions.truncate(64);
             }
-            let mut completions = completions.into_iter();
+            let (mut completions, mut tasks) = (completions.into_iter(), Callers::default());
             while let Some((run, at, outcome)) = completions.next() {
-                completions.as_slice().get(CALLERS_AHEAD).into_iter().for_each(|(run, ..)| prefetch_caller(run));
+                Callers::prefetch(completions.as_slice());
                 self.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
                 // The leader counts submitted entries.
                 let is_counted = !matches!(run.reply, Reply::Watched(_));
@@ -177,7 +178,7 @@ impl Shard {
                 match run.reply {
                     Reply::Local(producer) => self.complete_producer(producer, at, run.tag, run.count, outcome),
                     Reply::Client(connection, request) => self.reply_append(connection, request, outcome),
-                    Reply::Awaited(caller) => caller.complete(outcome),
+                    Reply::Awaited(caller) => tasks.complete(caller, outcome),
                     Reply::Callback(reply) => reply(outcome),
                     Reply::Executed(reply) => reply(outcome.map(|committed| {
                         let answer = self.groups[at as usize].answers.take(committed.first_index);

@@ -11,7 +11,6 @@ use synod_core::{Body, Replica};
 use super::Shard;
 use super::frames::Held;
 use super::group::Group;
-use super::group::{Reply, Run};
 use crate::state::payload::Payload;
 
 /// With fewer groups, all are in the cache anyway.
@@ -161,16 +160,6 @@ impl Group {
 fn fetch_end<T>(queue: &VecDeque<T>) {
     let (front, back) = queue.as_slices();
     fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
-}
-
-/// How many outcomes ahead [`prefetch_caller`] looks.
-pub(super) const CALLERS_AHEAD: usize = 4;
-
-/// The place of a task's outcome is in the cache of that task's core.
-pub(super) fn prefetch_caller(run: &Run) {
-    if let Reply::Awaited(caller) = &run.reply {
-        caller.memory().into_iter().for_each(fetch_one);
-    }
 }
 
 #[inline(always)]

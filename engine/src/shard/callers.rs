@@ -1,0 +1,61 @@
+//! Completes the proposals of tasks on other threads.
+//!
+//! A completion writes to two places that are in the cache of the caller's core: the outcome, and the task's state. Each is
+//! prefetched a few callers before it is written, so that the transfers between the cores overlap.
+
+use std::collections::VecDeque;
+use std::task::Waker;
+
+use super::group::{Reply, Run};
+use crate::api::oneshot::Completer;
+use crate::api::outcome::Outcome;
+
+/// The prefetch distance, in callers.
+const DISTANCE: usize = 8;
+
+/// The tasks that have their outcomes and are not woken yet. Dropping this wakes them.
+#[derive(Default)]
+pub(super) struct Callers(VecDeque<Waker>);
+
+impl Callers {
+    /// `upcoming`: the completions after the current one.
+    pub(super) fn prefetch(upcoming: &[(Run, u32, Outcome)]) {
+        if let Some((Run { reply: Reply::Awaited(caller), .. }, ..)) = upcoming.get(DISTANCE)
+            && let Some(memory) = caller.memory()
+        {
+            // The reference count lies just before the value.
+            let start = std::ptr::from_ref(memory).cast::<u8>();
+            prefetch_for_write(start.wrapping_sub(2 * size_of::<usize>()));
+            prefetch_for_write(start.wrapping_add(size_of_val(memory) - 1));
+        }
+    }
+
+    pub(super) fn complete(&mut self, caller: Completer<Outcome>, outcome: Outcome) {
+        let Some(waker) = caller.complete_unwoken(outcome) else { return };
+        prefetch_for_write(waker.data().cast());
+        if self.0.len() == DISTANCE {
+            self.0.pop_front().into_iter().for_each(Waker::wake);
+        }
+        self.0.push_back(waker);
+    }
+}
+
+impl Drop for Callers {
+    fn drop(&mut self) {
+        self.0.drain(..).for_each(Waker::wake);
+    }
+}
+
+/// Asks for exclusive ownership of a cache line. The intrinsic would fetch it shared unless the whole build targets `prfchw`.
+#[inline(always)]
+#[allow(unsafe_code)]
+fn prefetch_for_write(address: *const u8) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch is a hint. It changes nothing that the program sees, and ignores an address that is not valid. The
+    // CPUs that io_uring's kernels run on execute it, the older ones as a no-op.
+    unsafe {
+        std::arch::asm!("prefetchw [{}]", in(reg) address, options(nostack, readonly, preserves_flags));
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = address;
+}
