@@ -17,7 +17,7 @@ use crate::api::batch::Entries;
 use crate::api::limits::{WINDOW_BYTES, WINDOW_SLOTS};
 use crate::api::outcome::Committed;
 use crate::api::submit::RequestId;
-use crate::checkpoint::format::{Decoder, Encoder, Head};
+use crate::checkpoint::format::{Decoder, Encoder, Extension, Head};
 use crate::checkpoint::packs;
 use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::codec::persist::{Summary, record_header};
@@ -389,11 +389,14 @@ pub fn meta_specimen() -> Vec<u8> {
 /// Valid checkpoint files, with increasing amounts of data.
 pub fn checkpoint_specimens() -> Vec<Vec<u8>> {
     let mut state = ApplyState::default();
-    [0, 1, 100, 300]
-        .map(|bytes| {
+    let files = "entries = [{ path = 'a' }, { path = 'a/b', bytes = 60 }, { path = 'c', bytes = 40 }]";
+    let set = Extension { ahead: 2, files: Some(toml::from_str(files).expect("it is a manifest")) };
+    let plain = |bytes| (bytes, Extension::default());
+    [plain(0), plain(1), plain(100), plain(300), (100, set)]
+        .map(|(bytes, extension)| {
             let origin = Ballot { round: 1, member: MemberId(1) };
             state.apply(state.slot.next(), &Value { origin, body: Body::EpochStart });
-            encode_checkpoint(&Head::new(CLUSTER, UID, state.clone()), &vec![7; bytes])
+            encode_checkpoint(&Head { extension, ..Head::new(CLUSTER, UID, state.clone()) }, &vec![7; bytes])
         })
         .into()
 }

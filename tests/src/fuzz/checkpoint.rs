@@ -39,7 +39,8 @@ fn fix_checkpoint(bytes: &mut [u8]) {
     if bytes.len() < HEADER_BYTES {
         return;
     }
-    let mut at = HEADER_BYTES.saturating_add(u32_at(bytes, 64) as usize).min(bytes.len());
+    let (state_bytes, extension_bytes) = (u32_at(bytes, 64) as usize, u32_at(bytes, 68) as usize);
+    let mut at = (HEADER_BYTES + state_bytes + extension_bytes).min(bytes.len());
     put_u32(bytes, 12, 0);
     let crc = crc32c(&bytes[..at]);
     put_u32(bytes, 12, crc);

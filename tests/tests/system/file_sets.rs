@@ -53,39 +53,94 @@ impl StateMachine for Shelf {
     }
 }
 
+/// Three nodes with one group that has a shelf. Node 3 is stopped, and the others have trimmed entries that it lacks.
+struct Behind {
+    cluster: Cluster,
+    /// The parent of the nodes' shelves.
+    shelves: PathBuf,
+    last_index: u8,
+}
+
+impl Behind {
+    /// `shelves`: by default beside the nodes' directories.
+    fn new(shelves: Option<&Path>) -> Self {
+        let cluster = Cluster::prepare(3, |config| {
+            (config.groups, config.shards, config.segment_mib, config.retain_mib) = (2, 1, 4, 4);
+            // A larger cache would still have the trimmed entries, and no checkpoint would be needed.
+            (config.cache_mib, config.pin) = (1, Some(false));
+        });
+        let mut this = Self { shelves: shelves.unwrap_or(cluster.dir()).into(), cluster, last_index: 1 };
+        (1..=3).for_each(|node| this.start(node));
+        this.cluster.node(3).submit(1, &[1; ENTRY_BYTES], PATIENCE).wait().unwrap();
+        this.cluster.stop_node(3);
+        while [1, 2].iter().any(|node| this.cluster.node(*node).info(1).unwrap().first_index <= 2) {
+            this.last_index += 1;
+            this.cluster.node(1).submit(1, &[this.last_index; ENTRY_BYTES], PATIENCE).wait().unwrap();
+        }
+        this
+    }
+
+    fn shelf(&self, node: u64) -> PathBuf {
+        self.shelves.join(format!("shelf-{node}"))
+    }
+
+    fn start(&mut self, node: u64) {
+        let shelf = self.shelf(node);
+        let machines = Arc::new(move |group| Ok((group == 1).then(|| Box::new(Shelf(shelf.clone())) as _)));
+        self.cluster.start_with(node, Options { machines: Some(machines), apply_threads: 1, ..Options::default() });
+    }
+
+    /// Starts node 3, and checks that its shelf gets all files.
+    fn catch_up(&mut self) {
+        self.start(3);
+        wait_until("node 3 has all files", || files(&self.shelf(3)).len() == usize::from(self.last_index));
+        for index in 1..=self.last_index {
+            let file = self.shelf(3).join(index.to_string());
+            wait_until("the file is whole", || fs::read(&file).unwrap() == [index; ENTRY_BYTES]);
+        }
+        assert_eq!(recorded(&self.cluster, 3), ["9", "synod.checkpoint version 6"]);
+    }
+
+    fn checkpoint_files(&self) -> Vec<PathBuf> {
+        self.cluster.configs.iter().flat_map(|config| files(&config.dir.join("shard-0/checkpoints"))).collect()
+    }
+}
+
 #[test]
 fn a_node_that_was_away_gets_the_files_and_no_node_stores_them_twice() {
-    let mut cluster = Cluster::prepare(3, |config| {
-        (config.groups, config.shards, config.segment_mib, config.retain_mib) = (1, 1, 4, 4);
-        // A larger cache would still have the trimmed entries, and no checkpoint would be needed.
-        config.cache_mib = 1;
-    });
-    let dirs = Vec::from_iter(cluster.configs.iter().map(|config| config.dir.clone()));
-    let start = |cluster: &mut Cluster, node: u64| {
-        let shelf = dirs[node as usize - 1].join("shelf");
-        let machines = Arc::new(move |_| Ok(Some(Box::new(Shelf(shelf.clone())) as _)));
-        cluster.start_with(node, Options { machines: Some(machines), apply_threads: 1, ..Options::default() });
-    };
-    (1..=3).for_each(|node| start(&mut cluster, node));
-    cluster.node(3).submit(1, &[1; ENTRY_BYTES], PATIENCE).wait().unwrap();
-    cluster.stop_node(3);
-    let mut last = 1;
-    while [1, 2].iter().any(|node| cluster.node(*node).info(1).unwrap().first_index <= 2) {
-        last += 1;
-        cluster.node(1).submit(1, &[last; ENTRY_BYTES], PATIENCE).wait().unwrap();
-    }
-    let checkpoints = |dir: &PathBuf| files(&dir.join("shard-0/checkpoints"));
-    assert_eq!(dirs.iter().flat_map(checkpoints).count(), 0, "nobody has needed a checkpoint");
-    assert_eq!(recorded(&cluster, 1), ["8"]);
-
-    start(&mut cluster, 3);
-    wait_until("node 3 has all files", || files(&dirs[2].join("shelf")).len() == usize::from(last));
-    for index in 1..=last {
-        assert!(fs::read(dirs[2].join("shelf").join(index.to_string())).unwrap() == [index; ENTRY_BYTES]);
-    }
-    assert_eq!(recorded(&cluster, 3), ["9", "synod.checkpoint version 6"]);
-    let stored = dirs.iter().flat_map(checkpoints).filter_map(|file| fs::metadata(file).ok());
+    let mut behind = Behind::new(None);
+    assert_eq!(behind.checkpoint_files().len(), 0, "nobody has needed a checkpoint");
+    assert_eq!(recorded(&behind.cluster, 1), ["8"]);
+    behind.catch_up();
+    let stored = behind.checkpoint_files().into_iter().filter_map(|file| fs::metadata(file).ok());
     assert!(stored.filter(|file| file.nlink() == 1).map(|file| file.len()).sum::<u64>() < ENTRY_BYTES as u64 / 10);
+}
+
+#[test]
+fn files_on_another_file_system_are_copied() {
+    let shelves = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut behind = Behind::new(Some(shelves.path()));
+    let device = |path: &Path| fs::metadata(path).unwrap().dev();
+    if device(shelves.path()) == device(behind.cluster.dir()) {
+        return eprintln!("skipped: the nodes' directories are in /dev/shm too");
+    }
+    behind.catch_up();
+}
+
+#[test]
+fn a_set_restores_a_machine_after_the_number_of_shards_has_changed() {
+    let mut behind = Behind::new(None);
+    behind.catch_up();
+    (1..=3).for_each(|node| behind.cluster.stop_node(node));
+    fs::remove_dir_all(behind.shelf(3)).unwrap();
+    behind.cluster.configs[2].shards = 2;
+    // No peer is up: the files can only come from the node's own checkpoint.
+    behind.start(3);
+    let first = behind.shelf(3).join("1");
+    wait_until("node 3 has restored its shelf", || fs::read(&first).is_ok_and(|file| file == [1; ENTRY_BYTES]));
+    (1..=2).for_each(|node| behind.start(node));
+    behind.cluster.stop_node(3);
+    behind.catch_up();
 }
 
 /// Its checkpoint is large, and is not finished while the lock is held.

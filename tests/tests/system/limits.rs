@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::statvfs;
 use synod::{
-    CommittedBatch, Config, Entries, Event, Handle, Node, Options, Overload, ProposeError, ReadError, Rejection,
-    StateMachine,
+    CommittedBatch, Config, Entries, Event, Executed, Handle, Node, Options, Overload, Pending, ProposeError,
+    ReadError, Rejection, RequestId, StateMachine, SubmitError,
 };
 use synod_sim::small_disk::SmallDisk;
 use synod_sim::sums::Sums;
@@ -371,4 +371,20 @@ fn where_writes_take_new_blocks_a_segment_is_prepared_while_there_is_room_for_th
     assert_eq!(prepare(2).expect_err("less than three").kind, std::io::ErrorKind::StorageFull);
     disk.free().expect("it was nearly full");
     wait_until("there is room again", || prepare(2).is_ok());
+}
+
+#[test]
+fn a_group_remembers_the_request_ids_of_16384_clients_and_refuses_more() {
+    let cluster = Cluster::start(1, |config| (config.groups, config.request_id_seconds) = (1, 3600));
+    let log = cluster.leader(1);
+    let submit = |client, sequence, timeout| log.submit_once(1, RequestId { client, sequence }, b"entry", timeout);
+    for clients in Vec::from_iter(0..16_384).chunks(512) {
+        let in_flight = Vec::from_iter(clients.iter().map(|client| submit(*client, 0, PATIENCE)));
+        in_flight.into_iter().for_each(|pending| drop(pending.wait().unwrap()));
+    }
+    let refused = submit(16_384, 0, Duration::from_secs(1)).wait();
+    assert!(matches!(refused, Err(SubmitError::Rejected(Rejection::Overloaded { .. }))), "{refused:?}");
+    let index = |pending: Pending<Result<Executed, SubmitError>>| pending.wait().unwrap().committed.first_index;
+    assert_eq!(index(submit(7, 1, PATIENCE)), 16_385, "known clients go on, and the refused entry is not in the log");
+    assert_eq!(index(log.submit(1, b"no id", PATIENCE)), 16_386);
 }
