@@ -46,7 +46,9 @@ impl SmallDisk {
         let image = at.with_extension("image");
         let made = fs::create_dir_all(&at).and_then(|()| File::create(&image)?.set_len(mib << 20));
         made.map_err(|error| error.to_string())?;
-        run(Command::new("mkfs.btrfs").args(["-q", "--metadata", "single"]).arg(&image))?;
+        // With the default nodes of 16 KiB, a few operations reserve all 8 MiB of a small disk's metadata, and any write may fail
+        // while the disk is nearly empty.
+        run(Command::new("mkfs.btrfs").args(["-q", "--metadata", "single", "--nodesize", "4096"]).arg(&image))?;
         // Deleted files free their space only with the next commit.
         run(Command::new("mount").args(["-o", "loop,commit=1"]).arg(&image).arg(&at))?;
         Ok(Self(at))
