@@ -169,6 +169,11 @@ impl<P: Payload> Replica<P> {
             self.told_leader = Some(ballot);
             out.push(Action::Follows { ballot });
         }
+        if ballot != Ballot::ZERO {
+            // This replica may have lost its vote without knowing. Witnesses serve voters only, and they may be the only other
+            // voters that it knows.
+            self.learning.take_if(|learning| self.electorate.is_witness(learning.from));
+        }
         self.learn(from, chosen, out);
     }
 
