@@ -216,7 +216,8 @@ impl Shard {
     /// Whether this replica and its machine have come past these entries.
     pub(super) fn has_applied(&self, at: u32, committed: Committed) -> bool {
         let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
-        self.groups[at as usize].apply.next_index > last_index && !self.awaits_machine(at, last_index)
+        let group = &self.groups[at as usize];
+        group.apply.next_index > last_index && !self.awaits_machine(at, last_index) && !group.checkpoints.lacks
     }
 
     /// The answers that this replica has kept for a request whose outcome is due.
