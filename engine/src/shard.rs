@@ -724,6 +724,7 @@ impl Shard {
                 }
                 Incoming::Vote(vote, log_end) => {
                     self.note_log_end(peer, log_end);
+                    self.note_successor(at, &vote);
                     self.act(at, body, |r, out| r.receive_vote(member, vote, out));
                 }
                 // What a witness knows about the slots it has trimmed is no help to a replica that lacks their entries.

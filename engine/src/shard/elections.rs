@@ -12,13 +12,14 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use synod_core::planted::{AnyBug, is_any};
-use synod_core::{Ballot, Timer};
+use synod_core::{Ballot, Timer, Vote};
 
 use super::Shard;
 use super::group::Group;
 use super::links::Peer;
 use super::pulse::HEARTBEAT_NS;
 use crate::marks::{Mark, mark};
+use crate::state::payload::Payload;
 
 /// Elections under way at a time: enough to share frames and syncs, but few enough to end within their timeouts.
 const ELECTIONS_MAX: usize = 1024;
@@ -54,6 +55,8 @@ pub(crate) enum Election {
     Due,
     /// It is one of those that count towards the limit.
     Running,
+    /// Another node campaigns on its leader's order. A second candidate would depose that node as soon as it leads.
+    Ordered,
 }
 
 /// The timers and elections of a shard's groups.
@@ -127,6 +130,7 @@ impl Shard {
                 let defers = self.shuns_leadership() || self.groups[at as usize].transfer.is_some();
                 let range = match election {
                     Election::Running => ELECTION_NS,
+                    Election::Ordered => ELECTION_FIRST_NS,
                     Election::None | Election::Due if defers => ELECTION_FIRST_NS,
                     Election::None | Election::Due if self.groups[at as usize].early_tries > 0 => ELECTION_PREFERRED_NS,
                     Election::None | Election::Due if new => ELECTION_FIRST_NS,
@@ -266,17 +270,29 @@ impl Shard {
     /// An event of the group was handled: perhaps it has a leader now.
     pub(super) fn note_election(&mut self, at: u32) {
         let group = &self.groups[at as usize];
-        if group.election == Election::Running && !group.is_electing() {
+        if matches!(group.election, Election::Running | Election::Ordered) && !group.is_electing() {
             self.end_election(at);
+        }
+    }
+
+    /// A vote has arrived, perhaps from the successor in a transfer.
+    pub(super) fn note_successor(&mut self, at: u32, vote: &Vote<Payload>) {
+        let group = &self.groups[at as usize];
+        if let Vote::Prepare { ballot, order, .. } = vote
+            && *order != Ballot::ZERO
+            && *ballot > group.replica.promised()
+        {
+            self.end_election(at);
+            self.groups[at as usize].election = Election::Ordered;
         }
     }
 
     /// The group's election no longer counts towards the limit.
     fn end_election(&mut self, at: u32) {
         let election = &mut self.groups[at as usize].election;
-        if *election == Election::Running {
+        self.elections.running -= usize::from(*election == Election::Running);
+        if *election != Election::Due {
             *election = Election::None;
-            self.elections.running -= 1;
         }
     }
 

@@ -37,6 +37,8 @@ use slow_disk::DiskWatch;
 const KEEPS_UP_NS: u64 = 500_000_000;
 /// The longest that proposals wait for the other node to take over.
 const HOLD_NS: u64 = 5_000_000_000;
+/// The time that a successor has to take over, in a transfer without a caller's timeout.
+const TAKE_OVER_NS: u64 = 300_000_000;
 /// How often an order is repeated.
 const ORDER_AGAIN_NS: u64 = 100_000_000;
 /// How often to check whether groups should go to nodes that prefer them.
@@ -249,8 +251,12 @@ impl Shard {
             self.give_up_lease(at);
             // Earlier releases do not know that a node is leaving, and would give the group straight back.
             let awaits_restart = self.is_leaving() && self.groups[at as usize].preferred == self.node;
+            let taken_over_ns = now_ns + self.timeouts.scaled(TAKE_OVER_NS) + self.election_sync_ns(at);
             let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
-            transfer.ordered_ns = Some(now_ns);
+            if transfer.ordered_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
+                // An order cannot be withdrawn: proposals that resumed now would get unknown outcomes.
+                transfer.until_ns = transfer.until_ns.max(taken_over_ns);
+            }
             let stays = transfer.reply.is_some() || awaits_restart;
             self.act(at, &[], |r, out| r.order(member, stays, out));
         }
