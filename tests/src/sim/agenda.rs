@@ -34,6 +34,12 @@ impl Agenda {
         self.heap.push(Reverse((at_ns, self.next, place)));
     }
 
+    /// When the last message that is in flight arrives.
+    pub(super) fn last_delivery_ns(&self) -> u64 {
+        let is_delivery = |place: u32| matches!(self.slab[place as usize], Some(Event::Deliver { .. }));
+        self.heap.iter().filter(|Reverse((.., place))| is_delivery(*place)).map(|key| key.0.0).max().unwrap_or(0)
+    }
+
     /// Takes the next event, if it is due by `end_ns`.
     pub(super) fn next_by(&mut self, end_ns: u64) -> Option<(u64, Event)> {
         let Reverse((at_ns, _, place)) = *self.heap.peek()?;

@@ -3,7 +3,7 @@
 //! Amid other faults these promises do not hold, so a drill has a phase of its own, after the replicas have converged.
 
 use super::plan::{MS, S};
-use super::world::World;
+use super::world::{Event, World};
 
 /// Long enough to replace half-open connections, and to clear disks that were slow.
 const CALM_NS: u64 = 6 * S;
@@ -21,6 +21,8 @@ pub(super) struct Drills {
     slow_node: Option<usize>,
     /// Groups that nodes still led when they ended.
     pub(super) led_at_stop: usize,
+    /// The whole cluster stops, and no node starts again before all have ended.
+    pub(super) keeps_nodes_down: bool,
 }
 
 impl Drills {
@@ -40,11 +42,14 @@ impl World {
         while self.nodes.iter().any(|node| node.process.as_ref().is_none_or(|process| process.stop.is_some())) {
             self.run_for(S)?;
         }
-        self.run_for(CALM_NS)?;
+        // A direction that lagged may still hold messages back.
+        let lag_ns = self.agenda.last_delivery_ns().saturating_sub(self.now_ns);
+        self.run_for(lag_ns + CALM_NS)?;
         if self.plan.drill == 1 && self.plan.part_bytes > 0 {
             // A transfer waits for an entry in parts, and each part takes a write on the slow disk.
             (self.plan.large_percent, self.plan.entry_bytes_max) =
                 (0, self.plan.entry_bytes_max.min(self.plan.part_bytes));
+            self.load.forget_settled();
         }
         self.load_on = true;
         self.plan.transfer_permille = 0;
@@ -56,11 +61,18 @@ impl World {
             2 => self.drill_stop(node..node + 1)?,
             _ => self.drill_stop(0..self.plan.nodes)?,
         }
-        self.load_on = false;
-        match self.load.unknown() - before {
-            0 => Ok(()),
-            count => Err(format!("{count} outcomes are unknown after the drill")),
+        // A group that needs the slow disk for each commit loses its quorum whenever that disk falls behind.
+        let is_promised = self.plan.drill != 1 || self.has_successors();
+        let unknown = self.load.unknown() - before;
+        if is_promised && unknown > 0 {
+            return Err(format!("{unknown} outcomes are unknown after the drill"));
         }
+        self.load_on = false;
+        if std::mem::take(&mut self.drills.keeps_nodes_down) {
+            (0..self.plan.nodes).for_each(|node| self.after(S, Event::Start { node }));
+            self.run_for(2 * S)?;
+        }
+        Ok(())
     }
 
     /// Whether all groups can go on without a node that keeps payloads.
@@ -85,7 +97,7 @@ impl World {
 
     fn drill_stop(&mut self, nodes: std::ops::Range<usize>) -> Result<(), String> {
         self.mark(if nodes.len() == 1 { "drill: one node stops" } else { "drill: all nodes stop" });
-        self.drills.led_at_stop = 0;
+        (self.drills.led_at_stop, self.drills.keeps_nodes_down) = (0, nodes.len() == self.plan.nodes);
         let lives: Vec<u64> = self.nodes.iter().map(|node| node.life).collect();
         nodes.clone().for_each(|node| self.begin_stop(node));
         let end_ns = self.now_ns + STOP_NS;

@@ -161,6 +161,16 @@ impl Load {
         }
     }
 
+    /// From now on the clients visit only this group: a slow client that visits many at random may miss one for a long time.
+    pub fn probe_only(&mut self, group: GroupId) {
+        self.clients.iter_mut().for_each(|client| client.probes = vec![group]);
+    }
+
+    /// The batches that are committed so far are not repeated any more.
+    pub fn forget_settled(&mut self) {
+        self.clients.iter_mut().for_each(|client| client.settled.clear());
+    }
+
     /// Lets a client propose, if it may. `shard` gives the shard of a group on a node that is up.
     pub fn step<'a>(
         &mut self,
@@ -264,7 +274,9 @@ impl Load {
             None => {
                 let payload = self.next_payload;
                 self.next_payload += 1;
-                let bytes = if plan.part_bytes > 0 && (dice.below(100) as u64) < plan.large_percent {
+                // `submit` takes no entry that needs parts.
+                let is_large = plan.part_bytes > 0 && (dice.below(100) as u64) < plan.large_percent && !submits;
+                let bytes = if is_large {
                     2 * plan.part_bytes + 1 + dice.below(PARTS * plan.part_bytes)
                 } else {
                     8 + dice.below(plan.entry_bytes_max)
@@ -447,6 +459,8 @@ impl Load {
             *self.outcomes.entry(name).or_default() += 1;
         }
         *self.outcomes.entry(name).or_default() += 1;
+        let Flying { node, group, way, since_ns, .. } = flying;
+        tracing::trace!(node = node + 1, group, ?way, since_ns, now_ns, ?outcome, "a proposal has ended");
         if let Some(wrong) = client.wrong(&flying, outcome) {
             let (group, entry) = (flying.group, payload(&flying.entry));
             let flying = Flying { entry: Vec::new(), ..flying.clone() };

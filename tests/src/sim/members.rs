@@ -120,6 +120,7 @@ impl World {
     pub(super) fn take_changes(&mut self) -> Result<(), String> {
         let told = std::mem::take(&mut *self.members.told.lock().expect("no holder panics"));
         for (group, version, change, outcome) in told {
+            tracing::trace!(group, version, ?change, ?outcome, "a change of voters has ended");
             match outcome {
                 // It may still take effect at any time.
                 Err(MembershipError::Unknown) => {

@@ -77,6 +77,7 @@ impl World {
     }
 
     fn end_stop(&mut self, node: usize) -> Result<(), String> {
+        tracing::trace!(node = node + 1, "a stop has ended");
         self.drills.led_at_stop += self.groups_led_by(node);
         for shard in 0..self.plan.shards_of(node) {
             self.with_shard(node, shard, SimShard::resign_all);
@@ -85,7 +86,9 @@ impl World {
         if self.nodes[node].process.is_some() {
             self.crash(node, false);
             let down = if self.faults_on { around(&mut self.dice, self.plan.down_ns) } else { S };
-            self.after(down, Event::Start { node });
+            if !self.drills.keeps_nodes_down {
+                self.after(down, Event::Start { node });
+            }
         }
         Ok(())
     }

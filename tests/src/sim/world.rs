@@ -331,6 +331,9 @@ impl World {
                 }
                 continue;
             };
+            if self.now_ns > end - LIVENESS_NS / 2 {
+                self.load.probe_only(group);
+            }
             if self.now_ns > end {
                 return Err(format!(
                     "group {group} does not commit, although a quorum is well: {}",
@@ -531,6 +534,7 @@ impl World {
     }
 
     pub(super) fn mark(&mut self, name: &'static str) {
+        tracing::trace!(now_ns = self.now_ns, "{name}");
         *self.report.marks.entry(name).or_default() += 1;
     }
 
