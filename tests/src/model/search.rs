@@ -6,15 +6,13 @@ use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 use super::{Check, Scope};
 
-/// How the states of a scope are searched, and what ends that early.
+/// How the states of a scope are searched.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Search {
     /// Breadth first, until a property fails.
     Wide,
     /// Depth first, until a property fails.
     Deep,
-    /// Breadth first, until each situation that the check is about has occurred.
-    ForSituations,
 }
 
 /// What a search has seen.
@@ -37,14 +35,11 @@ impl Search {
             let properties = Check::new(scope.clone()).properties().into_iter();
             properties.filter(move |property| property.expectation == expectation).map(|property| property.name)
         };
-        let end = match self {
-            Self::Wide | Self::Deep => HasDiscoveries::AnyFailures,
-            Self::ForSituations => HasDiscoveries::AllOf(named(Expectation::Sometimes).collect()),
-        };
+        let end = HasDiscoveries::AnyFailures;
         let check = Check::new(scope.clone()).checker().threads(2).target_state_count(states).finish_when(end);
         let (states, depth, mut paths) = match self {
             Self::Deep => results(check.spawn_dfs()),
-            Self::Wide | Self::ForSituations => results(check.spawn_bfs()),
+            Self::Wide => results(check.spawn_bfs()),
         };
         let violations = named(Expectation::Always).filter_map(|name| paths.remove_entry(name)).collect();
         let missing = named(Expectation::Sometimes).filter(|name| !paths.contains_key(name)).collect();

@@ -26,14 +26,15 @@ fn check(search: Search, scope: Scope, states: usize) -> Found {
 fn the_core_holds_in_a_small_scope() {
     let asked = std::env::var("SYNOD_MODEL_STATES").ok();
     let states = asked.map_or(STATES, |states| states.parse().expect("SYNOD_MODEL_STATES is a number"));
-    let [wide, deep] = [Search::Wide, Search::Deep].map(|search| check(search, SCOPE, states).states);
-    assert!(wide + deep > states / 4, "{wide} and {deep} distinct states of {states} each");
-}
-
-#[test]
-fn the_scope_has_what_the_check_is_about() {
-    let missing = check(Search::ForSituations, SCOPE, 2 * STATES).missing;
-    assert!(missing.is_empty(), "no schedule in which {missing:?}");
+    let [wide, deep] = [Search::Wide, Search::Deep].map(|search| check(search, SCOPE, states));
+    assert!(
+        wide.states + deep.states > states / 4,
+        "{} and {} distinct states of {states} each",
+        wide.states,
+        deep.states
+    );
+    let missing: Vec<_> = wide.missing.iter().filter(|situation| deep.missing.contains(situation)).collect();
+    assert!(missing.is_empty() || states < STATES, "no schedule in which {missing:?}");
 }
 
 #[test]
