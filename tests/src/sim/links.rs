@@ -2,8 +2,8 @@
 
 use synod::simulation::SimPeer;
 
-use super::network::ConnId;
-use super::plan::{MS, around};
+use super::network::{ConnId, Direction};
+use super::plan::{MS, S, around};
 use super::world::{Event, Node, World};
 
 impl World {
@@ -226,11 +226,10 @@ impl World {
     /// Both ends learn that a connection of this node is dead.
     pub(super) fn bury_connections(&mut self, node: usize) {
         let of_node = |link: usize| self.network.links[link].nodes.contains(&node);
-        let dead = self
-            .network
-            .conns
-            .iter()
-            .filter(|(_, conn)| of_node(conn.link) && conn.directions.iter().any(|direction| direction.dead));
+        // A direction that has lagged may hold messages back for minutes.
+        let is_dead = |direction: &Direction| direction.dead || direction.last_ns > self.now_ns + S;
+        let dead =
+            self.network.conns.iter().filter(|(_, conn)| of_node(conn.link) && conn.directions.iter().any(is_dead));
         let dead: Vec<ConnId> = dead.map(|(conn, _)| *conn).collect();
         for conn in dead {
             self.closed_here(conn, 0);
