@@ -317,8 +317,8 @@ impl World {
         loop {
             self.run_for(200 * MS)?;
             self.give_votes_back()?;
-            // With `learn_mib`, catching up takes as long as the log is.
-            if self.backlog() < least_backlog / 2 {
+            // With `learn_mib`, a replica may learn only a quarter faster than the others commit.
+            if self.backlog() < least_backlog * 9 / 10 {
                 (end, least_backlog) = (self.now_ns + LIVENESS_NS, self.backlog());
             }
             let late = (1..=self.plan.groups).find(|group| !self.is_live(*group, before[*group as usize - 1]));
