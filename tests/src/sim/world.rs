@@ -313,14 +313,10 @@ impl World {
         let acknowledged = self.load.acknowledged();
         let planned = PLANNED_MIN + 2 * self.plan.groups;
         let before: Vec<u64> = (1..=self.plan.groups).map(|group| self.observer.log_len(group)).collect();
-        let (mut end, mut least_backlog) = (self.now_ns + LIVENESS_NS, self.backlog());
+        let end = self.now_ns + LIVENESS_NS;
         loop {
             self.run_for(200 * MS)?;
             self.give_votes_back()?;
-            // With `learn_mib`, a replica may learn only a quarter faster than the others commit.
-            if self.backlog() < least_backlog * 9 / 10 {
-                (end, least_backlog) = (self.now_ns + LIVENESS_NS, self.backlog());
-            }
             let late = (1..=self.plan.groups).find(|group| !self.is_live(*group, before[*group as usize - 1]));
             let done = self.load.acknowledged() - acknowledged;
             let Some(group) = late else {
@@ -377,13 +373,6 @@ impl World {
             self.run_for(200 * MS)?;
         }
         Ok(())
-    }
-
-    /// How many entries the healthy replicas lack.
-    fn backlog(&self) -> u64 {
-        let well = (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
-        let replicas = well.flat_map(|node| (1..=self.plan.groups).map(move |group| (node, group)));
-        replicas.map(|(node, group)| self.observer.log_len(group).saturating_sub(self.position(node, group))).sum()
     }
 
     /// Whether every healthy replica has received new entries of a group.
