@@ -42,8 +42,8 @@ impl World {
         while self.nodes.iter().any(|node| node.process.as_ref().is_none_or(|process| process.stop.is_some())) {
             self.run_for(S)?;
         }
-        // A direction that lagged may still hold messages back.
-        let lag_ns = self.agenda.last_delivery_ns().saturating_sub(self.now_ns);
+        // A direction that lagged may still hold messages back for seconds. Less than one is part of the calm.
+        let lag_ns = self.agenda.last_delivery_ns().saturating_sub(self.now_ns) / S * S;
         self.run_for(lag_ns + CALM_NS)?;
         if self.plan.drill == 1 && self.plan.part_bytes > 0 {
             // A transfer waits for an entry in parts, and each part takes a write on the slow disk.
