@@ -34,9 +34,9 @@ pub(super) const REQUESTS_MAX: usize = 8;
 const UNDER_WAY_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
 /// How much faster values must be learned than new ones are chosen: otherwise a replica would never catch up. A higher ratio
 /// would cost a busy cluster more than a tenth of its rate.
-const GAIN: (u64, u64) = (5, 4);
-/// Once this many slots were learned or chosen, both counts are halved.
-const GAIN_SLOTS: u64 = 1 << 14;
+const GAIN: (i64, i64) = (5, 4);
+/// How many slots learning may be ahead of [`GAIN`] and still have them counted.
+const SURPLUS_SLOTS_MAX: i64 = 1 << 14;
 
 /// A limit in bytes per second.
 #[derive(Clone, Copy, Debug)]
@@ -60,6 +60,29 @@ impl Rate {
     pub(super) fn take(&mut self, bytes: u64, now_ns: u64) {
         let from_ns = self.free_ns.max(now_ns.saturating_sub(BURST_NS));
         self.free_ns = from_ns + bytes.saturating_mul(1_000_000_000) / self.bytes_per_second;
+    }
+}
+
+/// How far learning is behind [`GAIN`] times the commit rate. No part of it is forgiven while a catch-up lasts: answers report a
+/// second of commits at once, so a moving average would lose much of each report.
+#[derive(Debug, Default)]
+struct Deficit {
+    /// In slots, times `GAIN.1`. Negative for a surplus.
+    scaled_slots: i64,
+    /// A catch-up gets an answer at least once per [`QUIET_NS`]. After this time it is over.
+    expires_ns: u64,
+}
+
+impl Deficit {
+    fn at(&self, now_ns: u64) -> i64 {
+        if now_ns < self.expires_ns { self.scaled_slots } else { 0 }
+    }
+
+    /// One slot was learned, and `chosen` more were chosen in its group.
+    fn count(&mut self, chosen: u64, now_ns: u64) {
+        let owed = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
+        self.scaled_slots = self.at(now_ns).saturating_add(owed - GAIN.1).max(-SURPLUS_SLOTS_MAX * GAIN.1);
+        self.expires_ns = now_ns + 2 * QUIET_NS;
     }
 }
 
@@ -132,9 +155,8 @@ pub(crate) struct CatchUpLimit {
     coming_bytes: usize,
     /// When something was last chosen that did not depend on these requests.
     stirred_ns: u64,
-    /// Slots that were learned recently, and slots that were chosen in the same groups in the meantime.
-    learned: u64,
-    chosen: u64,
+    /// Of the groups that lack much.
+    deficit: Deficit,
 }
 
 impl CatchUpLimit {
@@ -145,8 +167,7 @@ impl CatchUpLimit {
             waiting: VecDeque::new(),
             coming_bytes: 0,
             stirred_ns: 0,
-            learned: 0,
-            chosen: 0,
+            deficit: Deficit::default(),
         }
     }
 
@@ -193,12 +214,7 @@ impl CatchUpLimit {
 
     /// Whether the rate applies at the moment.
     fn is_limited(&self, now_ns: u64) -> bool {
-        !self.falls_behind() && now_ns < self.stirred_ns + QUIET_NS
-    }
-
-    /// Whether too little was learned recently, compared with what was chosen in the meantime.
-    fn falls_behind(&self) -> bool {
-        self.learned * GAIN.1 < self.chosen * GAIN.0
+        self.deficit.at(now_ns) <= 0 && now_ns < self.stirred_ns + QUIET_NS
     }
 
     /// The group's request, if one is under way, was answered or given up: it is done once the record `last` is durable.
@@ -216,16 +232,6 @@ impl CatchUpLimit {
             && let Some(rate) = &mut self.rate
         {
             rate.take(bytes as u64 + VALUE_BYTES, now_ns);
-        }
-    }
-
-    /// A value has arrived for a group that lacks much, and `chosen` more slots have been chosen in that group.
-    fn count(&mut self, chosen: u64) {
-        self.learned += 1;
-        self.chosen += chosen.min(GAIN_SLOTS);
-        if self.learned.max(self.chosen) >= GAIN_SLOTS {
-            self.learned /= 2;
-            self.chosen /= 2;
         }
     }
 
@@ -336,7 +342,7 @@ impl Shard {
         if in_turn {
             self.catch_up_limit.pay(bytes, self.now_ns);
             if asking.lacks_much() {
-                self.catch_up_limit.count(more);
+                self.catch_up_limit.deficit.count(more, self.now_ns);
             }
         }
         if let Some(bytes) = self.catch_up_limit.answer_bytes(bytes, last) {
@@ -434,22 +440,51 @@ mod tests {
         let mut limit = CatchUpLimit::new(Some(Rate::new(VALUE_BYTES)));
         limit.stir(S);
         limit.pay(VALUE_BYTES as usize, S);
-        limit.count(0);
+        limit.deficit.count(0, 3 * S);
         let until =
             |limit: &CatchUpLimit| (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(99, *now_ns));
         assert!(!limit.has_room(99, S + QUIET_NS - 1));
         assert_eq!(until(&limit), Some(S + QUIET_NS), "nothing is chosen any more");
         limit.stir(3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS));
-        limit.count(0);
-        limit.count(2);
-        limit.count(2);
-        limit.count(0);
+        limit.deficit.count(0, 3 * S);
+        limit.deficit.count(2, 3 * S);
+        limit.deficit.count(2, 3 * S);
+        limit.deficit.count(0, 3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "five for four is enough");
-        limit.count(1);
+        limit.deficit.count(1, 3 * S);
         assert_eq!(until(&limit), Some(S), "six for five is not");
         limit.pay(VALUE_BYTES as usize, S);
-        limit.count(0);
+        limit.deficit.count(0, 3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS), "what had to come is no debt");
+    }
+
+    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of answers.
+    #[test]
+    fn a_laggard_gains_however_many_slots_are_chosen_between_two_answers() {
+        for slots_per_second in [2_000, 9_500, 100_000] {
+            let mut limit = CatchUpLimit::new(Some(Rate::new(1 << 20)));
+            let (mut learned, mut reported) = (0, 0);
+            for now_ns in (1..=20).map(|second| second * QUIET_NS) {
+                let chosen = slots_per_second * now_ns / QUIET_NS;
+                while limit.has_room(0, now_ns) {
+                    limit.stir(now_ns);
+                    for _ in 0..300 {
+                        limit.pay(100, now_ns);
+                        limit.deficit.count(chosen - std::mem::replace(&mut reported, chosen), now_ns);
+                        learned += 1;
+                    }
+                }
+            }
+            let gain = learned as f64 / reported as f64;
+            assert!((1.25..1.3).contains(&gain), "{gain} at {slots_per_second} slots per second");
+        }
+    }
+
+    #[test]
+    fn a_deficit_ends_with_its_catch_up() {
+        let mut deficit = Deficit::default();
+        deficit.count(u64::MAX, 0);
+        assert!(deficit.at(QUIET_NS) > 0 && deficit.at(2 * QUIET_NS) == 0);
     }
 }
