@@ -344,12 +344,14 @@ impl Shard {
 
     /// A checkpoint from a peer is complete and durable: a record says so, and then the machine is restored.
     fn take_over(&mut self, at: u32, kept: Kept) {
-        let (state, index) = (kept.state.clone(), kept.index());
         self.keep_checkpoint(at, kept);
         let group = &mut self.groups[at as usize];
+        // Machines are restored from the newest checkpoint. That may be one that was fetched just before a crash.
+        let Some(newest) = group.checkpoints.newest() else { return };
+        let (state, index) = (newest.state.clone(), newest.index());
         let installs = group.replica.can_install(state.slot);
         // What the log has brought in the meantime may have been enough.
-        let needed = group.machine_next <= index && group.checkpoints.index() == index;
+        let needed = group.machine_next <= index;
         if installs {
             if !needed {
                 return self.install_state(at, state);
