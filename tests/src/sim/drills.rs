@@ -82,6 +82,14 @@ impl World {
     }
 
     fn drill_slow_disk(&mut self, node: usize) -> Result<(), String> {
+        // Sessions repeat large entries whose outcome the faults left unknown.
+        for _ in 0..CALM_NS / (100 * MS) {
+            if self.plan.part_bytes == 0 || !self.load.has_entry_over(2 * self.plan.part_bytes.max(8)) {
+                break;
+            }
+            self.load.forget_settled();
+            self.run_for(100 * MS)?;
+        }
         self.mark("drill: slow leader");
         self.drills.slow_node = Some(node);
         self.run_for(HAND_OVER_NS)?;

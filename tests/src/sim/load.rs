@@ -171,6 +171,14 @@ impl Load {
         self.clients.iter_mut().for_each(|client| client.settled.clear());
     }
 
+    /// Whether a client has an entry of more than `bytes` in flight, or may repeat one.
+    pub fn has_entry_over(&self, bytes: usize) -> bool {
+        self.clients.iter().any(|client| {
+            client.flying.iter().chain(&client.again).any(|flying| flying.entry.len() > bytes)
+                || client.settled.iter().any(|(.., entry)| entry.len() > bytes)
+        })
+    }
+
     /// Lets a client propose, if it may. `shard` gives the shard of a group on a node that is up.
     pub fn step<'a>(
         &mut self,
