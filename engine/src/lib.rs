@@ -77,6 +77,7 @@ pub mod tls {
 
 pub use crate::api::reads::{CommittedEntries, ReadError};
 pub use api::batch::{Batch, Entries};
+pub use api::calls::{Call, CallError};
 pub use api::checkpoint_files::{CheckpointFiles, ReceivedFiles};
 pub use api::formats::{Format, Formats};
 pub use api::groups::{GroupError, GroupOutcome, MadeGroup, directory_group};
@@ -98,7 +99,7 @@ pub use config::{
 pub use data_dir::error::DirectoryError;
 pub use metrics::{Datagrams, Phases};
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};
-pub use node::shard_stream::ShardStream;
+pub use node::shard_stream::{ShardReader, ShardStream, ShardWriter};
 pub use node::{Node, OnFatal, Options, StartError, new_cluster_id};
 pub use shard::events::{Event, OnEvent};
 pub use shard::producers::{LocalShard, Producer};

@@ -45,6 +45,7 @@ use crate::state::large::LargeBudget;
 
 mod apply_threads;
 mod balancer;
+mod calls;
 mod certificates;
 mod checkpoint_thread;
 mod copies;
@@ -67,6 +68,7 @@ mod telling;
 mod yielding;
 
 use apply_threads::{APPLY_THREADS_MAX, ApplyThreads};
+use calls::Calls;
 use fatal::Fatal;
 use handle::Pending;
 use handover::Handover;
@@ -406,14 +408,15 @@ impl Node {
         shared.start_dialers(&node.dialers, &node.posts);
         // No connection is accepted before the shards have recovered.
         let (posts, dialers) = (node.posts.clone(), Arc::clone(&node.dialers));
-        let guard = Arc::clone(&shared);
+        let (guard, calls) = (Arc::clone(&shared), Arc::clone(&node.handle.calls));
+        calls.start(Arc::<Shared>::downgrade(&shared));
         let listener = listener.guarded(shared.tls.clone(), move |from, reason| {
             if guard.note_refusal(reason) {
                 tracing::warn!(from, reason, "a connection is refused");
             }
         });
         let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream| {
-            if shared.welcome(&hello, target, stream, &posts) && !from.is_empty() {
+            if shared.welcome(&hello, target, stream, &posts, &calls) && !from.is_empty() {
                 dialers.tell(hello.node, News::Says(from.to_owned()));
             }
         };
@@ -580,6 +583,7 @@ impl Node {
             listener.stop();
         }
         self.dialers.stop();
+        self.handle.calls.stop();
         self.shared.pins.stop();
         self.posts.iter().for_each(|post| post.send_wait(Mail::Stop));
         self.shards.drain(..).for_each(|thread| drop(thread.join()));
@@ -639,7 +643,14 @@ impl Shared {
     }
 
     /// Answers a new connection and hands it to the shard that it is for. Returns whether it is a peer's.
-    fn welcome(&self, hello: &Hello, target: Option<(u32, u32)>, stream: Socket, posts: &[Post]) -> bool {
+    fn welcome(
+        &self,
+        hello: &Hello,
+        target: Option<(u32, u32)>,
+        stream: Socket,
+        posts: &[Post],
+        calls: &Arc<Calls>,
+    ) -> bool {
         let pair = Pair::asked(hello, target, posts.len());
         let shard = pair.own;
         let met = match self.judge(hello, target, pair) {
@@ -677,8 +688,9 @@ impl Shared {
                     return posts[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
                 }
             }
-            None if answered.is_ok() => drop(posts[shard].send(Mail::Client { stream })),
-            None => {}
+            None if answered.is_err() => {}
+            None if hello.role == Role::Caller => calls.accept(hello.node, stream),
+            None => drop(posts[shard].send(Mail::Client { stream })),
         }
         false
     }
@@ -689,14 +701,14 @@ impl Shared {
         self.refusals.is_news(reason, now_ns())
     }
 
-    /// Judges a hello. A peer that is accepted is remembered; a client is not.
+    /// Judges a hello. A peer that is accepted is remembered; a client or caller is not.
     fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Met>, Refusal> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
         }
         let members: Vec<NodeId> = self.members().iter().map(|member| member.node).collect();
         let identity = self.identity(&members);
-        if hello.role == Role::Client {
+        if hello.role != Role::Peer {
             return judge(hello, &identity, None).map(|()| None);
         }
         if !members.contains(&hello.node) && self.introduced.now().is_forgotten(hello.node) {

@@ -87,8 +87,8 @@ pub enum HelloError {
     /// The body is cut off or too long.
     #[error("a handshake body of {0} bytes is too short or too long: run the same release at both ends")]
     Length(usize),
-    /// Neither peer nor client.
-    #[error("role {0} is neither peer (1) nor client (2): run the same release at both ends")]
+    /// The role is unknown.
+    #[error("role {0} is none of peer (1), client (2) and caller (3): run the same release at both ends")]
     Role(u16),
     /// The lowest version is above the highest.
     #[error("version range {min} to {max} is empty: the other end is broken")]
@@ -121,6 +121,8 @@ pub enum Role {
     Peer = 1,
     /// A client.
     Client = 2,
+    /// A node of the cluster, for calls between the programs that embed the nodes.
+    Caller = 3,
 }
 
 /// Which replica the groups are, on a node whose number of shards was changed or whose log was begun anew. Of the rules
@@ -267,6 +269,7 @@ impl Hello {
         let role = match get_u16(bytes, AT_ROLE) {
             1 => Role::Peer,
             2 => Role::Client,
+            3 => Role::Caller,
             other => return Err(HelloError::Role(other)),
         };
         let hello = Self {

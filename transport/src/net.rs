@@ -5,6 +5,7 @@ pub mod datagrams;
 pub mod encrypted;
 pub mod glommio;
 pub mod listen;
+pub mod messages;
 mod opening;
 mod own;
 mod polled;

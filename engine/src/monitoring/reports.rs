@@ -27,6 +27,13 @@ impl Report {
         self.families.push(family(name, help, [plain(Value::Gauge(value))]));
         self
     }
+
+    /// Adds a counter to `/metrics`, which appends `_total` to its name. The name must be unique on the node.
+    #[must_use]
+    pub fn counter(mut self, name: &'static str, help: &'static str, value: u64) -> Self {
+        self.families.push(family(name, help, [plain(Value::Counter(value as f64))]));
+        self
+    }
 }
 
 impl Metrics {

@@ -14,11 +14,13 @@ use std::time::Duration;
 use synod_transport::hello::{
     Extension, Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Refusal, Role, judge_answer,
 };
-use synod_transport::net::listen::{DialError, dial_from, dial_tls};
+use synod_transport::net::listen::{DialError, HandshakeError, dial_from, dial_tls};
 use synod_transport::net::socket::Socket;
 use synod_transport::peer::Backoff;
+use synod_transport::tls::Proof;
 
 use super::{PeerSaid, Shared};
+use crate::api::calls::CallError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::client::client_hello;
@@ -28,6 +30,7 @@ use crate::config::Member;
 use crate::config::hosts;
 use crate::config::introductions::canonical;
 use crate::data_dir::peers::Said;
+use crate::node::calls::Network;
 use crate::node::dialers::News;
 use crate::node::mailbox::{Mail, Post};
 use crate::node::pairs::Pair;
@@ -365,6 +368,32 @@ impl Shared {
             seen_replica,
             wal_sequence_seen,
         }
+    }
+}
+
+impl Network for Shared {
+    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError> {
+        let unreachable = |why: &dyn std::fmt::Display| CallError::Unreachable(why.to_string());
+        let address = self.address_of(node).filter(|_| node != self.config.node);
+        let address = address.ok_or_else(|| unreachable(&"it is no other member of the cluster"))?;
+        let as_client = client_hello(self.cluster, node, 0, 1);
+        let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
+        match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
+            Ok((_, socket)) => Ok(socket),
+            // An earlier release hangs up on a role that it does not know. So does a node that stops, but that takes no client.
+            Err(DialError::Handshake { source: HandshakeError::Io(error), .. })
+                if error.kind() == io::ErrorKind::UnexpectedEof
+                    && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
+            {
+                Err(CallError::NeedsUpgrade)
+            }
+            Err(error) => Err(unreachable(&error)),
+        }
+    }
+
+    fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool {
+        self.address_of(node).is_some()
+            && !self.tls.as_ref().zip(proof).is_some_and(|(tls, proof)| tls.is_revoked(proof))
     }
 }
 

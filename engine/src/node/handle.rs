@@ -1,5 +1,6 @@
 //! Using a node from any thread: proposing, reading, asking.
 
+mod calls;
 mod leaders;
 pub(super) mod pending;
 mod placement;
@@ -31,6 +32,7 @@ use crate::config::Member;
 use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 use crate::data_dir::pins::{NotedPin, Pins, Placing};
 use crate::monitoring::reports::{Report, Reports};
+use crate::node::calls::Calls;
 use crate::node::mailbox::{InlineProposal, Mail, Post};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::group::Reply;
@@ -61,6 +63,7 @@ pub struct Handle {
     placement: Arc<Placement>,
     pins: Arc<Pins>,
     pub(super) reports: Arc<Reports>,
+    pub(super) calls: Arc<Calls>,
 }
 
 /// A duration in nanoseconds; one too long to count means for ever.
@@ -84,7 +87,7 @@ impl Handle {
         large: LargeBudget,
         pins: Arc<Pins>,
     ) -> Self {
-        Self { posts: posts.into(), node, placement, large, pins, reports: Arc::default() }
+        Self { posts: posts.into(), node, placement, large, pins, reports: Arc::default(), calls: Arc::default() }
     }
 
     /// Shows the problems and gauges of a part of the embedding program with the node's own, in place of the last report of

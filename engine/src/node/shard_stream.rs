@@ -30,19 +30,12 @@ impl ShardStream {
     /// # Errors
     /// Those of the socket: the connection is over.
     pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if buf.is_empty() {
-            return Ok(0);
-        }
-        if std::mem::replace(&mut self.is_busy, true) {
-            yield_now().await;
-        }
-        let mut read = pin!(self.connection.read(buf));
-        poll_fn(|context| {
-            let polled = read.as_mut().poll(context);
-            self.is_busy &= polled.is_ready();
-            polled
-        })
-        .await
+        self.split().0.read(buf).await
+    }
+
+    /// Both directions, for waiting on them at the same time: a client may send many requests before it reads a response.
+    pub fn split(&mut self) -> (ShardReader<'_>, ShardWriter<'_>) {
+        (ShardReader { connection: &self.connection, is_busy: &mut self.is_busy }, ShardWriter(&self.connection))
     }
 
     /// Sends what the socket takes without waiting, and returns how much that is: 0 if it is full.
@@ -62,6 +55,47 @@ impl ShardStream {
             buf = &buf[self.connection.write_some(buf).await?..];
         }
         Ok(())
+    }
+}
+
+/// The reading half of a [`ShardStream`].
+pub struct ShardReader<'a> {
+    connection: &'a Connection,
+    is_busy: &'a mut bool,
+}
+
+impl ShardReader<'_> {
+    /// As [`ShardStream::read`].
+    ///
+    /// # Errors
+    /// Those of the socket: the connection is over.
+    pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if buf.is_empty() {
+            return Ok(0);
+        }
+        if std::mem::replace(self.is_busy, true) {
+            yield_now().await;
+        }
+        let mut read = pin!(self.connection.read(buf));
+        poll_fn(|context| {
+            let polled = read.as_mut().poll(context);
+            *self.is_busy &= polled.is_ready();
+            polled
+        })
+        .await
+    }
+}
+
+/// The writing half of a [`ShardStream`].
+pub struct ShardWriter<'a>(&'a Connection);
+
+impl ShardWriter<'_> {
+    /// Sends some bytes, and returns how many: at least one, unless `buf` is empty. Dropping the future sends nothing.
+    ///
+    /// # Errors
+    /// Those of the socket: the connection is over.
+    pub async fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        if buf.is_empty() { Ok(0) } else { self.0.write_some(buf).await }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod answers;
 mod async_client;
+mod calls;
 mod chaos;
 mod checkers;
 mod checkpoints;

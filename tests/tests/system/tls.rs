@@ -120,6 +120,8 @@ fn nobody_passes_for_another() {
     let (two, admin) = (as_who(Principal::Node(2), Some(2)), as_who(Principal::Client(Access::Admin), None));
     let dial = |tls, role, node| dial_tls(tls, address, &hello(role, id, node), Extension::default(), PATIENCE);
     says(dial(&two, Role::Peer, 3), "node 3 shows the certificate of node/2");
+    says(dial(&two, Role::Caller, 3), "node 3 shows the certificate of node/2");
+    says(dial(&admin, Role::Caller, 3), "node 3 shows the certificate of client/admin");
     says(dial(&admin, Role::Peer, 3), "node 3 shows the certificate of client/admin");
     says(
         dial_tls(&admin, config.members[1].address, &hello(Role::Client, id, 0), Extension::default(), PATIENCE),

@@ -57,8 +57,8 @@ pub struct Refusal {
 
 /// Judges a hello.
 ///
-/// A client must speak our version and name our cluster or 0. A peer must also be a member, mean this node, and come
-/// from the directory that `known` remembers, with a boot count that did not go back, or from one made to replace it.
+/// A client must speak our version and name our cluster or 0. A caller must also be a member and mean this node. A peer
+/// must also come from the directory that `known` remembers, with a boot count that did not go back, or from one made to replace it.
 ///
 /// # Errors
 /// The first reason to refuse it.
@@ -74,6 +74,7 @@ pub fn judge(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Res
     match hello.role {
         Role::Client if hello.target_node == 0 => Ok(()),
         Role::Client => judge_target(hello, me),
+        Role::Caller => judge_member(hello, me),
         Role::Peer => judge_peer(hello, me, known),
     }
 }
@@ -95,7 +96,7 @@ fn judge_target(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
     })
 }
 
-fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Result<(), Refusal> {
+fn judge_member(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
     judge_target(hello, me)?;
     refuse_unless(hello.node != me.node, HelloStatus::Duplicate, || {
         format!("you say that you are node {}, and so am I: stop one of the two, or give it another id", me.node)
@@ -106,7 +107,11 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
              configuration",
             me.node, hello.node
         )
-    })?;
+    })
+}
+
+fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Result<(), Refusal> {
+    judge_member(hello, me)?;
     // A node that dials a replacement may still know the lost directory.
     let means_this_directory =
         me.replacement || hello.target_incarnation == 0 || hello.target_incarnation == me.incarnation;

@@ -138,8 +138,8 @@ fn illegal_hellos_are_refused() {
     check(|h| (h.version_min, h.version_max) = (3, 2), HelloError::VersionRange { min: 3, max: 2 });
     check(|h| h.shard = 4, HelloError::Shard { shard: 4, shard_count: 4 });
     let mut bytes = hello().encode();
-    bytes[0] = 3;
-    assert_eq!(Hello::decode(&bytes), Err(HelloError::Role(3)));
+    bytes[0] = 4;
+    assert_eq!(Hello::decode(&bytes), Err(HelloError::Role(4)));
     assert_eq!(Hello::decode(&bytes[..255]), Err(HelloError::Length(255)));
     assert_eq!(Hello::decode(&[0; HELLO_BYTES_MAX + 1]), Err(HelloError::Length(HELLO_BYTES_MAX + 1)));
 }

@@ -66,7 +66,7 @@ impl Socket {
     }
 
     /// Reads some bytes before the deadline; 0 at the end.
-    fn read_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
+    pub(super) fn read_by(&self, buf: &mut [u8], deadline: Instant) -> io::Result<usize> {
         match self {
             Self::Tcp(stream) => read_tcp_by(stream, deadline, |mut socket| socket.read(buf)),
             Self::Tls(stream) => {

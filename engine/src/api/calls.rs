@@ -1,0 +1,73 @@
+//! Requests between the programs that embed a cluster's nodes.
+
+use std::fmt;
+
+use crate::api::outcome::NodeId;
+
+/// Why a [call](crate::Handle::call) has no response.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum CallError {
+    /// The request was not sent: there is no connection, for this reason.
+    #[error("the node cannot be reached: {0}")]
+    Unreachable(String),
+    /// The request was not sent: the node runs a release without calls.
+    #[error("the node runs a release that takes no calls")]
+    NeedsUpgrade,
+    /// The request was not sent: it is longer than 512 MiB, or 64 MiB are already waiting for this node.
+    #[error("the request is too long, or too much is waiting to be sent to the node")]
+    Overloaded,
+    /// The node has received the request, and has no [handler](crate::Handle::on_call).
+    #[error("the node's program takes no calls")]
+    NoHandler,
+    /// The request may have been handled. The timeout has passed, the connection broke, or the handler gave no response that
+    /// could be sent.
+    #[error("the node has not responded")]
+    NoResponse,
+}
+
+/// A request from another node. Dropping it gives the caller [`CallError::NoResponse`].
+pub struct Call {
+    from: NodeId,
+    request: Vec<u8>,
+    respond: Option<Respond>,
+}
+
+type Respond = Box<dyn FnOnce(Option<Vec<u8>>) + Send + Sync>;
+
+impl Call {
+    pub(crate) fn new(from: NodeId, request: Vec<u8>, respond: Respond) -> Self {
+        Self { from, request, respond: Some(respond) }
+    }
+
+    /// The calling node. With [TLS](crate::TlsConfig), its certificate has proved this.
+    pub fn from(&self) -> NodeId {
+        self.from
+    }
+
+    /// The bytes that it has sent.
+    pub fn request(&self) -> &[u8] {
+        &self.request
+    }
+
+    /// Sends the response, of at most 512 MiB. Any thread may do so, at any time. This does not block.
+    pub fn respond(mut self, response: Vec<u8>) {
+        if let Some(respond) = self.respond.take() {
+            respond(Some(response));
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if let Some(respond) = self.respond.take() {
+            respond(None);
+        }
+    }
+}
+
+impl fmt::Debug for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call").field("from", &self.from).field("bytes", &self.request.len()).finish()
+    }
+}

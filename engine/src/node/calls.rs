@@ -1,0 +1,239 @@
+//! Calls between the programs that embed a cluster's nodes: see [`Handle::call`](crate::Handle::call).
+//!
+//! A caller dials the callee's port, and the connection carries only that caller's requests and their responses. Each end has
+//! a thread that sends and one that receives, so no shard takes part. A node that makes no calls has none of these threads.
+//!
+//! Invariants: a request is sent at most once, and requests arrive in the order of their calls. A connection ends when it is
+//! silent for [`SILENCE_MAX`], and within a second when the other node is no longer [admitted](Network::admits).
+
+mod in_flight;
+mod outbox;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
+use std::thread;
+use std::time::Duration;
+
+use synod_transport::net::messages::{KIND_PART, Message, MessageReader, MessageStream};
+use synod_transport::net::socket::Socket;
+use synod_transport::tls::Proof;
+
+use crate::api::calls::{Call, CallError};
+use crate::api::oneshot::Completer;
+use crate::api::outcome::NodeId;
+pub(crate) use in_flight::CallOutcome;
+use in_flight::InFlight;
+use outbox::Outbox;
+
+const KIND_PING: u8 = KIND_PART + 1;
+const KIND_REQUEST: u8 = KIND_PART + 2;
+const KIND_RESPONSE: u8 = KIND_PART + 3;
+const KIND_NO_RESPONSE: u8 = KIND_PART + 4;
+const KIND_NO_HANDLER: u8 = KIND_PART + 5;
+
+/// An end that has sent nothing for so long sends a ping.
+const PING_PERIOD: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// For how long after a failed dial further calls get the same error.
+const REDIAL_PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) type Handler = Arc<dyn Fn(Call) + Send + Sync>;
+
+/// What calls need from their node.
+pub(crate) trait Network: Send + Sync {
+    /// Connects and says hello. Blocks.
+    fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError>;
+    /// Whether a node is a member, and its certificate is not revoked.
+    fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool;
+}
+
+/// A node's calls, in both directions.
+#[derive(Default)]
+pub(crate) struct Calls {
+    network: OnceLock<Weak<dyn Network>>,
+    handler: RwLock<Option<Handler>>,
+    in_flight: InFlight,
+    links: Mutex<Links>,
+}
+
+#[derive(Default)]
+struct Links {
+    is_stopped: bool,
+    has_timer: bool,
+    outgoing: HashMap<NodeId, Outgoing>,
+    incoming: HashMap<NodeId, Arc<Outbox>>,
+}
+
+enum Outgoing {
+    /// Connected, or being dialled.
+    Open(Arc<Outbox>),
+    Failed(CallError),
+}
+
+fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), CallError> {
+    let spawned = thread::Builder::new().name("synod-calls".into()).spawn(run);
+    spawned.map(drop).map_err(|error| CallError::Unreachable(format!("no thread for the connection: {error}")))
+}
+
+fn stopping() -> CallError {
+    CallError::Unreachable("this node is stopping".into())
+}
+
+impl Calls {
+    fn links(&self) -> MutexGuard<'_, Links> {
+        self.links.lock().expect("no holder panics")
+    }
+
+    fn network(&self) -> Option<Arc<dyn Network>> {
+        self.network.get()?.upgrade()
+    }
+
+    pub(crate) fn start(&self, network: Weak<dyn Network>) {
+        self.network.get_or_init(|| network);
+    }
+
+    /// Ends all calls and connections. Their threads end soon after.
+    pub(crate) fn stop(&self) {
+        let links = std::mem::replace(&mut *self.links(), Links { is_stopped: true, ..Links::default() });
+        links.incoming.values().for_each(|outbox| outbox.close());
+        for link in links.outgoing.values() {
+            if let Outgoing::Open(outbox) = link {
+                outbox.close();
+            }
+        }
+        self.in_flight.stop();
+        self.set_handler(None);
+    }
+
+    pub(crate) fn set_handler(&self, handler: Option<Handler>) {
+        let _previous = std::mem::replace(&mut *self.handler.write().expect("no holder panics"), handler);
+    }
+
+    pub(crate) fn call(
+        self: &Arc<Self>,
+        node: NodeId,
+        body: Vec<u8>,
+        deadline_ns: u64,
+        caller: Completer<CallOutcome>,
+    ) {
+        // Under the lock, so that a link that ends finds all of its calls.
+        let mut links = self.links();
+        let outbox = match self.link_to(node, &mut links) {
+            Ok(outbox) => outbox,
+            Err(error) => {
+                drop(links);
+                return caller.complete(Err(error));
+            }
+        };
+        let tag = self.in_flight.add(node, deadline_ns, caller);
+        let is_taken = outbox.push(Message { kind: KIND_REQUEST, tag, body });
+        drop(links);
+        if !is_taken {
+            self.in_flight.end(tag, Err(CallError::Overloaded));
+        }
+    }
+
+    fn link_to(self: &Arc<Self>, node: NodeId, links: &mut Links) -> Result<Arc<Outbox>, CallError> {
+        match links.outgoing.get(&node) {
+            Some(Outgoing::Open(outbox)) => return Ok(Arc::clone(outbox)),
+            Some(Outgoing::Failed(error)) => return Err(error.clone()),
+            None if links.is_stopped => return Err(stopping()),
+            None => {}
+        }
+        if !links.has_timer {
+            let calls = Arc::clone(self);
+            spawn(move || calls.in_flight.run_timer())?;
+            links.has_timer = true;
+        }
+        let outbox = Arc::new(Outbox::default());
+        let (calls, of_thread) = (Arc::clone(self), Arc::clone(&outbox));
+        spawn(move || calls.run_outgoing(node, &of_thread))?;
+        links.outgoing.insert(node, Outgoing::Open(Arc::clone(&outbox)));
+        Ok(outbox)
+    }
+
+    fn run_outgoing(self: Arc<Self>, node: NodeId, outbox: &Arc<Outbox>) {
+        let dialled = self.network().ok_or_else(stopping).and_then(|network| network.dial_for_calls(node));
+        let (of_calls, of_link) = match dialled {
+            Ok(socket) => {
+                self.converse(node, socket, outbox, |Message { kind, tag, body }| match kind {
+                    KIND_RESPONSE => self.in_flight.end(tag, Ok(body)),
+                    KIND_NO_RESPONSE => self.in_flight.end(tag, Err(CallError::NoResponse)),
+                    KIND_NO_HANDLER => self.in_flight.end(tag, Err(CallError::NoHandler)),
+                    _ => {}
+                });
+                (CallError::NoResponse, CallError::Unreachable("the connection broke".into()))
+            }
+            Err(error) => (error.clone(), error),
+        };
+        let mut links = self.links();
+        links.outgoing.entry(node).and_modify(|link| *link = Outgoing::Failed(of_link));
+        let tags = self.in_flight.tags_for(node);
+        drop(links);
+        tags.into_iter().for_each(|tag| self.in_flight.end(tag, Err(of_calls.clone())));
+        thread::sleep(REDIAL_PAUSE);
+        self.links().outgoing.remove(&node);
+    }
+
+    /// Takes over a caller's connection. It replaces that node's previous one.
+    pub(crate) fn accept(self: &Arc<Self>, node: NodeId, socket: Socket) {
+        let (outbox, mut links) = (Arc::new(Outbox::default()), self.links());
+        if links.is_stopped {
+            return;
+        }
+        links.incoming.insert(node, Arc::clone(&outbox)).into_iter().for_each(|previous| previous.close());
+        let calls = Arc::clone(self);
+        let serve = move || calls.converse(node, socket, &outbox, |message| calls.handle(node, message, &outbox));
+        // The caller sees the connection close, and dials again.
+        let _ = spawn(serve);
+    }
+
+    fn handle(&self, from: NodeId, Message { kind, tag, body }: Message, outbox: &Arc<Outbox>) {
+        if kind != KIND_REQUEST {
+            return;
+        }
+        let empty = move |kind| Message { kind, tag, body: Vec::new() };
+        let Some(handler) = self.handler.read().expect("no holder panics").clone() else {
+            outbox.push(empty(KIND_NO_HANDLER));
+            return;
+        };
+        let outbox = Arc::clone(outbox);
+        let respond = move |response: Option<Vec<u8>>| {
+            if !response.is_some_and(|body| outbox.push(Message { kind: KIND_RESPONSE, tag, body })) {
+                outbox.push(empty(KIND_NO_RESPONSE));
+            }
+        };
+        handler(Call::new(from, body, Box::new(respond)));
+    }
+
+    /// Sends the outbox's messages and receives the other end's, until the connection ends.
+    fn converse(&self, node: NodeId, socket: Socket, outbox: &Outbox, on_message: impl Fn(Message) + Send) {
+        let (stream, reader) = MessageStream::new(socket, SILENCE_MAX);
+        let is_admitted = || self.network().is_some_and(|network| network.admits(node, stream.proof()));
+        let receive = move |mut reader: MessageReader| {
+            // A handler that panics ends the connection too.
+            let _closes = Closes(outbox);
+            std::iter::from_fn(|| reader.receive().ok()).for_each(on_message);
+        };
+        thread::scope(|scope| {
+            let builder = thread::Builder::new().name("synod-calls".into());
+            let Ok(receiver) = builder.spawn_scoped(scope, move || receive(reader)) else { return };
+            while let Some(mut messages) = outbox.take(PING_PERIOD) {
+                messages.extend(messages.is_empty().then(|| Message { kind: KIND_PING, tag: 0, body: Vec::new() }));
+                if !is_admitted() || stream.send(messages).is_err() {
+                    break;
+                }
+            }
+            stream.shutdown();
+            let _ = receiver.join();
+        });
+    }
+}
+
+struct Closes<'a>(&'a Outbox);
+
+impl Drop for Closes<'_> {
+    fn drop(&mut self) {
+        self.0.close();
+    }
+}
