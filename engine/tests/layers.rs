@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Each folder or file of a crate's `src` may use those before it.
-const LAYERS: [(&str, &[&str]); 3] = [
+const LAYERS: [(&str, &[&str]); 4] = [
     (
         "src",
         &[
@@ -32,6 +32,10 @@ const LAYERS: [(&str, &[&str]); 3] = [
     (
         "core/src",
         &["marks", "planted", "ids", "configuration", "value", "epoch", "log", "message", "action", "replica"],
+    ),
+    (
+        "../tools/kv/src",
+        &["resp", "store", "lua", "command", "machine", "script", "cluster", "server", "client", "simulation"],
     ),
     (
         "../wal/src",

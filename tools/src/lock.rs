@@ -1,7 +1,6 @@
 //! `synod lock`: a command that runs while it holds a lock of a store.
 
 use std::io::IsTerminal;
-use std::net::SocketAddr;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -14,6 +13,7 @@ use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
 use crate::error::ToolError;
+use crate::kv::access::{self, Access};
 use crate::terminal::complain;
 
 /// Tells the command's process who holds the lock.
@@ -37,13 +37,15 @@ The exit status is the command's; 1 if the lock was not to be had or was lost.";
 
 /// Run a command while holding a lock of a key-value store
 #[derive(clap::Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = format!("{EXAMPLES}\n\n{}", access::HELP))]
 pub(crate) struct Args {
     /// The lock's name
     name: String,
     /// Where a node of the store serves clients; may be given several times
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
-    store: Vec<SocketAddr>,
+    store: Vec<String>,
+    #[command(flatten)]
+    access: Access,
     /// After how many seconds others get the lock if this machine is gone
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     lease: u64,
@@ -97,7 +99,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let lease = Duration::from_secs(args.lease);
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(io("cannot wait for signals".into()))?;
     let patience = args.wait.map_or(Duration::MAX, Duration::from_secs);
-    let client = LockClient::new(&args.store).map_err(|error| failed(&error))?;
+    let nodes = args.store.iter().map(|address| args.access.to(address)).collect::<Result<Vec<_>, _>>()?;
+    let client = LockClient::with_endpoints(&nodes).map_err(|error| failed(&error))?;
     let mut ended = None;
     let goes_on = |waited| {
         ended = ended.or_else(|| signals.pending().next());

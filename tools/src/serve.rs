@@ -60,8 +60,6 @@ pub(crate) fn run_with<T>(
     }
     log_to_stderr()?;
     let mut config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
-    // The key-value store looks for every group on every node.
-    config.groups_everywhere |= options.machines.is_some();
     if config.metrics.is_none() {
         // Nobody has asked for this port, so it is no fault if another node of this machine has it.
         let metrics = MetricsConfig::default();

@@ -1,53 +1,32 @@
 //! The commands: what they are called, how many arguments they take, which of these are keys, and what they do.
 //!
 //! Names, arguments, replies and errors are Redis's. A command of this store works within one group.
+//!
+//! What a command does in the log is a stored format: it never changes, and no command is added, since replicas of earlier
+//! releases must come to the same state. Newer commands are [unlogged](UNLOGGED).
 
-use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use rustc_hash::FxHashMap;
 
-use crate::number;
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
+use crate::resp::{Error, number};
 use crate::store::Store;
 
+pub(crate) mod blocking;
 pub(crate) mod constant;
 mod hashes;
 mod keys;
 mod lists;
 mod locks;
 mod options;
+pub(crate) mod pattern;
 mod ranges;
+pub(crate) mod replay;
 mod scripts;
 mod sets;
 mod sorted;
 mod strings;
-
-/// Why a command has no effect, as the client reads it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Error(pub(crate) Cow<'static, str>);
-
-impl Error {
-    pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
-    pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
-    pub(crate) const NO_WHOLE: Self = Self::new("ERR value is not an integer or out of range");
-    pub(crate) const NO_REAL: Self = Self::new("ERR value is not a valid float");
-    pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
-    pub(crate) const NO_KEY: Self = Self::new("ERR no such key");
-    pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR index out of range");
-    pub(crate) const CROSS_SLOT: Self = Self::new("CROSSSLOT Keys in request don't hash to the same slot");
-    pub(crate) const LONG_REPLY: Self = Self::new("ERR the reply is too long");
-    pub(crate) const OUT_OF_MEMORY: Self = Self::new("OOM command not allowed when used memory > 'maxmemory'.");
-    pub(crate) const TOO_LONG: Self = Self::new("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
-
-    pub(crate) const fn new(text: &'static str) -> Self {
-        Self(Cow::Borrowed(text))
-    }
-
-    pub(crate) fn arguments(name: &str) -> Self {
-        Self(format!("ERR wrong number of arguments for '{name}' command").into())
-    }
-}
 
 /// The most bytes in a reply that may have the same thing often.
 const REPLY_BYTES_MAX: usize = 256 << 20;
@@ -96,6 +75,7 @@ pub struct Command {
     pub(crate) run: Run,
     /// Whether it is refused when the memory is full.
     pub(crate) needs_room: bool,
+    is_unlogged: bool,
 }
 
 impl Command {
@@ -107,6 +87,15 @@ impl Command {
     /// Whether its reply depends on its words alone.
     pub(crate) fn is_constant(&self) -> bool {
         constant::COMMANDS.iter().any(|command| command.name == self.name)
+    }
+
+    /// Whether servers never propose the command itself.
+    pub(crate) fn is_unlogged(&self) -> bool {
+        self.is_unlogged
+    }
+
+    pub(crate) fn is_publish(&self) -> bool {
+        self.name == "publish"
     }
 
     /// Whether it is told which keys it has, and may have none.
@@ -134,8 +123,17 @@ impl Command {
         (first..end).step_by(step.max(1))
     }
 
-    /// The command that these words ask for, if there are as many as it needs.
+    /// The command that these words ask for in the log, if there are as many as it needs.
     pub(crate) fn of(words: &[&[u8]]) -> Result<&'static Self, Error> {
+        Self::found_by(find, words)
+    }
+
+    /// Like [`of`](Self::of), for the words of a client or a script.
+    pub(crate) fn for_client(words: &[&[u8]]) -> Result<&'static Self, Error> {
+        Self::found_by(find_for_client, words)
+    }
+
+    fn found_by(find: fn(&[u8]) -> Option<&'static Self>, words: &[&[u8]]) -> Result<&'static Self, Error> {
         let command = words.first().and_then(|name| find(name)).ok_or_else(|| unknown(words))?;
         command.check(words.len()).map(|()| command)
     }
@@ -157,20 +155,24 @@ impl Command {
 }
 
 const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity, keys, run: Run::Read(run), needs_room: false }
+    Command { name, arity, keys, run: Run::Read(run), needs_room: false, is_unlogged: false }
 }
 
 const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_room: false }
+    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_room: false, is_unlogged: false }
 }
 
 const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity, keys, run: Run::Write(run), needs_room: true }
+    Command { name, arity, keys, run: Run::Write(run), needs_room: true, is_unlogged: false }
 }
 
 /// A command that writes, and takes up no more room than before.
 const fn free(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {
     Command { needs_room: false, ..write(name, arity, keys, run) }
+}
+
+const fn unlogged(command: Command) -> Command {
+    Command { is_unlogged: true, ..command }
 }
 
 fn unknown(words: &[&[u8]]) -> Error {
@@ -192,22 +194,40 @@ const TABLES: [&[Command]; 9] = [
     scripts::COMMANDS,
 ];
 
-/// All commands.
-pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
-    TABLES.into_iter().flatten()
+/// Commands that run only on a node's state or in a [sandbox](crate::script::sandbox), which records their effects as commands
+/// of the log. For clients, they take the place of those with the same names.
+const UNLOGGED: [&[Command]; 3] = [blocking::COMMANDS, sets::UNLOGGED, constant::UNLOGGED];
+
+type ByName = FxHashMap<&'static [u8], &'static Command>;
+
+fn by_name(tables: impl Iterator<Item = &'static [Command]>) -> ByName {
+    tables.flatten().map(|command| (command.name.as_bytes(), command)).collect()
 }
 
-static BY_NAME: LazyLock<FxHashMap<&[u8], &Command>> =
-    LazyLock::new(|| all().map(|command| (command.name.as_bytes(), command)).collect());
+static OF_LOG: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter()));
+static OF_CLIENTS: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter().chain(UNLOGGED)));
 
-/// The command with this name, in letters of any size.
-pub fn find(name: &[u8]) -> Option<&'static Command> {
-    // The longest has 16.
+/// All commands for clients.
+pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
+    OF_CLIENTS.values().copied()
+}
+
+/// Looks a name up, in letters of any size, in a table whose names have at most 16 bytes.
+pub(crate) fn look_up<T: Copy>(table: &FxHashMap<&[u8], T>, name: &[u8]) -> Option<T> {
     let mut small = [0; 16];
     let small = small.get_mut(..name.len())?;
     small.copy_from_slice(name);
     small.make_ascii_lowercase();
-    BY_NAME.get(&*small).copied()
+    table.get(&*small).copied()
+}
+
+/// The command with this name, in letters of any size, that [`Machine`](crate::Machine) executes.
+pub fn find(name: &[u8]) -> Option<&'static Command> {
+    look_up(&OF_LOG, name)
+}
+
+pub(crate) fn find_for_client(name: &[u8]) -> Option<&'static Command> {
+    look_up(&OF_CLIENTS, name)
 }
 
 // ---- arguments ----
@@ -244,7 +264,7 @@ mod tests {
 
     #[test]
     fn each_command_is_there_once_and_knows_its_keys() {
-        let mut names: Vec<_> = all().map(|command| command.name).collect();
+        let mut names: Vec<_> = TABLES.into_iter().flatten().map(|command| command.name).collect();
         let count = names.len();
         names.sort_unstable();
         names.dedup();

@@ -2,7 +2,9 @@
 //!
 //! Clients are futures that are polled once per simulated millisecond. A seed gives the same run again.
 
+mod backup;
 mod clients;
+mod queue;
 mod time;
 
 use std::any::Any;
@@ -12,7 +14,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use synod::{Consistency, Entries, GroupId, StateMachine};
+use synod::placement::{Order, Replicas};
+use synod::{Consistency, Entries, GroupId, StateMachine, directory_group};
 use synod_sim::check::porcupine::is_linearizable;
 use synod_sim::disk::Dice;
 use synod_sim::shards::{MS, Setup, Shards, Told, answer};
@@ -21,7 +24,8 @@ use crate::machine::Machine;
 use clients::Seen;
 use time::Clocks;
 
-const NODES: usize = 3;
+/// Every other run has this many nodes, and moves three copies of each group among them. The others have three.
+const NODES_MAX: usize = 5;
 const GROUPS: GroupId = 3;
 /// How long there are faults, and how long the run goes on without any.
 const STORM_MS: u64 = 8_000;
@@ -51,6 +55,14 @@ enum Flaw {
     OwnClock,
     /// A group's time stays ahead.
     NeverSetBack,
+    /// A pop without an answer is repeated as a new one.
+    PopsAgain,
+    /// Waiters whose node is gone stay in the queue.
+    WaitersStay,
+    /// A backup takes the first dumps that it gets.
+    UncheckedCut,
+    /// A backup keeps the parts of transactions that are not committed.
+    NothingUndone,
 }
 
 struct World {
@@ -59,6 +71,7 @@ struct World {
     seen: RefCell<Seen>,
     clocks: RefCell<Clocks>,
     flaw: Flaw,
+    nodes: usize,
 }
 
 async fn sleep(ms: u64) {
@@ -83,18 +96,55 @@ impl World {
     }
 
     fn any_node(&self) -> usize {
-        self.below(NODES as u64) as usize
+        self.below(self.nodes as u64) as usize
     }
 
-    /// Gives an entry to a node that takes itself for the leader.
+    /// The first node that passes a test, from a random one on; or else that one.
+    fn any_such(&self, is_such: impl Fn(&mut Shards, usize) -> bool) -> usize {
+        let (first, mut shards) = (self.any_node(), self.shards.borrow_mut());
+        let mut nodes = (first..first + self.nodes).map(|at| at % self.nodes);
+        nodes.find(|at| shards.nodes[*at].is_up() && is_such(&mut shards, *at)).unwrap_or(first)
+    }
+
+    /// A node that takes itself for the leader.
+    fn leader(&self, group: GroupId) -> usize {
+        self.any_such(|shards, at| shards.leads_in(group, at))
+    }
+
+    fn any_replica(&self, group: GroupId) -> usize {
+        self.any_such(|shards, at| shards.shard(at).info(group).is_some_and(|info| info.votes))
+    }
+
+    /// Submits an entry at any node, or proposes it at a leader, as servers do.
     fn send(&self, group: GroupId, entry: &[u8]) -> Told<Option<Vec<u8>>> {
-        let (mut shards, (told, tell), first) = (self.shards.borrow_mut(), answer(), self.any_node());
-        let leaders = (first..first + NODES).map(|at| at % NODES).filter(|at| shards.leads_in(group, *at));
-        if let Some((at, now_ms)) = leaders.into_iter().find_map(|at| Some((at, self.time_at(at)?))) {
-            let entry = Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap();
-            shards.shard(at).execute(group, entry, |done| tell(done.ok().and_then(|done| done.answer)));
+        let (submits, (told, tell)) = (self.below(2) == 0, answer());
+        let at = if submits { self.any_node() } else { self.leader(group) };
+        let mut shards = self.shards.borrow_mut();
+        if let Some(now_ms) = self.time_at(at).filter(|_| shards.nodes[at].is_up()) {
+            let (entry, shard) = (Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap(), shards.shard(at));
+            if submits {
+                shard.submit(group, None, entry, PATIENCE_MS * MS, |done| tell(done.ok().and_then(|done| done.answer)));
+            } else {
+                shard.execute(group, entry, |done| tell(done.ok().and_then(|done| done.answer)));
+            }
         }
         told
+    }
+
+    /// Moves groups to other nodes for as long as there are faults.
+    async fn place(&self) {
+        for turn in (0..).take_while(|_| NOW_MS.get() < STORM_MS - 1000) {
+            let (first, at) = (self.any_node(), self.leader(directory_group(0)));
+            let replicas = Replicas::Nodes((first..first + 3).map(|at| (at % self.nodes) as u64 + 1).collect());
+            let (order, (told, tell)) = (Order::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());
+            if self.shards.borrow().nodes[at].is_up() {
+                self.shards.borrow_mut().shard(at).order(&order, PATIENCE_MS * MS, |outcome| tell(outcome.ok()));
+            }
+            if hear(told).await.is_some() {
+                self.check("move", true);
+            }
+            sleep(self.below(600)).await;
+        }
     }
 
     fn look<T: Send + 'static>(
@@ -120,7 +170,7 @@ impl World {
             sleep(self.below(1200)).await;
             let mut shards = self.shards.borrow_mut();
             shards.held.clear();
-            for at in 0..NODES {
+            for at in 0..self.nodes {
                 (shards.nodes[at].paused, shards.nodes[at].stalled) = (false, false);
                 if !shards.nodes[at].is_up() {
                     shards.start(at);
@@ -135,7 +185,7 @@ impl World {
             0 => shards.kill(at),
             1 => (0..=at).for_each(|at| shards.cut_power(at, &mut *dice)),
             2 => shards.cut_off(at),
-            3 => shards.held.extend((0..NODES).map(|from| (from, at))),
+            3 => shards.held.extend((0..self.nodes).map(|from| (from, at))),
             4 => shards.nodes[at].paused = true,
             _ => shards.nodes[at].stalled = true,
         }
@@ -144,29 +194,37 @@ impl World {
 
 fn run(seed: u64, flaw: Flaw) -> Seen {
     NOW_MS.set(1);
-    let mut shards = Shards::new(Setup { nodes: NODES, seed, ..Setup::default() }).configured(|config| {
+    let nodes = if seed % 2 == 1 { NODES_MAX } else { 3 };
+    let mut shards = Shards::new(Setup { nodes, seed, ..Setup::default() }).configured(|config| {
         (config.groups, config.preferred_leader, config.checkpoint_entries) = (GROUPS, None, 100);
     });
     shards.machines = Some(Arc::new(|_| Ok(Some(Box::new(Machine::new(usize::MAX)) as Box<dyn StateMachine>))));
-    (0..NODES).for_each(|at| shards.start(at));
+    (0..nodes).for_each(|at| shards.start(at));
     let world = World {
         shards: shards.into(),
         dice: Dice::new(seed).into(),
         seen: RefCell::default(),
         clocks: RefCell::default(),
         flaw,
+        nodes,
     };
     let mut tasks: Vec<Pin<Box<dyn Future<Output = ()>>>> = vec![Box::pin(world.storm()), Box::pin(world.count())];
     tasks.push(Box::pin(world.set_clocks(seed)));
     tasks.push(Box::pin(world.expire()));
-    (0..NODES).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
+    if nodes == NODES_MAX {
+        tasks.push(Box::pin(world.place()));
+    }
+    tasks.push(Box::pin(world.produce()));
+    tasks.push(Box::pin(world.back_up()));
+    (0..nodes).for_each(|at| tasks.push(Box::pin(world.keep_time(at))));
     for client in 0..2 {
         tasks.push(Box::pin(world.script(client)));
         tasks.push(Box::pin(world.register(client)));
         tasks.push(Box::pin(world.bank()));
+        tasks.push(Box::pin(world.work(client)));
         tasks.push(Box::pin(world.lock(client)));
     }
-    for (at, group) in (0..NODES).flat_map(|at| (1..=GROUPS).map(move |group| (at, group))) {
+    for (at, group) in (0..nodes).flat_map(|at| (1..=GROUPS).map(move |group| (at, group))) {
         tasks.push(Box::pin(world.look_after(at, group)));
     }
     for now_ms in 1..STORM_MS + CALM_MS {
@@ -175,7 +233,7 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
         let mut shards = world.shards.borrow_mut();
         shards.pass_tick();
         // Not all at once, so that faults find rounds half done.
-        for _ in 0..world.below(8) {
+        for _ in 0..world.below(nodes.pow(2) as u64 - 1) {
             shards.due().into_iter().for_each(|(from, to)| shards.deliver_one(from, to));
         }
     }
@@ -183,6 +241,7 @@ fn run(seed: u64, flaw: Flaw) -> Seen {
     if !is_linearizable(&seen.register) {
         seen.wrong.push("the register is not linearizable".into());
     }
+    seen.wrong.extend(seen.queue.wrong());
     seen
 }
 
@@ -193,7 +252,8 @@ fn keys_scripts_transactions_and_locks_keep_their_promises_under_faults() {
         let seen = run(seed, Flaw::None);
         assert_eq!(seen.wrong, [""; 0], "seed {seed}");
         let goes_on = |work| seen.last_ms.get(work).is_some_and(|ms| *ms > STORM_MS);
-        let all = ["counter", "register", "accounts", "lock", "script", "expiry"];
+        let all = ["counter", "register", "accounts", "lock", "script", "expiry", "queue", "backup"];
+        assert!(seed % 2 == 0 || seen.last_ms.contains_key("move"), "seed {seed}");
         assert!(all.into_iter().all(goes_on), "seed {seed}: {:?}", seen.last_ms);
     }
     assert_eq!(run(1, Flaw::None).last_ms, run(1, Flaw::None).last_ms, "a seed gives the same run");
@@ -209,6 +269,10 @@ fn the_checks_find_planted_bugs() {
         (Flaw::BlindScripts, "script"),
         (Flaw::OwnClock, "the expiry"),
         (Flaw::NeverSetBack, "late expiry"),
+        (Flaw::PopsAgain, "job"),
+        (Flaw::WaitersStay, "job"),
+        (Flaw::UncheckedCut, "backup"),
+        (Flaw::NothingUndone, "backup"),
     ] {
         assert!((0..50).any(|seed| run(seed, flaw).wrong.iter().any(|wrong| wrong.contains(words))), "{flaw:?}");
     }

@@ -3,41 +3,39 @@
 //! Invariants: time comes only with commands from the log, and goes back only by an entry that says so, so every replica
 //! finds the same keys expired. No collection is empty.
 
+pub(crate) mod keyspace;
+pub(crate) mod layout;
+mod leaf;
+pub(crate) mod list;
+pub(crate) mod locks;
+pub(crate) mod reclaim;
+pub(crate) mod slots;
+pub(crate) mod sorted;
+pub(crate) mod table;
+mod tree;
+pub(crate) mod value;
+
+use std::borrow::Cow;
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::command::Error;
-use crate::layout::Layout;
-use crate::locks::Locks;
-use crate::slots::Slots;
-use crate::table::Weight;
-use crate::value::{Kind, Value};
+use crate::resp::Error;
+use keyspace::{Item, ItemRef, Keyspace};
+use layout::Layout;
+use leaf::Record;
+use locks::Locks;
+use tree::Tree;
+use value::{Kind, Value};
 
-/// The most keys that one command removes because their time is over. The others are already as good as gone.
-const EXPIRED_MAX: usize = 64;
-
-/// What a key holds, and for how long.
-#[derive(Clone, Debug)]
-pub(crate) struct Item {
-    /// Shared with checkpoints that are being written: copied when it changes meanwhile.
-    pub(crate) value: Arc<Value>,
-    pub(crate) deadline_ms: Option<u64>,
-    /// The index of the entry that has changed it last.
-    pub(crate) version: u64,
-}
-
-impl Weight for Item {
-    fn weight(&self) -> usize {
-        self.value.weight() + if self.deadline_ms.is_some() { 64 } else { 16 }
-    }
-}
+/// The most keys that one entry removes because their time is over. The others are already as good as gone.
+pub(crate) const EXPIRED_MAX: usize = 64;
 
 /// Keys and what they hold.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
-    keys: Slots,
-    deadlines: BTreeSet<(u64, Box<[u8]>)>,
+    keys: Keyspace,
+    /// The keys that have one, by deadline.
+    deadlines: Tree<8>,
     /// These are no keys: only their own commands know them.
     pub(crate) locks: Locks,
     /// Only the first group has one.
@@ -76,9 +74,9 @@ impl Store {
 
     /// A store with only these keys, in which commands on them do the same.
     pub(crate) fn copy_of(&self, keys: &[&[u8]]) -> Self {
-        let (deadlines, locks, drawn) = (BTreeSet::new(), Locks::default(), self.drawn.clone());
-        let mut copy = Self { keys: Slots::default(), deadlines, locks, drawn, ..*self };
-        keys.iter().for_each(|key| copy.put(key, self.item(key).cloned()));
+        let (deadlines, locks, drawn) = (Tree::default(), Locks::default(), self.drawn.clone());
+        let mut copy = Self { keys: Keyspace::default(), deadlines, locks, drawn, ..*self };
+        keys.iter().for_each(|key| copy.put(key, self.item(key).map(ItemRef::to_item)));
         copy
     }
 
@@ -108,42 +106,63 @@ impl Store {
         mixed ^ mixed >> 31
     }
 
+    /// A number below `end`, each as likely as any other.
+    pub(crate) fn below(&self, end: usize) -> usize {
+        ((u128::from(self.draw()) * end as u128) >> 64) as usize
+    }
+
     /// A command came at this time. Removes some of what is expired.
     pub(crate) fn advance(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
-        for _ in 0..EXPIRED_MAX {
-            let Some((_, key)) = self.deadlines.first().filter(|(deadline_ms, _)| *deadline_ms <= self.now_ms) else {
-                return;
-            };
-            let key = key.clone();
-            self.remove(&key);
+        if self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
+            let due = 0..self.due(self.now_ms).min(EXPIRED_MAX);
+            self.deadlines.range(due.clone()).for_each(|record| _ = self.keys.remove(record.name));
+            self.deadlines.remove_range(due);
         }
+    }
+
+    /// How many keys have a deadline at or before this time.
+    pub(crate) fn due(&self, now_ms: u64) -> usize {
+        self.deadlines.count_below(now_ms.saturating_add(1))
     }
 
     /// When the next key expires.
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines.first().map(|(deadline_ms, _)| *deadline_ms)
+        (self.deadlines.len() > 0).then(|| self.deadlines.at(0).order)
     }
 
-    fn is_live(&self, item: &Item) -> bool {
-        item.deadline_ms.is_none_or(|deadline_ms| deadline_ms > self.now_ms)
+    fn is_live(&self, deadline_ms: Option<u64>) -> bool {
+        deadline_ms.is_none_or(|deadline_ms| deadline_ms > self.now_ms)
     }
 
-    /// See [`Slots::prefetch`].
+    /// See [`Keyspace::prefetch`].
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         self.keys.prefetch(keys);
     }
 
-    pub(crate) fn item(&self, key: &[u8]) -> Option<&Item> {
-        self.keys.get(key).filter(|item| self.is_live(item))
+    pub(crate) fn item(&self, key: &[u8]) -> Option<ItemRef<'_>> {
+        self.keys.get(key).filter(|item| self.is_live(item.deadline_ms))
     }
 
-    /// What a key holds, if it is there.
+    /// The string that a key holds, if it is there.
     ///
     /// # Errors
     /// If it holds another type.
-    pub(crate) fn read<T: Kind>(&self, key: &[u8]) -> Result<Option<&T>, Error> {
-        self.item(key).map(|item| T::of(&item.value).ok_or(Error::WRONG_TYPE)).transpose()
+    pub(crate) fn text(&self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
+        self.item(key).map(|item| item.text().ok_or(Error::WRONG_TYPE)).transpose()
+    }
+
+    /// The collection that a key holds: an empty one if the key is not there.
+    ///
+    /// # Errors
+    /// If it holds another type.
+    pub(crate) fn read<T: Kind>(&self, key: &[u8]) -> Result<Cow<'_, T>, Error> {
+        let collection = match self.item(key).map(|item| item.value()) {
+            None => Some(Cow::Owned(T::default())),
+            Some(Cow::Borrowed(value)) => T::of(value).map(Cow::Borrowed),
+            Some(Cow::Owned(mut value)) => T::of_mut(&mut value).map(std::mem::take).map(Cow::Owned),
+        };
+        collection.ok_or(Error::WRONG_TYPE)
     }
 
     /// Changes what a key holds, which is empty at first if the key is not there. It goes if it is empty afterwards.
@@ -170,22 +189,13 @@ impl Store {
         edit: impl FnOnce(&mut T) -> R,
         is_change: impl FnOnce(&R) -> bool,
     ) -> Result<R, Error> {
-        if self.item(key).is_none() {
-            self.remove(key);
-            self.keys.insert(key, Item { value: Arc::new(T::default().into_value()), deadline_ms: None, version: 0 });
+        let new = || Item { value: Arc::new(T::default().into_value()), deadline_ms: None, version: 0 };
+        let mut item = self.keys.take(key).filter(|item| self.is_live(item.deadline_ms)).unwrap_or_else(new);
+        let result = T::of_mut(Arc::make_mut(&mut item.value)).map(edit).ok_or(Error::WRONG_TYPE);
+        if !self.has_exact_versions || result.as_ref().is_ok_and(is_change) {
+            item.version = self.index;
         }
-        let (index, is_exact) = (self.index, self.has_exact_versions);
-        let change = |item: &mut Item| {
-            let result = T::of_mut(Arc::make_mut(&mut item.value)).map(edit).ok_or(Error::WRONG_TYPE);
-            if !is_exact || result.as_ref().is_ok_and(is_change) {
-                item.version = index;
-            }
-            (result, item.value.is_empty())
-        };
-        let (result, is_empty) = self.keys.edit(key, change).expect("it is there");
-        if is_empty {
-            self.remove(key);
-        }
+        self.put(key, Some(item));
         result
     }
 
@@ -194,21 +204,10 @@ impl Store {
         self.put(key, Some(Item { value: value.into(), deadline_ms, version: self.index }));
     }
 
-    /// Like [`set`](Self::set), for a string. One of the same length is overwritten, unless a checkpoint or a transaction still
-    /// needs it: to free the old one would wait for more memory that is not in the cache.
+    /// Like [`set`](Self::set), for a string.
     pub(crate) fn set_text(&mut self, key: &[u8], text: &[u8], deadline_ms: Option<u64>) {
-        let index = self.index;
-        let overwrite = |item: &mut Item| match Arc::get_mut(&mut item.value) {
-            Some(Value::Text(old)) if old.len() == text.len() && item.deadline_ms == deadline_ms => {
-                old.copy_from_slice(text);
-                item.version = index;
-                true
-            }
-            _ => false,
-        };
-        if self.keys.edit(key, overwrite) != Some(true) {
-            self.set(key, Value::Text(text.to_vec()), deadline_ms);
-        }
+        let old = self.keys.put_text(key, text, deadline_ms, self.index);
+        self.move_deadline(key, old, deadline_ms);
     }
 
     /// Gives a key back what it held at some time.
@@ -218,43 +217,35 @@ impl Store {
             return;
         };
         let deadline_ms = item.deadline_ms;
-        if let Some(old) = self.keys.insert(key, item).and_then(|old| old.deadline_ms) {
-            self.deadlines.remove(&(old, key.into()));
-        }
-        self.deadlines.extend(deadline_ms.map(|deadline_ms| (deadline_ms, key.into())));
+        let old = self.keys.put(key, item);
+        self.move_deadline(key, old, deadline_ms);
     }
 
-    /// Sets until when a key is there.
+    fn move_deadline(&mut self, key: &[u8], old: Option<u64>, new: Option<u64>) {
+        if old != new {
+            old.into_iter().for_each(|order| _ = self.deadlines.remove(order, key));
+            new.into_iter()
+                .for_each(|order| _ = self.deadlines.insert(Record { order, name: key, value: &[] }, |_| ()));
+        }
+    }
+
+    /// Sets until when a key is there. The key must exist.
     pub(crate) fn keep_until(&mut self, key: &[u8], deadline_ms: Option<u64>) {
-        if self.has_exact_versions
-            && deadline_ms.is_none()
-            && self.item(key).is_some_and(|item| item.deadline_ms.is_none())
-        {
-            return;
+        let item = self.item(key).expect("the command has found the key");
+        if !self.has_exact_versions || deadline_ms.is_some() || item.deadline_ms.is_some() {
+            self.set(key, item.to_item().value, deadline_ms);
         }
-        let index = self.index;
-        let change = |item: &mut Item| {
-            item.version = index;
-            std::mem::replace(&mut item.deadline_ms, deadline_ms)
-        };
-        let old = self.keys.edit(key, change).flatten();
-        if let Some(old) = old {
-            self.deadlines.remove(&(old, key.into()));
-        }
-        self.deadlines.extend(deadline_ms.map(|deadline_ms| (deadline_ms, key.into())));
     }
 
-    /// Removes a key, and returns what it held.
-    pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Item> {
-        let item = self.keys.remove(key)?;
-        if let Some(deadline_ms) = item.deadline_ms {
-            self.deadlines.remove(&(deadline_ms, key.into()));
-        }
-        Some(item).filter(|item| self.is_live(item))
+    /// Removes a key. Returns whether it was there.
+    pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
+        let Some(deadline_ms) = self.keys.remove(key) else { return false };
+        self.move_deadline(key, deadline_ms, None);
+        self.is_live(deadline_ms)
     }
 
     pub(crate) fn clear(&mut self) {
-        (self.keys, self.deadlines) = (Slots::default(), BTreeSet::new());
+        reclaim::discard(self.bytes(), (std::mem::take(&mut self.keys), std::mem::take(&mut self.deadlines)));
     }
 
     /// Takes a lock or a turn: how many are before this owner, and the holder's token.
@@ -272,32 +263,40 @@ impl Store {
         self.keys.len()
     }
 
-    /// What all of it takes up in memory, about, in bytes.
+    /// How many keys have a deadline.
+    pub(crate) fn expiring(&self) -> usize {
+        self.deadlines.len()
+    }
+
+    /// The memory of all keys. Branches and the allocator's size classes add about a quarter to the size of the records.
     pub(crate) fn bytes(&self) -> usize {
-        self.keys.bytes()
+        (self.keys.bytes() + self.deadlines.bytes()) / 4 * 5
+    }
+
+    /// The index of the last entry.
+    pub(crate) fn index(&self) -> u64 {
+        self.index
     }
 
     /// All keys as they are now, whatever happens to them later.
-    pub(crate) fn freeze(&self) -> Slots {
+    pub(crate) fn freeze(&self) -> Keyspace {
         self.keys.clone()
     }
 
-    /// All keys that are not expired.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &Item)> {
-        self.keys.iter().filter(|(_, item)| self.is_live(item))
+    /// The keys that are not expired, from a rank on.
+    pub(crate) fn keys_from(&self, rank: usize) -> impl Iterator<Item = &[u8]> {
+        self.keys.iter_from(rank).filter(|(_, item)| self.is_live(item.deadline_ms)).map(|(key, _)| key)
     }
 
-    /// Some keys from a place on, and where to go on; 0 at the end.
-    pub(crate) fn walk(&self, from: u64, count: usize) -> (u64, Vec<(&[u8], &Item)>) {
-        let (next, mut found) = self.keys.walk(from, count);
-        found.retain(|(_, item)| self.is_live(item));
-        (next, found)
+    /// Some keys from a cursor on, and the next cursor; 0 at the end.
+    pub(crate) fn scan(&self, from: u64, count: usize) -> (u64, impl Iterator<Item = (&[u8], ItemRef<'_>)>) {
+        let (next, found) = self.keys.scan(from, count);
+        (next, found.filter(|(_, item)| self.is_live(item.deadline_ms)))
     }
 
-    /// One of the keys.
+    /// A random key.
     pub(crate) fn pick(&self) -> Option<&[u8]> {
-        let (key, _) = self.keys.pick(self.draw())?;
-        self.item(key).map(|_| key).or_else(|| self.iter().next().map(|(key, _)| key))
+        self.keys_from(self.below(self.len())).chain(self.keys_from(0)).next()
     }
 }
 
@@ -306,23 +305,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_string_is_overwritten_only_where_nobody_else_sees_it() {
-        let text = |item: Option<&Item>| Vec::of(&item.unwrap().value).unwrap().clone();
+    fn a_string_is_changed_only_where_nobody_else_sees_it() {
+        for len in [3, 3000] {
+            let mut store = Store::default();
+            store.set_text(b"key", &vec![1; len], None);
+            let frozen = store.freeze();
+            store.set_text(b"key", &vec![2; len], None);
+            let before = store.item(b"key").unwrap().to_item();
+            store.begin(7);
+            store.edit(b"key", |text: &mut Vec<u8>| text.fill(3)).unwrap();
+            let texts = [
+                frozen.get(b"key").unwrap().text(),
+                Vec::of(&before.value).map(Vec::as_slice),
+                store.text(b"key").unwrap(),
+            ];
+            assert_eq!(texts.map(|text| text.unwrap()[0]), [1, 2, 3]);
+            assert_eq!(store.version(b"key"), 7);
+            store.keep_until(b"key", Some(5));
+            assert_eq!(store.next_deadline_ms(), Some(5));
+            store.remove(b"key");
+            assert_eq!((store.bytes(), store.next_deadline_ms()), (0, None));
+        }
+    }
+
+    #[test]
+    fn a_collection_leaves_its_key_as_it_grows_and_returns_as_it_shrinks() {
         let mut store = Store::default();
-        store.set_text(b"key", b"one", None);
-        let frozen = store.freeze();
-        store.set_text(b"key", b"two", None);
-        let before = store.item(b"key").cloned();
-        store.set_text(b"key", b"six", None);
-        store.begin(7);
-        store.set_text(b"key", b"ten", None);
-        assert_eq!(
-            [text(frozen.get(b"key")), text(before.as_ref()), text(store.item(b"key"))],
-            [b"one", b"two", b"ten"]
-        );
-        assert_eq!(store.version(b"key"), 7);
-        store.set_text(b"key", b"ten", Some(5));
-        assert_eq!(store.next_deadline_ms(), Some(5));
+        let mut sizes = Vec::new();
+        for number in 0..500_u32 {
+            sizes.push(store.bytes());
+            store
+                .edit(b"key", |set: &mut sorted::Sorted| set.insert(&number.to_be_bytes(), -f64::from(number)))
+                .unwrap();
+            assert_eq!(store.read::<sorted::Sorted>(b"key").unwrap().rank(&[0; 4], 0.0), Ok(number as usize));
+        }
+        for _ in 0..500 {
+            store.edit(b"key", |set: &mut sorted::Sorted| set.remove_range(0..1)).unwrap();
+            let size = sizes.pop().unwrap();
+            assert!(sizes.len() > 10 || store.bytes() == size, "{} members", sizes.len());
+        }
     }
 
     #[test]
@@ -332,8 +353,8 @@ mod tests {
             store.set(&number.to_le_bytes(), Value::Text(vec![1]), Some(u64::from(number % 2) * 1000 + 10));
         }
         store.advance(10);
-        assert_eq!(store.iter().count(), 500);
-        assert_eq!(store.len(), 1000 - EXPIRED_MAX);
+        assert_eq!(store.keys_from(0).count(), 500);
+        assert_eq!((store.len(), store.due(10)), (1000 - EXPIRED_MAX, 500 - EXPIRED_MAX));
         (0..20).for_each(|_| store.advance(5));
         assert_eq!((store.len(), store.now_ms(), store.next_deadline_ms()), (500, 10, Some(1010)));
         store.advance(1 << 40);

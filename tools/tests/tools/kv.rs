@@ -1,5 +1,7 @@
 //! `synod kv` as real processes that are killed and paused, with a client of Redis.
 
+mod applications;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +12,22 @@ use rustix::process::Signal;
 use synod_sim::free_addresses;
 
 use crate::cluster::TestCluster;
-use crate::process::{Running, SYNOD, arg, wait_for};
+use crate::process::{Running, SYNOD, arg, check, run, run_as, wait_for};
+
+fn serve(cluster: &TestCluster, node: u64, address: SocketAddr, flags: &[&str]) -> Running {
+    let (file, client) = (cluster.config_file(node), format!("--client={node}={address}"));
+    Running::start(&[&["kv", "serve", "--config", arg(&file), &client], flags].concat())
+}
+
+/// Starts all nodes. Each is told only its own address for clients.
+fn serve_all(cluster: &TestCluster, flags: &[&str]) -> (Vec<Running>, Vec<SocketAddr>) {
+    let addresses = free_addresses(cluster.nodes().len());
+    ((1..).zip(&addresses).map(|(node, address)| serve(cluster, node, *address, flags)).collect(), addresses)
+}
+
+fn connect(address: SocketAddr) -> redis::Connection {
+    wait_for("a node", || redis::Client::open(format!("redis://{address}")).ok()?.get_connection().ok())
+}
 
 /// Adds to keys of three groups in one transaction: `a` gets what `b` loses, and `c` counts.
 fn transfer(address: SocketAddr, amount: i64) -> RedisResult<(i64, i64, u64)> {
@@ -101,7 +118,7 @@ fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_numbe
     let (keys, values): (Vec<String>, Vec<u64>) = pairs.into_iter().unzip();
     for address in &addresses {
         assert_eq!(wait_for("the values", || ask::<Vec<u64>>(*address, redis::cmd("mget").arg(&keys)).ok()), values);
-        assert!(ask::<String>(*address, redis::cmd("cluster").arg("info")).unwrap().contains("cluster_size:7\r"));
+        assert!(ask::<String>(*address, redis::cmd("cluster").arg("info")).unwrap().contains("synod_groups:7\r"));
     }
     let made = String::from_utf8(cluster.run("group list").success()).unwrap();
     assert_eq!(made.lines().filter_map(|line| line.split([' ', ',']).nth(1)).collect::<String>(), "34567");
@@ -115,13 +132,88 @@ fn keys_live_in_groups_that_are_made_at_run_time_and_the_store_keeps_their_numbe
 }
 
 #[test]
-fn a_store_refuses_a_plain_port_beside_tls_and_to_place_groups() {
+fn forwarded_commands_outlive_a_leader_that_is_frozen() {
+    let cluster = TestCluster::prepare(3, 1, 1, |config| config.preferred_leader = Some(1));
+    let (nodes, addresses) = serve_all(&cluster, &["--forward"]);
+    cluster.wait_whole();
+    let [mut small, mut large] = [1, 2].map(|node| connect(addresses[node]));
+    for round in 1..=2 {
+        wait_for("node 1 to lead", || (cluster.leader(1).0 == 1).then_some(()));
+        wait_for("the store", || redis::cmd("set").arg("ready").arg(1).exec(&mut small).ok());
+        nodes[0].signal(Signal::STOP);
+        // Neither may wait for the frozen node until its time is up.
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                assert_eq!(redis::cmd("rpush").arg("list").arg(vec![0_u8; 2 << 20]).query(&mut large), Ok(round))
+            });
+            assert_eq!(redis::cmd("incr").arg("count").query(&mut small), Ok(round));
+        });
+        nodes[0].signal(Signal::CONT);
+    }
+}
+
+#[test]
+fn nine_nodes_share_three_copies_and_are_balanced_and_drained_under_load() {
+    const KEYS: usize = 90;
+    let cluster = TestCluster::prepare(9, 9, 1, |_| ());
+    let (mut nodes, addresses) = serve_all(&cluster, &[]);
+    cluster.wait_whole();
+    let mut plain = connect(addresses[0]);
+    redis::cmd("synod.forward").exec(&mut plain).unwrap();
+    let seeds = redis::cluster::ClusterClient::new([format!("redis://{}", addresses[1])]).unwrap();
+    let mut aware = wait_for("the slots", || seeds.get_connection().ok());
+    let stops = AtomicBool::new(false);
+    let count = |connection: &mut (dyn redis::ConnectionLike + Send), name: &str| {
+        for round in (1..).take_while(|round| *round == 1 || !stops.load(Ordering::SeqCst)) {
+            for key in (0..KEYS / 2).map(|key| format!("{name}-{key}")) {
+                assert_eq!(redis::cmd("incr").arg(&key).query(connection), Ok(round), "{key}");
+                assert_eq!(redis::cmd("get").arg(&key).query(connection), Ok(round), "{key}");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        let _stop = Stop(&stops);
+        scope.spawn(|| count(&mut plain, "plain"));
+        scope.spawn(|| count(&mut aware, "aware"));
+        cluster.run("balance --copies 3").success();
+        cluster.run("balance --drain 9").success();
+    });
+    let held = |address: &SocketAddr| {
+        let info: String = redis::cmd("info").arg("keyspace").query(&mut connect(*address)).unwrap();
+        info.split(['=', ',']).nth(1).map_or(0, |keys| keys.parse().unwrap())
+    };
+    let shares = wait_for("the old replicas to go", || {
+        Some(addresses.iter().map(held).collect::<Vec<usize>>())
+            .filter(|shares| shares.iter().sum::<usize>() == 3 * KEYS)
+    });
+    assert!(shares[8] == 0 && shares[..8].iter().all(|share| (1..KEYS * 2 / 3).contains(share)), "{shares:?}");
+    nodes.pop();
+    assert_eq!(redis::cmd("dbsize").query(&mut plain), Ok(KEYS));
+}
+
+#[test]
+fn a_backup_that_cannot_be_written_leaves_the_previous_one() {
     let cluster = TestCluster::prepare(1, 1, 1, |_| ());
-    let (file, client) = (cluster.config_file(1), format!("--client=1={}", free_addresses(1)[0]));
-    let store = Running::start(&["kv", "serve", "--config", arg(&file), &client]);
-    cluster.wait_leaders();
-    cluster.run("group place --group 1 --copies 1").check_failure(&["needs all groups"]);
-    drop(store);
+    let (_node, addresses) = serve_all(&cluster, &[]);
+    let (file, store) = (cluster.config_file(1).with_file_name("backup"), format!("--store={}", addresses[0]));
+    let connection = &mut connect(addresses[0]);
+    wait_for("the key", || redis::cmd("set").arg("small").arg(1).exec(connection).ok());
+    run(&["kv", "backup", arg(&file), &store]).success();
+    let previous = std::fs::read(&file).unwrap();
+    redis::cmd("set").arg("large").arg(vec![0_u8; 1 << 20]).exec(connection).unwrap();
+    // As on a full disk, a write fails halfway.
+    let limited = ["-c", "trap '' XFSZ; ulimit -f 100; exec \"$@\"", "sh", SYNOD, "kv", "backup", arg(&file), &store];
+    run_as(Path::new("sh"), &limited, b"").check_failure(&["backup: File too large"]);
+    assert!(std::fs::read(&file).unwrap() == previous && !file.with_extension("partial").exists());
+    check(&["kv", "restore", "--check", arg(&cluster.config_file(1))], &["at byte 0: this is no backup"]);
+    check(&["kv", "restore", arg(&file), &store], &["has 2 keys"]);
+}
+
+#[test]
+fn a_store_refuses_a_plain_port_beside_tls() {
+    let cluster = TestCluster::prepare(1, 1, 1, |_| ());
+    let file = cluster.config_file(1);
     cluster.run(&format!("certs dev --dir {}", arg(&file.with_file_name("certs")))).success();
     let tls = "[tls]\ncertificate = 'certs/node-1.pem'\nkey = 'certs/node-1.key'\nca = 'certs/ca.pem'\n";
     std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
@@ -145,9 +237,7 @@ fn scripts_and_expiry_work_beside_released_nodes() {
     };
     let _nodes = [(Path::new(SYNOD), 1), (&released, 2), (&released, 3)].map(start);
     cluster.wait_whole();
-    let connect =
-        |address| wait_for("a node", || redis::Client::open(format!("redis://{address}")).ok()?.get_connection().ok());
-    let mut nodes: Vec<redis::Connection> = addresses.iter().map(connect).collect();
+    let mut nodes: Vec<redis::Connection> = addresses.iter().copied().map(connect).collect();
     let script = "local t,s={},0 for i=1,200 do local k={} t[k]=1 t[k]=nil t[i*2]=1 t[i]=1 s=s+#t end \
                   s = s .. redis.call('time')[2] redis.call('set', KEYS[1], s) redis.call('set', KEYS[2], s, 'px', 50) return s";
     // In each of the three groups.

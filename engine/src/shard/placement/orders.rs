@@ -342,8 +342,9 @@ impl Shard {
 
     /// Before a directory's first placement, every node must have said that it can follow.
     fn check_releases(&self, place: u32, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
-        let needs_all =
-            |node| format!("node {node} needs all groups (`groups_everywhere`, or `synod kv`): none can be placed");
+        let needs_all = |node| {
+            format!("node {node} needs all groups (`groups_everywhere`, or an earlier `synod kv`): none can be placed")
+        };
         if self.profile().groups_everywhere {
             return Err(needs_all(self.node));
         }

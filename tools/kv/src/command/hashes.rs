@@ -3,61 +3,63 @@
 use super::options::Scan;
 use super::strings::sum;
 use super::{Args, Command, Error, ONE, free, read, real, whole, write};
-use crate::number;
-use crate::reply::Reply;
+use crate::resp::number;
+use crate::resp::reply::Reply;
 use crate::store::Store;
-use crate::table::Table;
+use crate::store::table::Table;
 
-type Hash = Table<Vec<u8>>;
+type Hash = Table;
 
 pub(super) const COMMANDS: &[Command] = &[
     write("hset", -4, ONE, |store, args| set(store, args, "hset").map(Reply::count)),
     write("hmset", -4, ONE, |store, args| set(store, args, "hmset").map(|_| Reply::OK)),
     write("hsetnx", 4, ONE, |store, args| {
-        let is_new = field(store, args)?.is_none();
+        let is_new = store.read::<Hash>(args[0])?.get(args[1]).is_none();
         if is_new {
-            store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], args[2].to_vec()))?;
+            store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], args[2]))?;
         }
         Ok(Reply::is(is_new))
     }),
-    read("hget", 3, ONE, |store, args| field(store, args).map(Reply::maybe)),
+    read("hget", 3, ONE, |store, args| Ok(field(store, args)?.map_or(Reply::Nothing, Reply::Bytes))),
     read("hmget", -3, ONE, |store, args| {
         let hash = store.read::<Hash>(args[0])?;
-        let one = |field: &&[u8]| Reply::maybe(hash.and_then(|hash| hash.get(field)));
+        let one = |field: &&[u8]| Reply::maybe(hash.get(field));
         Ok(Reply::List(args[1..].iter().map(one).collect()))
     }),
     free("hdel", -3, ONE, |store, args| {
-        let remove = |hash: &mut Hash| args[1..].iter().filter(|field| hash.remove(field).is_some()).count();
+        let remove = |hash: &mut Hash| args[1..].iter().filter(|field| hash.remove(field)).count();
         store.edit_some(args[0], remove).map(Reply::count)
     }),
-    read("hlen", 2, ONE, |store, args| Ok(Reply::count(store.read::<Hash>(args[0])?.map_or(0, Table::len)))),
-    read("hstrlen", 3, ONE, |store, args| Ok(Reply::count(field(store, args)?.map_or(0, Vec::len)))),
-    read("hexists", 3, ONE, |store, args| Ok(Reply::is(field(store, args)?.is_some()))),
+    read("hlen", 2, ONE, |store, args| Ok(Reply::count(store.read::<Hash>(args[0])?.len()))),
+    read("hstrlen", 3, ONE, |store, args| {
+        Ok(Reply::count(store.read::<Hash>(args[0])?.get(args[1]).map_or(0, <[u8]>::len)))
+    }),
+    read("hexists", 3, ONE, |store, args| Ok(Reply::is(store.read::<Hash>(args[0])?.get(args[1]).is_some()))),
     read("hkeys", 2, ONE, |store, args| each(store, args, |field, _| vec![Reply::bytes(field)]).map(Reply::List)),
     read("hvals", 2, ONE, |store, args| each(store, args, |_, value| vec![Reply::bytes(value)]).map(Reply::List)),
     read("hgetall", 2, ONE, |store, args| each(store, args, pair).map(Reply::Map)),
     write("hincrby", 4, ONE, |store, args| {
         let more = whole(args[2])?;
         let old = field(store, args)?
-            .map_or(Ok(0), |text| number::whole(text).ok_or(Error::new("ERR hash value is not an integer")))?;
+            .map_or(Ok(0), |text| number::whole(&text).ok_or(Error::new("ERR hash value is not an integer")))?;
         let sum = old.checked_add(more).ok_or(Error::OVERFLOW)?;
-        store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], sum.to_string().into_bytes()))?;
+        store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], sum.to_string().as_bytes()))?;
         Ok(Reply::Whole(sum))
     }),
     write("hincrbyfloat", 4, ONE, |store, args| {
         if !real(args[2])?.is_finite() {
             return Err(Error::new("ERR value is NaN or Infinity"));
         }
-        let old = field(store, args)?.map_or(&b"0"[..], Vec::as_slice);
-        number::real(old).ok_or(Error::new("ERR hash value is not a float"))?;
-        let sum = sum(old, args[2])?;
-        store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], sum.clone()))?;
+        let old = field(store, args)?.unwrap_or_else(|| b"0".into());
+        number::real(&old).ok_or(Error::new("ERR hash value is not a float"))?;
+        let sum = sum(&old, args[2])?;
+        store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], &sum))?;
         Ok(Reply::Bytes(sum))
     }),
     read("hscan", -3, ONE, |store, args| {
         let scan = Scan::read(&args[1..], false)?;
-        let Some(hash) = store.read::<Hash>(args[0])? else { return Ok(Scan::answer(0, Vec::new())) };
-        let (next, found) = hash.walk(scan.from, scan.count);
+        let hash = store.read::<Hash>(args[0])?;
+        let (next, found) = hash.scan(scan.from, scan.count);
         let wanted = found.into_iter().filter(|(field, _)| scan.wants(field));
         Ok(Scan::answer(next, wanted.flat_map(|(field, value)| pair(field, value)).collect()))
     }),
@@ -67,13 +69,13 @@ fn pair(field: &[u8], value: &[u8]) -> Vec<Reply> {
     vec![Reply::bytes(field), Reply::bytes(value)]
 }
 
-fn field<'a>(store: &'a Store, args: Args<'_, '_>) -> Result<Option<&'a Vec<u8>>, Error> {
-    Ok(store.read::<Hash>(args[0])?.and_then(|hash| hash.get(args[1])))
+fn field(store: &Store, args: Args<'_, '_>) -> Result<Option<Vec<u8>>, Error> {
+    Ok(store.read::<Hash>(args[0])?.get(args[1]).map(<[u8]>::to_vec))
 }
 
 fn each(store: &Store, args: Args<'_, '_>, told: fn(&[u8], &[u8]) -> Vec<Reply>) -> Result<Vec<Reply>, Error> {
     let hash = store.read::<Hash>(args[0])?;
-    Ok(hash.into_iter().flat_map(Table::iter).flat_map(|(field, value)| told(field, value)).collect())
+    Ok(hash.iter().flat_map(|(field, value)| told(field, value)).collect())
 }
 
 /// Sets fields, and returns how many are new.
@@ -81,7 +83,5 @@ fn set(store: &mut Store, args: Args<'_, '_>, command: &str) -> Result<usize, Er
     if args.len().is_multiple_of(2) {
         return Err(Error::arguments(command));
     }
-    store.edit(args[0], |hash: &mut Hash| {
-        args[1..].chunks(2).filter(|pair| hash.insert(pair[0], pair[1].to_vec()).is_none()).count()
-    })
+    store.edit(args[0], |hash: &mut Hash| args[1..].chunks(2).filter(|pair| hash.insert(pair[0], pair[1])).count())
 }

@@ -2,16 +2,17 @@
 
 use super::options::{Scan, Unit};
 use super::{ALL, Answer, Args, Command, Error, NONE, ONE, TWO, free, is, read, read_at};
-use crate::pattern::fits;
-use crate::reply::Reply;
+use crate::command::pattern::fits;
+use crate::resp::reply::Reply;
 use crate::store::Store;
+use crate::store::keyspace::ItemRef;
 
 pub(super) const COMMANDS: &[Command] = &[
     free("del", -2, ALL, delete),
     free("unlink", -2, ALL, delete),
     read("exists", -2, ALL, count),
     read("touch", -2, ALL, count),
-    read("type", 2, ONE, |store, args| Ok(Reply::Word(store.item(args[0]).map_or("none", |item| item.value.kind())))),
+    read("type", 2, ONE, |store, args| Ok(Reply::Word(store.item(args[0]).map_or("none", |item| item.kind.name())))),
     free("expire", -3, ONE, |store, args| keep(store, args, "ex", "expire")),
     free("pexpire", -3, ONE, |store, args| keep(store, args, "px", "pexpire")),
     free("expireat", -3, ONE, |store, args| keep(store, args, "exat", "expireat")),
@@ -41,8 +42,8 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     read("scan", -2, NONE, scan),
     read("keys", 2, NONE, |store, args| {
-        let found = store.iter().filter(|(key, _)| fits(args[0], key));
-        Ok(Reply::List(found.map(|(key, _)| Reply::bytes(key)).collect()))
+        let found = store.keys_from(0).filter(|key| fits(args[0], key));
+        Ok(Reply::List(found.map(Reply::bytes).collect()))
     }),
     read("dbsize", 1, NONE, |store, _| Ok(Reply::count(store.len()))),
     read("randomkey", 1, NONE, |store, _| Ok(Reply::maybe(store.pick()))),
@@ -51,7 +52,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 fn delete(store: &mut Store, args: Args<'_, '_>) -> Answer {
-    Ok(Reply::count(args.iter().filter(|key| store.remove(key).is_some()).count()))
+    Ok(Reply::count(args.iter().filter(|key| store.remove(key)).count()))
 }
 
 fn count(store: &Store, args: Args<'_, '_>) -> Answer {
@@ -105,17 +106,17 @@ fn rename(store: &mut Store, from: &[u8], to: &[u8]) -> Result<(), Error> {
     if from == to && store.has_exact_versions {
         return store.item(from).map(drop).ok_or(Error::NO_KEY);
     }
-    let item = store.remove(from).ok_or(Error::NO_KEY)?;
+    let item = store.item(from).map(ItemRef::to_item);
+    store.remove(from);
+    let item = item.ok_or(Error::NO_KEY)?;
     store.set(to, item.value, item.deadline_ms);
     Ok(())
 }
 
 fn scan(store: &Store, args: Args<'_, '_>) -> Answer {
     let scan = Scan::read(args, true)?;
-    let (next, found) = store.walk(scan.from, scan.count);
-    let wanted = found
-        .into_iter()
-        .filter(|(key, item)| scan.wants(key) && scan.kind.is_none_or(|kind| is(kind, item.value.kind())));
+    let (next, found) = store.scan(scan.from, scan.count);
+    let wanted = found.filter(|(key, item)| scan.wants(key) && scan.kind.is_none_or(|kind| is(kind, item.kind.name())));
     Ok(Scan::answer(next, wanted.map(|(key, _)| Reply::bytes(key)).collect()))
 }
 

@@ -1,9 +1,11 @@
 //! Lists, which grow and shrink at both ends.
 
+use std::borrow::Cow;
+
 use super::{Answer, Args, Command, Error, ONE, TWO, count, free, is, read, span, whole, write};
-use crate::list::List;
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use crate::store::Store;
+use crate::store::list::List;
 
 pub(super) const COMMANDS: &[Command] = &[
     write("lpush", -3, ONE, |store, args| push(store, args, true)),
@@ -12,20 +14,23 @@ pub(super) const COMMANDS: &[Command] = &[
     write("rpushx", -3, ONE, |store, args| push_if_there(store, args, false)),
     free("lpop", -2, ONE, |store, args| pop(store, args, true, "lpop")),
     free("rpop", -2, ONE, |store, args| pop(store, args, false, "rpop")),
-    read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.map_or(0, List::len)))),
+    read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.len()))),
     read("lrange", 4, ONE, |store, args| {
         let (first, last) = (whole(args[1])?, whole(args[2])?);
-        let Some(list) = list(store, args[0])? else { return Ok(Reply::List(Vec::new())) };
+        let list = list(store, args[0])?;
         let items = list.range(span(first, last, list.len()));
-        Ok(Reply::List(items.map(|item| Reply::bytes(item)).collect()))
+        Ok(Reply::List(items.map(Reply::bytes).collect()))
     }),
     read("lindex", 3, ONE, |store, args| {
-        let Some(list) = list(store, args[0])? else { return Ok(Reply::Nothing) };
+        let list = list(store, args[0])?;
+        if list.len() == 0 {
+            return Ok(Reply::Nothing);
+        }
         let at = place(whole(args[1])?, list.len());
         Ok(Reply::maybe(at.map(|at| list.get(at))))
     }),
     write("lset", 4, ONE, |store, args| {
-        let len = list(store, args[0])?.ok_or(Error::NO_KEY)?.len();
+        let len = Some(list(store, args[0])?.len()).filter(|len| *len > 0).ok_or(Error::NO_KEY)?;
         let at = place(whole(args[1])?, len).ok_or(Error::OUT_OF_RANGE)?;
         store.edit(args[0], |list: &mut List| list.set(at, args[2]))?;
         Ok(Reply::OK)
@@ -44,7 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
     write("rpoplpush", 3, TWO, |store, args| shift(store, args[0], args[1], false, true)),
 ];
 
-fn list<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a List>, Error> {
+fn list<'a>(store: &'a Store, key: &[u8]) -> Result<Cow<'a, List>, Error> {
     store.read(key)
 }
 
@@ -54,7 +59,7 @@ fn place(rank: i64, len: usize) -> Option<usize> {
     usize::try_from(rank).ok().filter(|rank| *rank < len)
 }
 
-fn at_front(side: &[u8]) -> Result<bool, Error> {
+pub(super) fn at_front(side: &[u8]) -> Result<bool, Error> {
     match () {
         () if is(side, "left") => Ok(true),
         () if is(side, "right") => Ok(false),
@@ -70,7 +75,7 @@ fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Answer {
 }
 
 fn push_if_there(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Answer {
-    if list(store, args[0])?.is_none() { Ok(Reply::Whole(0)) } else { push(store, args, at_front) }
+    if list(store, args[0])?.len() == 0 { Ok(Reply::Whole(0)) } else { push(store, args, at_front) }
 }
 
 fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> Answer {
@@ -79,12 +84,12 @@ fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> 
         [most] => Some(count(most)?),
         _ => return Err(Error::arguments(command)),
     };
-    if list(store, args[0])?.is_none() {
+    if list(store, args[0])?.len() == 0 {
         return Ok(if count.is_some() { Reply::NoList } else { Reply::Nothing });
     }
     let pop = |list: &mut List| match count {
-        None => Reply::maybe(list.pop(at_front)),
-        Some(count) => Reply::List((0..count).map_while(|_| list.pop(at_front)).map(Reply::Bytes).collect()),
+        None => list.pop(1, at_front).pop().map_or(Reply::Nothing, Reply::Bytes),
+        Some(count) => Reply::List(list.pop(count, at_front).into_iter().map(Reply::Bytes).collect()),
     };
     store.edit_if(args[0], pop, |_| count != Some(0))
 }
@@ -94,43 +99,36 @@ fn insert(store: &mut Store, args: Args<'_, '_>) -> Answer {
     if !is_after && !is(args[1], "before") {
         return Err(Error::SYNTAX);
     }
-    let Some(list) = list(store, args[0])? else { return Ok(Reply::Whole(0)) };
-    let Some(at) = list.iter().position(|item| item == pivot) else { return Ok(Reply::Whole(-1)) };
+    if list(store, args[0])?.len() == 0 {
+        return Ok(Reply::Whole(0));
+    }
+    let Some(at) = list(store, args[0])?.iter().position(|item| item == pivot) else { return Ok(Reply::Whole(-1)) };
     store.edit(args[0], |list: &mut List| {
-        list.change(|items| items.insert(at + usize::from(is_after), args[3].to_vec()));
+        list.insert(at + usize::from(is_after), args[3]);
         Reply::count(list.len())
     })
 }
 
 fn remove(store: &mut Store, args: Args<'_, '_>) -> Answer {
     let count = whole(args[1])?;
-    let most = if count == 0 { u64::MAX } else { count.unsigned_abs() };
+    let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
     let remove = |list: &mut List| {
-        list.change(|items| {
-            let mut removed = 0;
-            let mut stays = |item: &Vec<u8>| {
-                let goes = removed < most && item == args[2];
-                removed += u64::from(goes);
-                !goes
-            };
-            if count < 0 {
-                let kept: Vec<_> = items.drain(..).rev().filter(|item| stays(item)).collect();
-                items.extend(kept.into_iter().rev());
-            } else {
-                items.retain(&mut stays);
-            }
-            removed as usize
-        })
+        let matches = list.iter().enumerate().filter(|(_, item)| *item == args[2]).map(|(index, _)| index);
+        let mut found: Vec<usize> =
+            if count < 0 { matches.rev().take(most).collect() } else { matches.take(most).collect() };
+        found.sort_unstable();
+        found.chunk_by(|index, next| index + 1 == *next).rev().for_each(|run| list.remove(run[0]..run[0] + run.len()));
+        found.len()
     };
     store.edit_some(args[0], remove).map(Reply::count)
 }
 
 fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> Answer {
-    if list(store, from)?.is_none() {
+    if list(store, from)?.len() == 0 {
         return Ok(Reply::Nothing);
     }
     list(store, to)?;
-    let item = store.edit(from, |list: &mut List| list.pop(from_front))?.expect("no list is empty");
+    let item = store.edit(from, |list: &mut List| list.pop(1, from_front).pop())?.expect("no list is empty");
     store.edit(to, |list: &mut List| list.push(&item, to_front))?;
     Ok(Reply::Bytes(item))
 }

@@ -1,7 +1,7 @@
 //! Locks with leases. Redis has no such commands.
 
 use super::{Answer, Args, Command, Error, ONE, free, is, read, whole};
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The longest lease: a day.

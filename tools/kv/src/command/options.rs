@@ -1,9 +1,9 @@
 //! Options that several commands take.
 
 use super::{Args, Error, is, whole};
-use crate::number;
-use crate::pattern::fits;
-use crate::reply::Reply;
+use crate::command::pattern::fits;
+use crate::resp::number;
+use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The latest time that a key may be kept until, so that no sum of times overflows.

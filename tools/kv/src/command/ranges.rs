@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use super::{Error, span, whole};
-use crate::number;
-use crate::value::{Score, Sorted};
+use crate::resp::number;
+use crate::store::sorted::Sorted;
 
 /// One end of a range.
 #[derive(Clone, Copy, Debug)]
@@ -19,26 +19,15 @@ pub(super) enum End<T> {
     Without(T),
 }
 
-impl<T: PartialOrd> End<T> {
-    /// Whether something stands before this end, which is the first one of a range or the last one.
-    fn is_after(&self, value: &T, is_first: bool) -> bool {
+impl<T: Copy> End<T> {
+    /// How many of `len` members stand before this end, which is the first one of a range or the last one. `count_below` counts
+    /// those below a value, or also those that equal it.
+    fn rank(self, is_first: bool, len: usize, count_below: impl Fn(T, bool) -> usize) -> usize {
         match self {
-            Self::First => false,
-            Self::Last => true,
-            Self::With(end) => {
-                if is_first {
-                    value < end
-                } else {
-                    value <= end
-                }
-            }
-            Self::Without(end) => {
-                if is_first {
-                    value <= end
-                } else {
-                    value < end
-                }
-            }
+            Self::First => 0,
+            Self::Last => len,
+            Self::With(end) => count_below(end, !is_first),
+            Self::Without(end) => count_below(end, is_first),
         }
     }
 }
@@ -71,17 +60,18 @@ impl<'a> Members<'a> {
     /// Their ranks.
     pub(super) fn ranks(&self, set: &Sorted) -> Range<usize> {
         let (first, end) = match self {
-            Self::Ranks(first, last) => return span(*first, *last, set.ranks.len()),
+            Self::Ranks(first, last) => return span(*first, *last, set.len()),
             Self::Scores(first, last) => {
-                let before =
-                    |end: &End<f64>, is_first| set.ranks.count(|(Score(score), _)| end.is_after(score, is_first));
-                (before(first, true), before(last, false))
+                let count_below = |score, or_equal| set.count_below(score, or_equal);
+                (first.rank(true, set.len(), count_below), last.rank(false, set.len(), count_below))
             }
-            // Names have an order only where all scores are the same.
-            Self::Names(..) if set.ranks.ends().is_some_and(|(first, last)| first.0 != last.0) => return 0..0,
             Self::Names(first, last) => {
-                let before = |end: &End<&[u8]>, is_first| set.ranks.count(|(_, name)| end.is_after(&&**name, is_first));
-                (before(first, true), before(last, false))
+                // Names have an order only where all scores are the same.
+                let Some(score) = set.common_score() else { return 0..0 };
+                let count_below = |name, or_equal| {
+                    set.rank(name, score).map_or_else(|rank| rank, |rank| rank + usize::from(or_equal))
+                };
+                (first.rank(true, set.len(), count_below), last.rank(false, set.len(), count_below))
             }
         };
         first..end.max(first)

@@ -1,83 +1,113 @@
 //! Sets.
 
-use super::options::Scan;
-use super::{ALL, Answer, Args, Command, Error, ONE, REPLY_BYTES_MAX, TWO, count, free, read, whole, write};
-use crate::reply::Reply;
-use crate::store::Store;
-use crate::table::Table;
-use crate::value::Value;
+use std::borrow::Cow;
+use std::collections::HashMap;
 
-type Set = Table<()>;
+use super::options::Scan;
+use super::{ALL, Answer, Args, Command, Error, ONE, REPLY_BYTES_MAX, TWO, count, free, read, unlogged, whole, write};
+use crate::resp::reply::Reply;
+use crate::store::Store;
+use crate::store::value::{Set, Value};
 
 pub(super) const COMMANDS: &[Command] = &[
     write("sadd", -3, ONE, |store, args| {
-        let add = |set: &mut Set| args[1..].iter().filter(|member| set.insert(member, ()).is_none()).count();
+        let add = |set: &mut Set| args[1..].iter().filter(|member| set.0.insert(member, b"")).count();
         store.edit_some(args[0], add).map(Reply::count)
     }),
     free("srem", -3, ONE, |store, args| {
-        let remove = |set: &mut Set| args[1..].iter().filter(|member| set.remove(member).is_some()).count();
+        let remove = |set: &mut Set| args[1..].iter().filter(|member| set.0.remove(member)).count();
         store.edit_some(args[0], remove).map(Reply::count)
     }),
-    read("sismember", 3, ONE, |store, args| Ok(Reply::is(has(set(store, args[0])?, args[1])))),
+    read("sismember", 3, ONE, |store, args| Ok(Reply::is(has(&*set(store, args[0])?, args[1])))),
     read("smismember", -3, ONE, |store, args| {
         let set = set(store, args[0])?;
-        Ok(Reply::List(args[1..].iter().map(|member| Reply::is(has(set, member))).collect()))
+        Ok(Reply::List(args[1..].iter().map(|member| Reply::is(has(&set, member))).collect()))
     }),
-    read("scard", 2, ONE, |store, args| Ok(Reply::count(set(store, args[0])?.map_or(0, Table::len)))),
-    read("smembers", 2, ONE, |store, args| Ok(told(set(store, args[0])?.into_iter().flat_map(members)))),
-    free("spop", -2, ONE, pop),
-    read("srandmember", -2, ONE, pick),
+    read("scard", 2, ONE, |store, args| Ok(Reply::count(set(store, args[0])?.0.len()))),
+    read("smembers", 2, ONE, |store, args| set(store, args[0]).map(|set| all(&set))),
+    free("spop", -2, ONE, |store, args| pop(store, args, Choice::ByCursor)),
+    read("srandmember", -2, ONE, |store, args| pick(store, args, Choice::ByCursor)),
     free("smove", 4, TWO, |store, args| {
-        let Some(from) = set(store, args[0])? else { return Ok(Reply::Whole(0)) };
+        if set(store, args[0])?.0.len() == 0 {
+            return Ok(Reply::Whole(0));
+        }
         set(store, args[1])?;
-        if !has(Some(from), args[2]) {
+        if !has(&*set(store, args[0])?, args[2]) {
             return Ok(Reply::Whole(0));
         }
         if args[0] == args[1] && store.has_exact_versions {
             return Ok(Reply::Whole(1));
         }
-        store.edit(args[0], |set: &mut Set| set.remove(args[2]))?;
-        store.edit_if(args[1], |set: &mut Set| set.insert(args[2], ()), Option::is_none)?;
+        store.edit(args[0], |set: &mut Set| set.0.remove(args[2]))?;
+        store.edit_if(args[1], |set: &mut Set| set.0.insert(args[2], b""), |is_new| *is_new)?;
         Ok(Reply::Whole(1))
     }),
-    read("sunion", -2, ALL, |store, args| unite(store, args).map(|set| told(members(&set)))),
-    read("sinter", -2, ALL, |store, args| intersect(store, args).map(|set| told(members(&set)))),
-    read("sdiff", -2, ALL, |store, args| subtract(store, args).map(|set| told(members(&set)))),
+    read("sunion", -2, ALL, |store, args| unite(store, args).map(|set| all(&set))),
+    read("sinter", -2, ALL, |store, args| intersect(store, args).map(|set| all(&set))),
+    read("sdiff", -2, ALL, |store, args| subtract(store, args).map(|set| all(&set))),
     write("sunionstore", -3, ALL, |store, args| keep(store, args, unite)),
     write("sinterstore", -3, ALL, |store, args| keep(store, args, intersect)),
     write("sdiffstore", -3, ALL, |store, args| keep(store, args, subtract)),
     read("sscan", -3, ONE, |store, args| {
-        let scan = Scan::read(&args[1..], false)?;
-        let Some(set) = set(store, args[0])? else { return Ok(Scan::answer(0, Vec::new())) };
-        let (next, found) = set.walk(scan.from, scan.count);
-        let wanted = found.into_iter().filter(|(member, ())| scan.wants(member));
-        Ok(Scan::answer(next, wanted.map(|(member, ())| Reply::bytes(member)).collect()))
+        let (scan, set) = (Scan::read(&args[1..], false)?, set(store, args[0])?);
+        let (next, found) = set.0.scan(scan.from, scan.count);
+        let wanted = found.into_iter().filter(|(member, _)| scan.wants(member));
+        Ok(Scan::answer(next, wanted.map(|(member, _)| Reply::bytes(member)).collect()))
     }),
 ];
 
-fn set<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a Set>, Error> {
+pub(super) const UNLOGGED: &[Command] = &[
+    unlogged(free("spop", -2, ONE, |store, args| pop(store, args, Choice::Uniform))),
+    unlogged(read("srandmember", -2, ONE, |store, args| pick(store, args, Choice::Uniform))),
+];
+
+/// How a random member is chosen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Choice {
+    Uniform,
+    /// The first one after a random cursor, which prefers members after large gaps. Stored logs are replayed with this.
+    ByCursor,
+}
+
+fn set<'a>(store: &'a Store, key: &[u8]) -> Result<Cow<'a, Set>, Error> {
     store.read(key)
 }
 
-fn has(set: Option<&Set>, member: &[u8]) -> bool {
-    set.is_some_and(|set| set.get(member).is_some())
+fn sets<'a>(store: &'a Store, keys: Args<'_, '_>) -> Result<Vec<Cow<'a, Set>>, Error> {
+    keys.iter().map(|key| set(store, key)).collect()
+}
+
+fn has(set: &Set, member: &[u8]) -> bool {
+    set.0.get(member).is_some()
 }
 
 fn members(set: &Set) -> impl Iterator<Item = &[u8]> {
-    set.iter().map(|(member, ())| member)
+    set.0.iter().map(|(member, _)| member)
 }
 
-fn told<'a>(members: impl Iterator<Item = &'a [u8]>) -> Reply {
-    Reply::Set(members.map(Reply::bytes).collect())
+fn all(set: &Set) -> Reply {
+    Reply::Set(members(set).map(Reply::bytes).collect())
 }
 
-/// A member by chance.
-fn any(store: &Store, set: &Set) -> Vec<u8> {
-    let place = store.draw() & u64::from(u32::MAX);
-    set.pick(place).expect("no set is empty").0.to_vec()
+fn collect<'a>(members: impl Iterator<Item = &'a [u8]>) -> Set {
+    let mut set = Set::default();
+    members.for_each(|member| _ = set.0.insert(member, b""));
+    set
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn cursor(store: &Store) -> u64 {
+    store.draw() & u64::from(u32::MAX)
+}
+
+/// A random member.
+fn any<'a>(store: &Store, Set(set): &'a Set, choice: Choice) -> Option<&'a [u8]> {
+    (set.len() > 0).then(|| match choice {
+        Choice::Uniform => set.name_at(store.below(set.len())),
+        Choice::ByCursor => set.name_from(cursor(store)),
+    })
+}
+
+fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> Answer {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -86,9 +116,8 @@ fn pop(store: &mut Store, args: Args<'_, '_>) -> Answer {
     set(store, args[0])?;
     let mut popped = Vec::new();
     while popped.len() < count.unwrap_or(1) {
-        let Some(set) = set(store, args[0])? else { break };
-        let member = any(store, set);
-        store.edit(args[0], |set: &mut Set| set.remove(&member))?;
+        let Some(member) = any(store, &*set(store, args[0])?, choice).map(<[u8]>::to_vec) else { break };
+        store.edit(args[0], |set: &mut Set| set.0.remove(&member))?;
         popped.push(member);
     }
     Ok(match count {
@@ -100,74 +129,84 @@ fn pop(store: &mut Store, args: Args<'_, '_>) -> Answer {
 /// The most members that one command picks, some of them more than once.
 const PICKED_MAX: usize = 1 << 20;
 
-fn pick(store: &Store, args: Args<'_, '_>) -> Answer {
+fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Answer {
     let set = set(store, args[0])?;
     let count = match args[1..] {
-        [] => return Ok(Reply::maybe(set.map(|set| any(store, set)))),
+        [] => return Ok(Reply::maybe(any(store, &set, choice))),
         [count] => whole(count)?,
         _ => return Err(Error::SYNTAX),
     };
-    let (Some(set), Ok(most)) = (set, usize::try_from(count.unsigned_abs())) else {
+    let (len, most) = (set.0.len(), count.unsigned_abs() as usize);
+    if len == 0 {
         return Ok(Reply::List(Vec::new()));
-    };
+    }
     if count < 0 {
         if most > PICKED_MAX {
             return Err(Error::new("ERR value is out of range"));
         }
         let mut bytes = 0;
         let mut one = |_| {
-            let member = any(store, set);
+            let member = any(store, &set, choice).expect("it has members");
             bytes += member.len();
-            if bytes > REPLY_BYTES_MAX { Err(Error::LONG_REPLY) } else { Ok(Reply::Bytes(member)) }
+            if bytes > REPLY_BYTES_MAX { Err(Error::LONG_REPLY) } else { Ok(Reply::bytes(member)) }
         };
         return Ok(Reply::List((0..most).map(&mut one).collect::<Result<_, _>>()?));
     }
-    // Neighbours, from a place by chance on.
-    let most = most.min(set.len());
-    let (_, found) = set.walk(store.draw() & u64::from(u32::MAX), most);
-    let first = found.len().min(most);
-    let found = found.into_iter().map(|(member, ())| member).take(most);
-    Ok(Reply::List(found.chain(members(set).take(most - first)).map(Reply::bytes).collect()))
+    if choice == Choice::ByCursor {
+        let neighbours = set.0.scan(cursor(store), most.min(len)).1.into_iter().map(|(member, _)| member);
+        return Ok(Reply::List(neighbours.chain(members(&set)).take(most.min(len)).map(Reply::bytes).collect()));
+    }
+    // The beginning of a shuffle of all ranks. Only the ranks that were swapped are stored.
+    let mut swapped = HashMap::new();
+    let next = |index: usize| {
+        let (other, own) = (index + store.below(len - index), swapped.get(&index).copied().unwrap_or(index));
+        Reply::bytes(set.0.name_at(swapped.insert(other, own).unwrap_or(other)))
+    };
+    Ok(Reply::List((0..most.min(len)).map(next).collect()))
 }
 
 fn unite(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
-    let mut all = Set::default();
-    for key in keys {
-        set(store, key)?.into_iter().flat_map(members).for_each(|member| {
-            all.insert(member, ());
-        });
-    }
-    Ok(all)
+    Ok(collect(sets(store, keys)?.iter().flat_map(|set| members(set))))
 }
 
 fn intersect(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
-    let sets = keys.iter().map(|key| set(store, key)).collect::<Result<Vec<_>, _>>()?;
-    let mut common = Set::default();
-    // The smallest set decides how much there is to do.
-    if let Some(sets) = sets.into_iter().collect::<Option<Vec<_>>>()
-        && let Some(least) = sets.iter().min_by_key(|set| set.len())
-    {
-        let wanted = members(least).filter(|member| sets.iter().all(|set| has(Some(set), member)));
-        wanted.for_each(|member| {
-            common.insert(member, ());
-        });
-    }
-    Ok(common)
+    let sets = sets(store, keys)?;
+    let smallest = sets.iter().min_by_key(|set| set.0.len()).expect("there is a key");
+    Ok(collect(members(smallest).filter(|member| sets.iter().all(|set| has(set, member)))))
 }
 
 fn subtract(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
-    let others = keys[1..].iter().map(|key| set(store, key)).collect::<Result<Vec<_>, _>>()?;
-    let mut rest = Set::default();
-    let first = set(store, keys[0])?.into_iter().flat_map(members);
-    first.filter(|member| !others.iter().any(|set| has(*set, member))).for_each(|member| {
-        rest.insert(member, ());
-    });
-    Ok(rest)
+    let sets = sets(store, keys)?;
+    Ok(collect(members(&sets[0]).filter(|member| !sets[1..].iter().any(|set| has(set, member)))))
 }
 
 fn keep(store: &mut Store, args: Args<'_, '_>, make: fn(&Store, Args<'_, '_>) -> Result<Set, Error>) -> Answer {
     let set = make(store, &args[1..])?;
-    let count = Reply::count(set.len());
+    let count = Reply::count(set.0.len());
     store.set(args[0], Value::Set(set), None);
     Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_get_each_member_equally_often() {
+        let mut store = Store::default();
+        for line in ["spop s", "spop s 2", "srandmember s", "srandmember s 2", "srandmember s -1"] {
+            let (words, mut counts) = (line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), [0; 3]);
+            for _ in 0..3000 {
+                store.set(b"s", Value::Set(collect([&b"a"[..], b"b", b"c"].into_iter())), None);
+                let picked = match Command::for_client(&words).unwrap().execute(&mut store, &words[1..]).unwrap() {
+                    Reply::List(picked) | Reply::Set(picked) => picked,
+                    one => vec![one],
+                };
+                assert!(picked.len() == 1 || picked[0] != picked[1]);
+                let Some(Reply::Bytes(member)) = picked.last() else { panic!("{picked:?}") };
+                counts[usize::from(member[0] - b'a')] += 1;
+            }
+            assert!(counts.iter().all(|count| (900..1100).contains(count)), "{line}: {counts:?}");
+        }
+    }
 }

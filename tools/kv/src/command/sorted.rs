@@ -1,11 +1,13 @@
 //! Sorted sets: members with scores.
 
+use std::borrow::Cow;
+
 use super::options::Scan;
 use super::ranges::{By, Members};
 use super::{Answer, Args, Command, Error, ONE, count, free, is, read, real, whole, write};
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 use crate::store::Store;
-use crate::value::{Score, Sorted};
+use crate::store::sorted::Sorted;
 
 const NAN: Error = Error::new("ERR resulting score is not a number (NaN)");
 
@@ -13,7 +15,7 @@ pub(super) const COMMANDS: &[Command] = &[
     write("zadd", -4, ONE, add),
     write("zincrby", 4, ONE, |store, args| {
         let more = real(args[1])?;
-        let sum = set(store, args[0])?.and_then(|set| set.score(args[2])).unwrap_or(0.0) + more;
+        let sum = set(store, args[0])?.score(args[2]).unwrap_or(0.0) + more;
         if sum.is_nan() {
             return Err(NAN);
         }
@@ -24,12 +26,12 @@ pub(super) const COMMANDS: &[Command] = &[
         let remove = |set: &mut Sorted| args[1..].iter().filter(|member| set.remove(member)).count();
         store.edit_some(args[0], remove).map(Reply::count)
     }),
-    read("zscore", 3, ONE, |store, args| Ok(score(set(store, args[0])?, args[1]))),
+    read("zscore", 3, ONE, |store, args| Ok(score(&*set(store, args[0])?, args[1]))),
     read("zmscore", -3, ONE, |store, args| {
         let set = set(store, args[0])?;
-        Ok(Reply::List(args[1..].iter().map(|member| score(set, member)).collect()))
+        Ok(Reply::List(args[1..].iter().map(|member| score(&set, member)).collect()))
     }),
-    read("zcard", 2, ONE, |store, args| Ok(Reply::count(set(store, args[0])?.map_or(0, |set| set.ranks.len())))),
+    read("zcard", 2, ONE, |store, args| Ok(Reply::count(set(store, args[0])?.len()))),
     read("zrank", 3, ONE, |store, args| rank(store, args, false)),
     read("zrevrank", 3, ONE, |store, args| rank(store, args, true)),
     read("zcount", 4, ONE, |store, args| count_in(store, args, By::Score)),
@@ -51,20 +53,20 @@ pub(super) const COMMANDS: &[Command] = &[
     free("zpopmax", -2, ONE, |store, args| pop(store, args, true)),
     read("zscan", -3, ONE, |store, args| {
         let scan = Scan::read(&args[1..], false)?;
-        let Some(set) = set(store, args[0])? else { return Ok(Scan::answer(0, Vec::new())) };
-        let (next, found) = set.scores().walk(scan.from, scan.count);
-        let wanted = found.into_iter().filter(|(member, _)| scan.wants(member));
-        let text = |score: f64| Reply::Bytes(crate::number::text(score).into_bytes());
-        Ok(Scan::answer(next, wanted.flat_map(|(member, score)| [Reply::bytes(member), text(*score)]).collect()))
+        let set = set(store, args[0])?;
+        let (next, found) = set.scan(scan.from, scan.count);
+        let wanted = found.filter(|(member, _)| scan.wants(member));
+        let text = |score: f64| Reply::Bytes(crate::resp::number::text(score).into_bytes());
+        Ok(Scan::answer(next, wanted.flat_map(|(member, score)| [Reply::bytes(member), text(score)]).collect()))
     }),
 ];
 
-fn set<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a Sorted>, Error> {
+fn set<'a>(store: &'a Store, key: &[u8]) -> Result<Cow<'a, Sorted>, Error> {
     store.read(key)
 }
 
-fn score(set: Option<&Sorted>, member: &[u8]) -> Reply {
-    set.and_then(|set| set.score(member)).map_or(Reply::Nothing, Reply::Real)
+fn score(set: &Sorted, member: &[u8]) -> Reply {
+    set.score(member).map_or(Reply::Nothing, Reply::Real)
 }
 
 fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
@@ -119,16 +121,15 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
 }
 
 fn rank(store: &Store, args: Args<'_, '_>, is_back: bool) -> Answer {
-    let Some(set) = set(store, args[0])? else { return Ok(Reply::Nothing) };
+    let set = set(store, args[0])?;
     let Some(score) = set.score(args[1]) else { return Ok(Reply::Nothing) };
-    let member = (Score(score), Box::from(args[1]));
-    let rank = set.ranks.count(|other| *other < member);
-    Ok(Reply::count(if is_back { set.ranks.len() - 1 - rank } else { rank }))
+    let rank = set.rank(args[1], score).expect("each member has a rank");
+    Ok(Reply::count(if is_back { set.len() - 1 - rank } else { rank }))
 }
 
 fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> Answer {
     let members = Members::read(by, args[1], args[2])?;
-    Ok(Reply::count(set(store, args[0])?.map_or(0, |set| members.ranks(set).len())))
+    Ok(Reply::count(members.ranks(&*set(store, args[0])?).len()))
 }
 
 /// What the name of a command says about its range; the rest is said by options.
@@ -166,10 +167,10 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
     let is_swapped = is_back && by != By::Rank;
     let (first, last) = if is_swapped { (args[2], args[1]) } else { (args[1], args[2]) };
     let members = Members::read(by, first, last)?;
-    let Some(set) = set(store, args[0])? else { return Ok(Reply::List(Vec::new())) };
-    let mut ranks = members.ranks(set);
+    let set = set(store, args[0])?;
+    let mut ranks = members.ranks(&set);
     if is_back && !is_swapped {
-        ranks = set.ranks.len() - ranks.end..set.ranks.len() - ranks.start;
+        ranks = set.len() - ranks.end..set.len() - ranks.start;
     }
     if let Some((skipped, most)) = limit {
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(ranks.len());
@@ -178,12 +179,12 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
         let begin = if is_back { ranks.end - skipped - most } else { ranks.start + skipped };
         ranks = begin..begin + most;
     }
-    let found = set.ranks.range(ranks);
+    let found = set.range(ranks);
     let found: Vec<_> = if is_back { found.rev().collect() } else { found.collect() };
     Ok(if has_scores {
-        Reply::Scores(found.into_iter().map(|(Score(score), member)| (member.to_vec(), *score)).collect())
+        Reply::Scores(found.into_iter().map(|(member, score)| (member.to_vec(), score)).collect())
     } else {
-        Reply::List(found.into_iter().map(|(_, member)| Reply::bytes(member)).collect())
+        Reply::List(found.into_iter().map(|(member, _)| Reply::bytes(member)).collect())
     })
 }
 
@@ -191,8 +192,8 @@ fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> Answer {
     let members = Members::read(by, args[1], args[2])?;
     let remove = |set: &mut Sorted| {
         let ranks = members.ranks(set);
-        let names: Vec<_> = set.ranks.range(ranks).map(|(_, name)| name.clone()).collect();
-        names.iter().filter(|name| set.remove(name)).count()
+        set.remove_range(ranks.clone());
+        ranks.len()
     };
     store.edit_some(args[0], remove).map(Reply::count)
 }
@@ -204,16 +205,15 @@ fn pop(store: &mut Store, args: Args<'_, '_>, is_back: bool) -> Answer {
         _ => return Err(Error::SYNTAX),
     };
     let popped = store.edit(args[0], |set: &mut Sorted| {
-        let len = set.ranks.len();
+        let len = set.len();
         let most = count.unwrap_or(1).min(len);
-        let found = set.ranks.range(if is_back { len - most..len } else { 0..most });
-        let mut found: Vec<_> = found.map(|(Score(score), member)| (member.to_vec(), *score)).collect();
+        let ranks = if is_back { len - most..len } else { 0..most };
+        let found = set.range(ranks.clone());
+        let mut found: Vec<_> = found.map(|(member, score)| (member.to_vec(), score)).collect();
         if is_back {
             found.reverse();
         }
-        for (member, _) in &found {
-            set.remove(member);
-        }
+        set.remove_range(ranks);
         found
     })?;
     Ok(match (count, &popped[..]) {

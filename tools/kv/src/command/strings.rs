@@ -2,8 +2,8 @@
 
 use super::options::Unit;
 use super::{ALL, Answer, Args, Command, Error, ONE, PAIRS, REPLY_BYTES_MAX, free, is, read, real, span, whole, write};
-use crate::number;
-use crate::reply::Reply;
+use crate::resp::number;
+use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The longest value, in bytes: that of an entry, less what else is in it.
@@ -54,7 +54,7 @@ pub(super) const COMMANDS: &[Command] = &[
         Ok(Reply::is(are_new))
     }),
     write("append", 3, ONE, |store, args| {
-        if text(store, args[0])?.map_or(0, Vec::len) + args[1].len() > BYTES_MAX {
+        if text(store, args[0])?.map_or(0, <[u8]>::len) + args[1].len() > BYTES_MAX {
             return Err(Error::TOO_LONG);
         }
         store.edit(args[0], |text: &mut Vec<u8>| {
@@ -62,7 +62,7 @@ pub(super) const COMMANDS: &[Command] = &[
             Reply::count(text.len())
         })
     }),
-    read("strlen", 2, ONE, |store, args| Ok(Reply::count(text(store, args[0])?.map_or(0, Vec::len)))),
+    read("strlen", 2, ONE, |store, args| Ok(Reply::count(text(store, args[0])?.map_or(0, <[u8]>::len)))),
     read("getrange", 4, ONE, range),
     read("substr", 4, ONE, range),
     write("setrange", 4, ONE, set_range),
@@ -74,14 +74,14 @@ pub(super) const COMMANDS: &[Command] = &[
         add(store, args[0], less)
     }),
     write("incrbyfloat", 3, ONE, |store, args| {
-        let sum = sum(text(store, args[0])?.map_or(b"0", Vec::as_slice), args[1])?;
+        let sum = sum(text(store, args[0])?.unwrap_or(b"0"), args[1])?;
         store.edit(args[0], |text: &mut Vec<u8>| text.clone_from(&sum))?;
         Ok(Reply::Bytes(sum))
     }),
 ];
 
-fn text<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a Vec<u8>>, Error> {
-    store.read(key)
+fn text<'a>(store: &'a Store, key: &[u8]) -> Result<Option<&'a [u8]>, Error> {
+    store.text(key)
 }
 
 fn put(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
@@ -119,7 +119,7 @@ fn set(store: &mut Store, args: Args<'_, '_>) -> Answer {
             _ => return Err(Error::SYNTAX),
         }
     }
-    let old = if gets { text(store, key)?.map_or(Reply::Nothing, |old| Reply::bytes(old)) } else { Reply::OK };
+    let old = if gets { text(store, key)?.map_or(Reply::Nothing, Reply::bytes) } else { Reply::OK };
     let item = if if_there.is_some() || keeps { store.item(key) } else { None };
     if if_there.is_some_and(|wanted| wanted != item.is_some()) {
         return Ok(if gets { old } else { Reply::Nothing });
@@ -148,7 +148,7 @@ fn get_and_keep(store: &mut Store, args: Args<'_, '_>) -> Answer {
 
 fn range(store: &Store, args: Args<'_, '_>) -> Answer {
     let (first, last) = (whole(args[1])?, whole(args[2])?);
-    let text = text(store, args[0])?.map_or(&[][..], Vec::as_slice);
+    let text = text(store, args[0])?.unwrap_or_default();
     // An end before the first byte is the first byte.
     let is_before = last < 0 && last.saturating_add(text.len() as i64) < 0 && !(first < 0 && first > last);
     Ok(Reply::bytes(&text[span(first, if is_before { 0 } else { last }, text.len())]))
@@ -156,7 +156,7 @@ fn range(store: &Store, args: Args<'_, '_>) -> Answer {
 
 fn set_range(store: &mut Store, args: Args<'_, '_>) -> Answer {
     let at = usize::try_from(whole(args[1])?).map_err(|_| Error::new("ERR offset is out of range"))?;
-    let len = text(store, args[0])?.map_or(0, Vec::len);
+    let len = text(store, args[0])?.map_or(0, <[u8]>::len);
     if args[2].is_empty() {
         return Ok(Reply::count(len));
     }
@@ -169,9 +169,9 @@ fn set_range(store: &mut Store, args: Args<'_, '_>) -> Answer {
 }
 
 fn add(store: &mut Store, key: &[u8], more: i64) -> Answer {
-    let old = text(store, key)?.map_or(Ok(0), |text| whole(text))?;
+    let old = text(store, key)?.map_or(Ok(0), whole)?;
     let sum = old.checked_add(more).ok_or(Error::OVERFLOW)?;
-    store.edit(key, |text: &mut Vec<u8>| *text = sum.to_string().into_bytes())?;
+    put(store, key, sum.to_string().as_bytes(), store.item(key).and_then(|item| item.deadline_ms));
     Ok(Reply::Whole(sum))
 }
 

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use synod_sim::free_addresses;
 
 use super::*;
+use crate::lua::Script;
+use crate::script::interpreter;
 use crate::script::running::Limit;
 use crate::script::sandbox::Sandbox;
-use crate::script::{Script, interpreter};
 
 /// A Redis of its own, that ends with this.
 struct Redis {
@@ -197,7 +198,7 @@ fn scripts_come_to_the_same_as_in_redis() {
         let (mut sandbox, mut ours) = (Sandbox::new(vec![snapshot], system_us(), 1), Vec::new());
         let reply = interpreter::run(&mut sandbox, Script::parse(&words[1..]).unwrap(), &Limit::new(Duration::MAX));
         reply.unwrap().write(Protocol::Two, &mut ours);
-        machine.execute(index as u64 + 1, &Machine::effects(&sandbox.finish())).unwrap();
+        machine.execute(index as u64 + 1, &sandbox.finish().entry()).unwrap();
         assert_eq!(Told::read(&mut &ours[..]), redis.ask(&words), "{script}");
     }
 }

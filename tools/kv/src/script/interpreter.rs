@@ -10,12 +10,14 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 
 use super::running::Limit;
 use super::sandbox::Sandbox;
-use super::values::{Room, cause, from_lua, list, string, to_lua};
-use super::{Script, json, patterns};
-use crate::command::{self, Answer, Command, Error, is};
-use crate::number;
-use crate::reply::Reply;
-use crate::scripts::name_of;
+use super::{json, patterns};
+use crate::command::{self, Answer, Command, is};
+use crate::lua::Script;
+use crate::lua::name_of;
+use crate::lua::values::{Room, cause, from_lua, list, string, to_lua};
+use crate::resp::Error;
+use crate::resp::number;
+use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The most memory of Lua, and the most bytes in a command, a reply or a string that Rust builds.
@@ -189,7 +191,7 @@ fn call(
         Err(error) => return Ok(Err(error)),
     };
     // A single command may take as long as it would outside of a script.
-    if command.writes() {
+    if command.writes() || command.is_publish() {
         sandbox.check().unwrap_or_else(|reason| guard.stop(reason));
     }
     guard.check()?;
@@ -198,13 +200,13 @@ fn call(
 
 fn allowed(words: &[&[u8]], declared: &BTreeSet<&[u8]>) -> Result<&'static Command, Error> {
     let name = words.first().ok_or(Error::new("ERR Please specify at least one argument for this redis lib call"))?;
-    command::find(name).ok_or(Error::new("ERR Unknown Redis command called from script"))?;
-    let command =
-        Command::of(words).map_err(|_| Error::new("ERR Wrong number of args calling Redis command from script"))?;
+    command::find_for_client(name).ok_or(Error::new("ERR Unknown Redis command called from script"))?;
+    let command = Command::for_client(words)
+        .map_err(|_| Error::new("ERR Wrong number of args calling Redis command from script"))?;
     if command.name.starts_with("lock.") || command.name == "eval" {
         return Err(Error::new("ERR This Redis command is not allowed from script"));
     }
-    let concerns_all = command.keys.first == 0 && !command.is_constant();
+    let concerns_all = command.keys.first == 0 && !command.is_constant() && !command.is_publish();
     if concerns_all || command.keys_of(words).iter().any(|key| !declared.contains(key)) {
         return Err(Error::new("ERR a script may use only keys that EVAL has named"));
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use super::interpreter::{Guard, MEMORY_BYTES_MAX};
-use super::values::string;
+use crate::lua::values::string;
 
 const DEPTH_MAX: usize = 200;
 /// Bytes, and the letters that stand for them after a backslash.
@@ -143,7 +143,7 @@ impl Decoder<'_> {
             () => {
                 let rest = &self.text[self.at..];
                 let len = rest.iter().take_while(|byte| b"+-.0123456789eE".contains(byte)).count();
-                let number = crate::number::real(&rest[..len]).ok_or_else(|| self.expected("value"))?;
+                let number = crate::resp::number::real(&rest[..len]).ok_or_else(|| self.expected("value"))?;
                 self.at += len;
                 Ok(Value::Number(number))
             }

@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Value};
 
 use super::interpreter::{Guard, MEMORY_BYTES_MAX};
-use super::values::string;
+use crate::lua::values::string;
 
 const CAPTURES_MAX: usize = 32;
 /// As in later versions of Lua. Without optimisation, a level takes 4 KiB of stack.

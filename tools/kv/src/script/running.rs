@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use crate::command::Error;
+use crate::resp::Error;
 
 /// Each may take up the memory that the interpreter and the sandbox allow.
 const RUNNING_MAX: usize = 4;

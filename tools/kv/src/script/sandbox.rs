@@ -8,13 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
 
+use crate::command::blocking::{Pop, is_blocking};
 use crate::command::{Answer, Command};
-use crate::machine::joined_len;
-use crate::reply::Reply;
-use crate::request::Words;
-use crate::store::{Item, Store};
-use crate::value::Kind;
+use crate::machine::{Machine, Snapshot};
+use crate::resp::Error;
+use crate::resp::reply::Reply;
+use crate::resp::words::{Words, joined_len, owned};
+use crate::store::Store;
 
 /// The most bytes of recorded commands: they must fit into one entry.
 const EFFECTS_BYTES_MAX: usize = 32 << 20;
@@ -23,18 +25,21 @@ const GROWTH_BYTES_MAX: usize = 128 << 20;
 /// The most CPU time of the recorded commands. Each replica's shard spends as much to apply them, and does nothing else.
 const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// Some keys of a group, at one index of its log.
-pub(crate) struct Snapshot {
-    pub(crate) now_ms: u64,
-    pub(crate) is_full: bool,
-    pub(crate) items: Vec<(Vec<u8>, Option<Item>)>,
-}
-
 /// A transaction that does in the groups what was done in a sandbox.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Effects {
     pub(crate) watched: Vec<(Vec<u8>, u64)>,
     pub(crate) commands: Vec<Words>,
+    /// Channels and messages, to be published afterwards.
+    pub(crate) messages: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Effects {
+    /// Its entry, if all keys are in one group.
+    pub(crate) fn entry(&self) -> Vec<u8> {
+        let watched: Vec<(&[u8], u64)> = self.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
+        Machine::admitted_transaction(&self.commands, &watched)
+    }
 }
 
 pub(crate) struct Sandbox {
@@ -46,6 +51,7 @@ pub(crate) struct Sandbox {
     /// Each key's version in the snapshot, and whether a command has used the key.
     keys: BTreeMap<Vec<u8>, (u64, bool)>,
     commands: Vec<Words>,
+    messages: Vec<(Vec<u8>, Vec<u8>)>,
     /// Deadlines are left to the end: if one passed on the way to the log, later commands would not find their key.
     has_deadlines: bool,
     bytes_at_first: usize,
@@ -79,6 +85,7 @@ impl Sandbox {
             clock: (clock_us, Instant::now()),
             keys,
             commands: Vec::new(),
+            messages: Vec::new(),
             has_deadlines: false,
             effects_bytes: 0,
             apply_time: Duration::ZERO,
@@ -126,6 +133,10 @@ impl Sandbox {
         keys.iter().for_each(|key| _ = self.watch(key));
         self.index += 1;
         self.store.begin(self.index);
+        if command.is_publish() {
+            self.effects_bytes += joined_len(words);
+            self.messages.push((words[1].to_vec(), words[2].to_vec()));
+        }
         if !command.writes() {
             return command.execute(&mut self.store, &words[1..]);
         }
@@ -149,7 +160,7 @@ impl Sandbox {
             }
             ("set" | "setex" | "psetex", Some(item)) => {
                 self.has_deadlines |= item.deadline_ms.is_some();
-                vec![b"set", words[1], Vec::of(&item.value).expect("it was just set")]
+                vec![b"set", words[1], item.text().expect("it was just set")]
             }
             ("getex" | "expire" | "pexpire" | "expireat" | "pexpireat", _) => {
                 self.has_deadlines = true;
@@ -161,10 +172,15 @@ impl Sandbox {
                     popped.iter().filter_map(|of| if let Reply::Bytes(of) = of { Some(&of[..]) } else { None });
                 [b"srem", words[1]].into_iter().chain(members).collect()
             }
+            _ if is_blocking(command) => {
+                let pop = Pop::parse(command.name, &words[1..]).expect("it has run");
+                let named = if let Reply::List(parts) = reply { parts.first() } else { None };
+                pop.words_for(if let Some(Reply::Bytes(key)) = named { key } else { words[1] })
+            }
             _ => words.to_vec(),
         };
         self.effects_bytes += joined_len(&recorded);
-        self.commands.push(recorded.into_iter().map(<[u8]>::to_vec).collect());
+        self.commands.push(owned(&recorded));
     }
 
     /// The commands so far, which [`finish`](Self::finish) then leaves out.
@@ -189,6 +205,20 @@ impl Sandbox {
                 None => {}
             }
         }
-        Effects { watched, commands: self.commands }
+        Effects { watched, commands: self.commands, messages: self.messages }
+    }
+}
+
+/// Reads the answer to the entry of [`Effects`]: whether their keys were unchanged, so that they have taken effect.
+pub(crate) fn is_committed(answer: &[u8]) -> Result<bool, Error> {
+    match Reply::read(answer) {
+        Some((Reply::NoList, _)) => Ok(false),
+        // A leader of 3b0b169 that has just become full refuses some of the writes.
+        Some((Reply::List(replies), _)) => replies.into_iter().try_fold(true, |_, reply| match reply {
+            Reply::Error(error) => Err(Error(error.into())),
+            _ => Ok(true),
+        }),
+        // A repeated entry whose replies were too long to keep.
+        _ => Ok(true),
     }
 }

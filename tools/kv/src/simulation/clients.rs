@@ -7,17 +7,18 @@ use synod::{Consistency, GroupId};
 use synod_sim::check::porcupine::{Event, Kind, Operation};
 
 use super::{Flaw, GROUPS, NOW_MS, World, hear, sleep};
-use crate::connection::slices;
-use crate::ledger::Told;
-use crate::locks::{Watch, usable_ms};
+use crate::cluster::transaction::{Chores, Outcome, Part, Step, Transaction};
+use crate::lua::Script;
 use crate::machine::Machine;
-use crate::receipts::Numbers;
-use crate::reply::{Protocol, Reply};
-use crate::request::Words;
+use crate::machine::ledger::Told;
+use crate::machine::receipts::Numbers;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::words::Words;
+use crate::resp::words::slices;
+use crate::script::interpreter;
 use crate::script::running::Limit;
-use crate::script::sandbox::Sandbox;
-use crate::script::{Script, interpreter, runner};
-use crate::transaction::{Chores, Outcome, Part, Step, Transaction};
+use crate::script::sandbox::{Sandbox, is_committed};
+use crate::store::locks::{Watch, usable_ms};
 
 const LEASE_MS: u64 = 400;
 
@@ -28,6 +29,7 @@ pub(super) struct Seen {
     pub(super) register: Vec<Event>,
     /// When each kind of work last succeeded.
     pub(super) last_ms: BTreeMap<&'static str, u64>,
+    pub(super) queue: super::queue::Jobs,
     /// Who last got the lock: its token, and until when it relies on it.
     holder: (i64, u64),
     /// The numbers that scripts have counted.
@@ -38,7 +40,7 @@ fn words(line: &str) -> Words {
     line.split(' ').map(Vec::from).collect()
 }
 
-fn entry(line: &str) -> Vec<u8> {
+pub(super) fn entry(line: &str) -> Vec<u8> {
     Machine::entry(&slices(&words(line)), Protocol::Two)
 }
 
@@ -46,7 +48,7 @@ fn entry(line: &str) -> Vec<u8> {
 fn number(reply: &Reply) -> Option<i64> {
     match reply {
         Reply::Whole(number) => Some(*number),
-        Reply::Bytes(text) => crate::number::whole(text),
+        Reply::Bytes(text) => crate::resp::number::whole(text),
         Reply::List(list) => number(list.first()?),
         _ => None,
     }
@@ -60,7 +62,7 @@ impl World {
     }
 
     /// Repeats a command until it is answered.
-    async fn commit(&self, numbers: &Numbers, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
+    pub(super) async fn commit(&self, numbers: &Numbers, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
         let receipt = numbers.next();
         if self.flaw != Flaw::NoReceipts {
             Machine::number(&mut entry, receipt);
@@ -83,7 +85,7 @@ impl World {
         let text = b"local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
         loop {
             sleep(self.below(150)).await;
-            let (at, take) = (self.any_node(), |machine: &Machine| machine.snapshot(vec![b"s".into()]));
+            let (at, take) = (self.any_replica(1), |machine: &Machine| machine.snapshot(vec![b"s".into()]));
             let Some(Some(snapshot)) = hear(self.look(at, 1, Consistency::Linearizable, take)).await else { continue };
             let mut sandbox = Sandbox::new(vec![snapshot], 1000 * self.time_at(at).unwrap_or(0), self.below(u64::MAX));
             let script = Script { text, keys: &[b"s"], args: &[] };
@@ -91,7 +93,7 @@ impl World {
             let mut effects = sandbox.finish();
             effects.watched.retain(|_| self.flaw != Flaw::BlindScripts);
             sleep(self.below(20)).await;
-            if runner::is_committed(&self.commit(&numbers, 1, Machine::effects(&effects)).await).unwrap() {
+            if is_committed(&self.commit(&numbers, 1, effects.entry()).await).unwrap() {
                 let is_new = self.seen.borrow_mut().counted.insert(count);
                 // The other client may still wait for its answer.
                 let most = self.seen.borrow().counted.len() as i64 + 1;
@@ -121,7 +123,7 @@ impl World {
             record(Kind::Invoke, Operation::Read(None));
             let read = loop {
                 if let Some(read) =
-                    hear(self.look(self.any_node(), 1, consistency, |machine| machine.read(&[b"get", b"r"]))).await
+                    hear(self.look(self.any_replica(1), 1, consistency, |machine| machine.read(&[b"get", b"r"]))).await
                 {
                     break number(&read).map(|value| value as u32);
                 }
@@ -205,6 +207,10 @@ impl World {
         let speed = if self.flaw == Flaw::ShortLeases { 4 } else { 1 };
         loop {
             sleep(100).await;
+            if self.flaw != Flaw::WaitersStay {
+                let now_ms = NOW_MS.get();
+                self.look(at, group, Consistency::Stale, move |machine| machine.sweep(now_ms));
+            }
             if !self.shards.borrow().leads_in(group, at) {
                 watch = Watch::default();
                 continue;

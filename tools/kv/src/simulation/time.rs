@@ -2,11 +2,11 @@
 
 use synod::{Consistency, GroupId};
 
-use super::{Flaw, NODES, NOW_MS, STORM_MS, World, hear, sleep};
-use crate::clock::AHEAD_MS_MAX;
-use crate::clock::vote::Vote;
+use super::{Flaw, NODES_MAX, NOW_MS, STORM_MS, World, hear, sleep};
+use crate::cluster::clock::AHEAD_MS_MAX;
+use crate::cluster::clock::vote::Vote;
 use crate::machine::Machine;
-use crate::reply::Reply;
+use crate::resp::reply::Reply;
 
 /// The true time of day when the run begins.
 const EPOCH_MS: i64 = 1_800_000_000_000;
@@ -16,9 +16,9 @@ const TTL_MS: u64 = 500;
 #[derive(Default)]
 pub(super) struct Clocks {
     /// By how much each node's clock is wrong.
-    errors_ms: [i64; NODES],
+    errors_ms: [i64; NODES_MAX],
     /// By how much each server's time is wrong, once a majority has agreed on one.
-    servers_ms: [Option<i64>; NODES],
+    servers_ms: [Option<i64>; NODES_MAX],
     /// Until then keys may expire at any time: most clocks were wrong.
     confused_until_ms: u64,
     /// The latest time that was seen in a group.
@@ -40,16 +40,16 @@ impl World {
         if seed % 3 == 2 {
             sleep(2000).await;
             self.clocks.borrow_mut().confused_until_ms = STORM_MS + 1500;
-            self.clocks.borrow_mut().errors_ms = [WRONG_MS; NODES];
+            self.clocks.borrow_mut().errors_ms = [WRONG_MS; NODES_MAX];
             sleep(1500).await;
         }
         while NOW_MS.get() < STORM_MS {
-            let mut errors_ms = [0; NODES];
+            let mut errors_ms = [0; NODES_MAX];
             errors_ms[self.any_node()] = [WRONG_MS, -WRONG_MS, 0][self.below(3) as usize];
             self.clocks.borrow_mut().errors_ms = errors_ms;
             sleep(self.below(1000)).await;
         }
-        self.clocks.borrow_mut().errors_ms = [0; NODES];
+        self.clocks.borrow_mut().errors_ms = [0; NODES_MAX];
     }
 
     /// What a server does to know the time.
@@ -63,8 +63,8 @@ impl World {
                 continue;
             }
             let answers = |peer: &usize| *peer != at && shards.nodes[*peer].is_up() && !shards.nodes[*peer].paused;
-            let peers: Vec<i64> = (0..NODES).filter(answers).map(|peer| clocks.errors_ms[peer] * 1000).collect();
-            let verdict = vote.take(clocks.errors_ms[at] * 1000, &peers, NODES, 0);
+            let peers: Vec<i64> = (0..self.nodes).filter(answers).map(|peer| clocks.errors_ms[peer] * 1000).collect();
+            let verdict = vote.take(clocks.errors_ms[at] * 1000, &peers, self.nodes, 0);
             if self.flaw == Flaw::OwnClock {
                 clocks.servers_ms[at] = Some(clocks.errors_ms[at]);
             } else if verdict.is_agreed {
@@ -84,7 +84,7 @@ impl World {
 
     /// A key lives for as long as it was told to, and no longer.
     pub(super) async fn expire(&self) {
-        let numbers = crate::receipts::Numbers::new(200);
+        let numbers = crate::machine::receipts::Numbers::new(200);
         loop {
             let begin_ms = NOW_MS.get();
             self.execute(&numbers, 2, &format!("set e 1 px {TTL_MS}")).await;
@@ -94,7 +94,7 @@ impl World {
                 // Only entries make time pass.
                 self.execute(&numbers, 2, "dbsize").await;
                 let exists = |machine: &Machine| machine.read(&[b"exists", b"e"]) == Reply::Whole(1);
-                let Some(is_there) = hear(self.look(self.any_node(), 2, Consistency::Linearizable, exists)).await
+                let Some(is_there) = hear(self.look(self.any_replica(2), 2, Consistency::Linearizable, exists)).await
                 else {
                     continue;
                 };

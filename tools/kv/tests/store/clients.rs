@@ -36,7 +36,6 @@ fn redis_cli_and_redis_benchmark() {
     assert_eq!(cli(&["set", "greeting", "hello world"]), "OK");
     assert_eq!(cli(&["get", "greeting"]), "hello world");
     assert_eq!(cli(&["-3", "hgetall", "none"]), "");
-    assert_eq!(cli(&["--scan", "--pattern", "gr*"]), "greeting");
     // It learns from the cluster who has which slots.
     let told = run(
         "redis-benchmark",
@@ -72,6 +71,10 @@ assert r.set('lock', 'me', nx=True, px=60000) and r.set('lock', 'you', nx=True, 
 with r.lock('job', timeout=10) as lock:
     assert lock.extend(5) and r.lock('job', timeout=10, blocking=False).acquire() is False
 assert r.get('job') is None
+for n in range(30):
+    with r.lock(f'lock-{n}', timeout=10):
+        pass
+assert sorted(r.scan_iter('key-*')) == sorted(f'key-{n}' for n in range(30))
 count = r.register_script('return redis.call(\"incrby\", KEYS[1], ARGV[1])')
 assert [count(keys=['n'], args=[2]) for _ in range(3)] == [2, 4, 6]
 print('fine')
@@ -84,7 +87,7 @@ fn redis_py_plain_and_for_clusters() {
     let Some(python) = pythons.into_iter().find(|python| has(python, &["-c", "import redis.cluster"])) else { return };
     for forwards in [false, true] {
         let cluster = Cluster::start_with(3, 3, forwards);
-        cluster.ask("get ready");
+        (1..=3).for_each(|node| drop(cluster.client(node)));
         let (host, port) = (cluster.clients[&1].ip().to_string(), cluster.clients[&1].port().to_string());
         let how = if forwards { "forwards" } else { "cluster" };
         assert_eq!(run(python, &["-c", PYTHON, &host, &port, how]), "fine\n");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use synod_kv::{Machine, Protocol};
 
-use crate::nodes::{CLIENTS_MAX, Client, Cluster, PATIENCE};
+use crate::nodes::{CLIENTS_MAX, Client, Cluster, PATIENCE, wait_until};
 
 #[test]
 fn what_was_answered_survives_the_loss_of_a_node() {
@@ -28,18 +28,61 @@ fn what_was_answered_survives_the_loss_of_a_node() {
             assert!(start.elapsed() < PATIENCE);
         }
     }
-    assert_eq!(cluster.ask("dbsize"), ":20");
+    // As in Redis Cluster, the primaries together have each key once.
+    wait_until("each key once", || {
+        let (mut counted, mut seen) = (0, 0);
+        for mut client in [1, 3].map(|node| cluster.client(node)) {
+            if client.ask("cluster nodes").contains("myself,master") {
+                counted += client.ask("dbsize")[1..].parse::<usize>().unwrap();
+                seen += scan(&mut client);
+            }
+        }
+        (counted, seen) == (20, 20)
+    });
+    let mut client = cluster.client(1);
+    wait_until("the failure", || client.ask("cluster nodes").matches(",fail").count() == 1);
+    assert_eq!(client.ask("cluster shards").matches("health fail").count(), 1);
+    assert!(!client.ask("cluster slots").contains(&format!("{:040x}", 2)));
+}
+
+fn scan(client: &mut Client) -> usize {
     let (mut cursor, mut seen) = ("0".to_owned(), 0);
     loop {
-        let told = cluster.ask(&format!("scan {cursor} count 3"));
+        let told = client.ask(&format!("scan {cursor} count 3"));
         let mut words = told.split(' ').filter(|word| !word.is_empty());
         cursor = words.next().unwrap().to_owned();
         seen += words.count();
         if cursor == "0" {
-            break;
+            return seen;
         }
     }
-    assert_eq!(seen, 20);
+}
+
+#[test]
+fn a_cluster_client_is_sent_to_the_announced_address_before_it_executes() {
+    let mut cluster = Cluster::stopped(2, 1, false);
+    for node in 1..=2 {
+        cluster.options.announce = Some(format!("db-{node}.example:700{node}"));
+        cluster.run(node);
+    }
+    wait_until("the transfer", || {
+        cluster.lead(2);
+        cluster.client(1).ask("set a 1") == "-MOVED 15495 db-2.example:7002"
+    });
+    let mut client = cluster.client(1);
+    for (line, reply) in [
+        ("watch a", "-MOVED 15495 db-2.example:7002"),
+        ("multi", "+OK"),
+        ("incr a", "-MOVED 15495 db-2.example:7002"),
+        ("exec", "-EXECABORT Transaction discarded because of previous errors."),
+        ("blpop a 0", "-MOVED 15495 db-2.example:7002"),
+        ("get a", "$-1"),
+        ("command getkeys evalsha x 2 a b c", "a b"),
+    ] {
+        assert_eq!(client.ask(line), reply, "{line}");
+    }
+    assert!(client.ask("command info watch").starts_with("watch :-2 +fast :1 :-1 :1"));
+    wait_until("the view", || cluster.client(1).ask("cluster slots").starts_with(":0 :16383 db-2.example :7002 "));
 }
 
 #[test]
@@ -153,7 +196,10 @@ fn transactions_span_groups_and_lose_nothing_when_their_server_dies() {
         assert_eq!(client.ask(line), reply, "{line}");
     }
     let shards = client.ask("cluster shards");
-    assert!(shards.starts_with("slots :0 :5461 nodes id ") && shards.matches(" role ").count() == 9, "{shards}");
+    assert!(
+        shards.starts_with("slots :0 :16383 nodes id ") && shards.matches(" role replica").count() == 2,
+        "{shards}"
+    );
     // Money goes round while a node is lost, with all transactions that its server has begun.
     assert_eq!(client.ask("mset a 100 b 100 c 100"), "+OK");
     let done: usize = std::thread::scope(|scope| {
@@ -322,7 +368,7 @@ fn a_server_that_stops_answers_the_commands_in_progress() {
     let [mut client, mut other] = [(); 2].map(|()| Client::connect(server.address()).unwrap());
     // They are read together: once the first has taken effect, the others are in progress.
     client.send(&"incr a\r\nget a\r\n".repeat(5));
-    crate::nodes::wait_until("the first", || other.ask("exists a") == ":1");
+    wait_until("the first", || other.ask("exists a") == ":1");
     let begin = Instant::now();
     drop(server);
     // It waits for a second at most.

@@ -6,8 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use synod::{Config, Member, Node, Options, StateMachine};
-use synod_kv::{Machine, Server, Settings};
+use synod::placement::{Order, Replicas};
+use synod::{Config, Handle, Member, Node, Options, StateMachine};
+use synod_kv::{Machine, MemoryLimit, Server, Settings};
 use synod_sim::free_addresses;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
@@ -29,7 +30,10 @@ pub(crate) struct Cluster {
     forwards: bool,
     /// Those of each node's server. Whatever the machine is, some nodes have one, and others serve on their shards.
     pub(crate) threads: BTreeMap<u64, usize>,
-    _dir: tempfile::TempDir,
+    pub(crate) options: synod_kv::Options,
+    pub(crate) clients_max: usize,
+    pub(crate) memory_bytes: usize,
+    pub(crate) dir: tempfile::TempDir,
 }
 
 impl Cluster {
@@ -71,12 +75,48 @@ impl Cluster {
         configs.iter().for_each(|config| Node::init(config).unwrap());
         let clients = (1..).zip(clients.iter().copied()).collect();
         let threads = (1..=nodes).map(|node| (node, usize::from(node % 2 == 0))).collect();
-        Self { configs, clients, running: BTreeMap::new(), forwards, threads, _dir: dir }
+        Self {
+            configs,
+            clients,
+            running: BTreeMap::new(),
+            forwards,
+            threads,
+            options: Default::default(),
+            clients_max: CLIENTS_MAX,
+            memory_bytes: 1 << 30,
+            dir,
+        }
     }
 
     pub(crate) fn run(&mut self, node: u64) {
         let running = self.start_node(node);
         self.running.insert(node, (self.serve(&running, self.configs[0].groups, self.clients[&node]), running));
+    }
+
+    /// Once a node's server answers for all groups.
+    pub(crate) fn client(&self, node: u64) -> Client {
+        let mut client = Client::connect(self.clients[&node]).unwrap();
+        client.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+        wait_until("the store", || client.ask("cluster info").contains("cluster_state:ok"));
+        client
+    }
+
+    /// Waits until a field of a node's `INFO` has this value.
+    pub(crate) fn wait_info(&self, node: u64, field: &str) {
+        let mut client = Client::connect(self.clients[&node]).unwrap();
+        wait_until(field, || client.ask("info").contains(&format!("\n{field}\r")));
+    }
+
+    /// Moves a group to these nodes, of which the first leads.
+    pub(crate) fn place(&self, group: u64, nodes: &[u64]) {
+        let order = Order::Place { group, replicas: Replicas::Nodes(nodes.into()), force: false };
+        let handles = || self.running.values().map(|(_, node)| node.handle());
+        wait_until("the order", || handles().any(|handle| handle.place(order.clone(), PATIENCE).wait().is_ok()));
+        let has_moved = |handle: Handle| {
+            handle.info(group).is_some() == nodes.contains(&handle.node())
+                && handle.locate(group).unwrap().is_some_and(|of| !of.moving)
+        };
+        wait_until("the move", || handles().all(has_moved));
     }
 
     pub(crate) fn server(&self, node: u64) -> &Server {
@@ -89,7 +129,8 @@ impl Cluster {
 
     /// Starts a node without its server.
     pub(crate) fn start_node(&self, node: u64) -> Node {
-        let machines = Arc::new(|_| Ok(Some(Box::new(Machine::new(1 << 30)) as Box<dyn StateMachine>)));
+        let limit = MemoryLimit::new(self.memory_bytes);
+        let machines = Arc::new(move |_| Ok(Some(Box::new(Machine::with_limit(&limit)) as Box<dyn StateMachine>)));
         let options = Options { machines: Some(machines), ..Options::default() };
         Node::start(self.configs[node as usize - 1].clone(), options).unwrap()
     }
@@ -100,10 +141,10 @@ impl Cluster {
             nodes: self.clients.clone(),
             groups,
             forwards: self.forwards,
-            clients_max: CLIENTS_MAX,
+            clients_max: self.clients_max,
             threads: Some(self.threads[&node.handle().node()]),
         };
-        Server::start(node.handle(), settings).unwrap()
+        Server::start_with(node.handle(), settings, self.options.clone()).unwrap()
     }
 
     /// Hands the first group over to a node, if its leader can do that now.
@@ -166,7 +207,7 @@ impl Client {
                 self.0.read_exact(&mut bytes).unwrap();
                 String::from_utf8_lossy(&bytes[..len]).into_owned()
             }
-            (Some(b'*'), Some(len)) => (0..len).map(|_| self.told()).collect::<Vec<_>>().join(" "),
+            (Some(b'*' | b'>'), Some(len)) => (0..len).map(|_| self.told()).collect::<Vec<_>>().join(" "),
             _ => line.to_owned(),
         }
     }
@@ -175,4 +216,10 @@ impl Client {
         self.send(&format!("{line}\r\n"));
         self.told()
     }
+}
+
+/// A command whose words may be long.
+pub(crate) fn framed(words: &[&str]) -> String {
+    let framed = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
+    [format!("*{}\r\n", words.len())].into_iter().chain(framed).collect()
 }

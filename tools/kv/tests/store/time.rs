@@ -1,15 +1,13 @@
 //! Wrong clocks, and time that passes while nobody writes or a node is frozen.
 
-use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use synod::Node;
 use synod::monitoring::Value;
-use synod_kv::{Machine, Protocol};
+use synod::{Consistency, Node};
+use synod_kv::{Machine, Protocol, Reply};
 
 use crate::nodes::{Client, Cluster, PATIENCE, wait_until};
 
@@ -19,28 +17,17 @@ fn now() -> i64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs() as i64
 }
 
-/// Answers for a node of 3b0b169 whose clock differs from this host's by so many seconds.
-fn old_server(listener: TcpListener, offset: Arc<AtomicI64>) {
-    let serve = move |mut stream: TcpStream, offset: Arc<AtomicI64>| {
-        let mut buffer = [0; 1024];
-        while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            for command in String::from_utf8_lossy(&buffer[..read]).split('*').skip(1) {
-                let time = UNIX_EPOCH.elapsed().unwrap();
-                let seconds = time.as_secs() as i64 + offset.load(Ordering::SeqCst);
-                let time = format!("*2\r\n:{seconds}\r\n:{}\r\n", time.subsec_micros());
-                let _ = stream.write_all(if command.contains("time") {
-                    time.as_bytes()
-                } else {
-                    b"-ERR unknown command\r\n"
-                });
-            }
+/// Answers heartbeats for a node without a server, as if its clock differed from this host's by so many seconds and it applied no
+/// newer format than 3b0b169. Other calls stay unanswered.
+fn pretend(node: &Node, offset: Arc<AtomicI64>) {
+    let unanswered = std::sync::Mutex::new(Vec::new());
+    node.handle().on_call(move |call| {
+        if call.request() != [0] {
+            return unanswered.lock().unwrap().push(call);
         }
-    };
-    std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            let offset = Arc::clone(&offset);
-            std::thread::spawn(move || serve(stream, offset));
-        }
+        let clock_us = UNIX_EPOCH.elapsed().unwrap().as_micros() as i64 + offset.load(Ordering::SeqCst) * 1_000_000;
+        // The clock, the format, no address, and no groups that it leads or that are full.
+        call.respond(postcard::to_allocvec(&Ok::<_, ()>((clock_us as u64, 1_u32, "", [0_u8; 2]))).unwrap());
     });
 }
 
@@ -79,10 +66,8 @@ fn expires(address: SocketAddr, key: &str) {
 fn a_leader_goes_by_the_clocks_of_the_majority() {
     let mut cluster = Cluster::stopped(3, 1, false);
     let offset = Arc::new(AtomicI64::new(-TWO_HOURS));
-    for node in [2, 3] {
-        old_server(TcpListener::bind(cluster.clients[&node]).unwrap(), Arc::clone(&offset));
-    }
     let others = [2, 3].map(|node| cluster.start_node(node));
+    others.iter().for_each(|node| pretend(node, Arc::clone(&offset)));
     cluster.run(1);
     lead(cluster.node(1), 1, &[&others[0], &others[1]]);
     let mut client = Client::connect(cluster.clients[&1]).unwrap();
@@ -103,10 +88,8 @@ fn a_leader_goes_by_the_clocks_of_the_majority() {
 #[test]
 fn a_store_whose_time_is_ahead_recovers_once_all_nodes_can_follow() {
     let mut cluster = Cluster::stopped(3, 2, true);
-    let (third, is_old) = (cluster.start_node(3), TcpListener::bind("127.0.0.1:0").unwrap());
-    // To the others, node 3 is one of 3b0b169.
-    let address = cluster.clients.insert(3, is_old.local_addr().unwrap()).unwrap();
-    old_server(is_old, Arc::default());
+    let third = cluster.start_node(3);
+    pretend(&third, Arc::default());
     (1..=2).for_each(|node| cluster.run(node));
     (1..=2).for_each(|group| lead(cluster.node(group), group, &[cluster.node(1), cluster.node(2), &third]));
     let mut client = Client::connect(cluster.clients[&1]).unwrap();
@@ -119,7 +102,6 @@ fn a_store_whose_time_is_ahead_recovers_once_all_nodes_can_follow() {
     assert!(client.ask("ttl {a}long")[1..].parse::<i64>().unwrap() < 93_000, "node 3 would not follow");
 
     third.shutdown();
-    cluster.clients.insert(3, address);
     (1..=2).for_each(|node| cluster.stop(node));
     (1..=3).for_each(|node| cluster.run(node));
     wait_until("the time to be set back", || cluster.ask("ttl {a}long")[1..].parse::<i64>().unwrap() > 99_000);
@@ -138,32 +120,33 @@ fn the_time_to_live_runs_while_nobody_writes() {
 }
 
 #[test]
-fn keys_and_leases_end_while_a_transaction_waits_for_a_frozen_node() {
-    let mut cluster = Cluster::stopped(3, 2, true);
-    let (third, frozen) = (cluster.start_node(3), TcpListener::bind(cluster.clients[&3]).unwrap());
-    (1..=2).for_each(|node| cluster.run(node));
-    let all = [cluster.node(1), cluster.node(2), &third];
-    lead(all[0], 1, &all);
-    lead(&third, 2, &all);
-    let [mut stuck, mut client] = [(); 2].map(|()| Client::connect(cluster.clients[&1]).unwrap());
+fn keys_and_leases_end_while_a_transaction_waits_for_a_group_that_is_stuck() {
+    let mut cluster = Cluster::start_with(3, 2, true);
+    // `a` is in the second group, and `b` in the first.
+    cluster.place(2, &[3]);
+    let [mut stuck, mut client] = [(); 2].map(|()| cluster.client(1));
+    cluster.stop(3);
     wait_until("the write", || client.ask("set b 0") == "+OK");
     stuck.send("mset a 1 b 2\r\n");
-    // First the client's entry arrives, and then that of the leader that wants to end the transaction.
-    let mut waiting = BTreeMap::new();
-    for mut stream in frozen.incoming().flatten() {
-        let mut buffer = [0; 4096];
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        let read = stream.read(&mut buffer).unwrap();
-        if String::from_utf8_lossy(&buffer[..read]).contains("synod.execute") {
-            waiting.insert(waiting.len(), stream);
-        }
-        if waiting.len() == 2 {
-            break;
-        }
-    }
+    let handle = cluster.node(1).handle();
+    let is_locked = |machine: &Machine| machine.read(&[b"get", b"b"]) == Reply::Error("LOCKED".into());
+    wait_until("the lock", || handle.query(1, Consistency::Stale, PATIENCE, is_locked).wait().unwrap());
+    // By then the leader tries to end the transaction too.
+    std::thread::sleep(Duration::from_millis(2200));
     client.ask("lock.take {b}lock me 100");
     expires(cluster.clients[&1], "{b}short");
     wait_until("the lease", || client.ask("lock.place {b}lock me") == ":-1");
-    waiting[&1].set_nonblocking(true).unwrap();
-    assert_eq!(waiting[&1].peek(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock, "it has not given up first");
+}
+
+#[test]
+fn an_idle_store_removes_many_expired_keys_with_each_slot() {
+    const KEYS: usize = 30_000;
+    let cluster = Cluster::start(1, 1);
+    let (mut client, deadline) = (cluster.client(1), now() + 3);
+    client.send(&(0..KEYS).map(|key| format!("set {key} 1 exat {deadline}\r\n")).collect::<String>());
+    (0..KEYS).for_each(|_| assert_eq!(client.told(), "+OK"));
+    let slot = || cluster.node(1).handle().info(1).unwrap().applied_slot;
+    let before = slot();
+    wait_until("the expiry", || client.ask("dbsize") == ":0");
+    assert!(slot() - before < 50, "{} slots", slot() - before);
 }

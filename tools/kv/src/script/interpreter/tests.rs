@@ -1,10 +1,10 @@
 use std::time::Duration;
 
 use super::*;
+use crate::lua::on_deep_stack;
 use crate::machine::Machine;
-use crate::reply::Protocol;
-use crate::script::on_deep_stack;
-use crate::script::runner::is_committed;
+use crate::resp::reply::Protocol;
+use crate::script::sandbox::is_committed;
 
 const KEYS: [&[u8]; 3] = [b"a", b"b", b"c"];
 const NOW_MS: u64 = 1_000_000;
@@ -153,7 +153,7 @@ fn the_recorded_writes_leave_the_keys_as_the_script_saw_them() {
             .iter()
             .map(|words| sandbox.execute(Command::of(words).unwrap(), words).unwrap_or_else(Reply::from))
             .collect();
-        if !is_committed(&apply(&mut machine, index, now_ms + 10, Machine::effects(&sandbox.finish()))).unwrap() {
+        if !is_committed(&apply(&mut machine, index, now_ms + 10, sandbox.finish().entry())).unwrap() {
             continue;
         }
         commits += 1;
@@ -175,7 +175,7 @@ fn writes_take_effect_whole_and_only_on_unchanged_keys() {
         let mut sandbox = sandbox(machine, NOW_MS, 1);
         let text = b"redis.call('set', KEYS[2], (redis.call('get', KEYS[1]) or 0) + 1)";
         run(&mut sandbox, Script { text, keys: &KEYS, args: &[] }, &Limit::new(Duration::MAX)).unwrap();
-        Machine::effects(&sandbox.finish())
+        sandbox.finish().entry()
     };
     let stale = effects(&machine);
     apply(&mut machine, 1, NOW_MS, Machine::entry(&split("set a 5"), Protocol::Two));

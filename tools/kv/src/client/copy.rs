@@ -1,0 +1,194 @@
+//! Copies the keys of a running Redis, or of a Redis Cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redis::{Cmd, Value};
+
+use super::endpoint::Link;
+use super::loader::{Loader, MARKER};
+use super::{Endpoint, Error, Progress};
+use crate::machine::dump::Piece;
+use crate::resp::request::WORD_BYTES_MAX;
+use crate::resp::words::{Words, slices};
+use crate::store::value::Type;
+
+/// How many keys, and how many elements of a key, are asked for at a time.
+const KEYS_AT_ONCE: usize = 256;
+const ELEMENTS_AT_ONCE: u64 = 512;
+
+/// How to [`copy`]. It may gain fields: end it with `..CopyOptions::default()`.
+#[derive(Clone, Debug, Default)]
+pub struct CopyOptions {
+    /// Leaves out the keys that the store cannot hold, instead of refusing the whole copy.
+    pub skip_unsupported: bool,
+}
+
+/// A key of the source.
+struct Key {
+    name: Vec<u8>,
+    /// Or else what it is.
+    kind: Result<Type, String>,
+}
+
+/// The servers that have the source's keys: itself, or its cluster's primaries.
+fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
+    let mut link = source.connect()?;
+    if !link.query::<String>(redis::cmd("info").arg("cluster"))?.contains("cluster_enabled:1") {
+        return Ok(vec![link]);
+    }
+    let mut addresses = BTreeSet::new();
+    for range in link.query::<Vec<Vec<Value>>>(redis::cmd("cluster").arg("slots"))? {
+        let mut primary = link.parse::<Vec<Value>>(range.into_iter().nth(2).unwrap_or(Value::Nil))?.into_iter();
+        let mut next = || primary.next().unwrap_or(Value::Nil);
+        addresses.insert((link.parse::<String>(next())?, link.parse::<u16>(next())?));
+    }
+    if addresses.len() <= 1 {
+        return Ok(vec![link]);
+    }
+    addresses.into_iter().map(|(host, port)| source.at(host, port).connect()).collect()
+}
+
+fn ask_each(link: &mut Link, commands: impl Iterator<Item = Cmd>) -> Result<Vec<Value>, Error> {
+    let mut all = redis::pipe();
+    commands.for_each(|command| _ = all.add_command(command));
+    link.query_all(all)
+}
+
+fn on_key(command: &str, key: &[u8]) -> Cmd {
+    redis::cmd(command).arg(key).take()
+}
+
+/// Passes all keys of a server on, some at a time.
+fn scan(link: &mut Link, mut on_keys: impl FnMut(&mut Link, Vec<Key>) -> Result<(), Error>) -> Result<(), Error> {
+    let mut cursor = Some(0_u64);
+    while let Some(from) = cursor {
+        let (next, names): (u64, Words) = link.query(redis::cmd("scan").arg(from).arg("count").arg(KEYS_AT_ONCE))?;
+        let mut keys = Vec::new();
+        for (kind, name) in ask_each(link, names.iter().map(|name| on_key("type", name)))?.into_iter().zip(names) {
+            let kind: String = link.parse(kind)?;
+            if kind != "none" && name != MARKER {
+                keys.push(Key { name, kind: Type::ALL.into_iter().find(|known| known.name() == kind).ok_or(kind) });
+            }
+        }
+        let strings: Vec<&mut Key> = keys.iter_mut().filter(|key| key.kind == Ok(Type::Text)).collect();
+        for (len, key) in
+            ask_each(link, strings.iter().map(|key| on_key("strlen", &key.name)))?.into_iter().zip(strings)
+        {
+            if link.parse::<usize>(len)? > WORD_BYTES_MAX {
+                key.kind = Err(format!("string above {} MiB", WORD_BYTES_MAX >> 20));
+            }
+        }
+        on_keys(link, keys)?;
+        cursor = Some(next).filter(|next| *next != 0);
+    }
+    Ok(())
+}
+
+/// The command for a key's elements from a cursor on.
+fn read(key: &[u8], kind: Type, cursor: u64) -> Cmd {
+    let mut command = on_key(["get", "hscan", "lrange", "sscan", "zscan"][kind as usize], key);
+    match kind {
+        Type::Text => &mut command,
+        Type::List => command.arg(cursor).arg(cursor + ELEMENTS_AT_ONCE - 1),
+        _ => command.arg(cursor).arg("count").arg(ELEMENTS_AT_ONCE),
+    }
+    .take()
+}
+
+/// The next cursor, or 0, and the words of a [`Piece`].
+fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, Words), Error> {
+    let (next, mut words): (u64, Words) = match kind {
+        Type::Text => (0, Vec::from_iter(link.parse::<Option<Vec<u8>>>(reply)?)),
+        Type::List => {
+            let items: Words = link.parse(reply)?;
+            (if (items.len() as u64) < ELEMENTS_AT_ONCE { 0 } else { cursor + ELEMENTS_AT_ONCE }, items)
+        }
+        _ => link.parse(reply)?,
+    };
+    if kind == Type::Sorted {
+        words.chunks_mut(2).for_each(<[_]>::reverse);
+    }
+    Ok((next, words))
+}
+
+/// Copies some keys.
+fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_deadlines: bool) -> Result<(), Error> {
+    // Before 7.0, Redis tells only the time that is left.
+    let (seconds, micros): (u64, u64) = if has_deadlines { (0, 0) } else { link.query(&redis::cmd("time"))? };
+    let ask_deadline = if has_deadlines { "pexpiretime" } else { "pttl" };
+    let deadlines = ask_each(link, keys.iter().map(|(key, _)| on_key(ask_deadline, key)))?;
+    let firsts = ask_each(link, keys.iter().map(|(key, kind)| read(key, *kind, 0)))?;
+    let mut small = Vec::new();
+    for ((&(key, kind), deadline), first) in keys.iter().zip(deadlines).zip(firsts) {
+        let deadline_ms =
+            u64::try_from(link.parse::<i64>(deadline)?).ok().map(|ms| ms + seconds * 1000 + micros / 1000);
+        let (mut cursor, mut words) = elements(link, kind, 0, first)?;
+        let mut piece = Piece { key, kind, deadline_ms, offset: 0, is_last: false, words: Default::default() };
+        while cursor != 0 {
+            let reply = link.query(&read(key, kind, cursor))?;
+            let (next, more) = elements(link, kind, cursor, reply)?;
+            // A piece goes out once it is known not to be the last.
+            if !more.is_empty() && !words.is_empty() {
+                loader.load(&[Piece { words: slices(&words), ..piece.clone() }])?;
+                piece.offset += std::mem::take(&mut words).len() as u64;
+            }
+            words.extend(more);
+            cursor = next;
+        }
+        small.extend((!words.is_empty()).then_some((piece, words)));
+    }
+    let last = small.iter().map(|(piece, words)| Piece { is_last: true, words: slices(words), ..piece.clone() });
+    loader.load(&last.collect::<Vec<_>>())
+}
+
+/// Copies all keys of a running Redis into a store without keys, with their types and deadlines. The source is only read. Keys
+/// that change meanwhile may be copied in any state or be missed: stop the writers first.
+///
+/// After an interruption, the same call copies everything again.
+///
+/// # Errors
+/// If the store has other keys, the source has keys that the store cannot hold, or either of them fails.
+pub fn copy(
+    source: &Endpoint,
+    store: &Endpoint,
+    options: &CopyOptions,
+    on_progress: &mut dyn FnMut(Progress),
+) -> Result<Progress, Error> {
+    let mut loader = Loader::connect(store, format!("{source}/{}", source.info().redis_settings().db()))?;
+    let (mut links, mut progress) = (primaries(source)?, Progress { is_checking: true, ..Progress::default() });
+    // By kind: how many, and one of them.
+    let mut unsupported = BTreeMap::<String, (u64, Vec<u8>)>::new();
+    for link in &mut links {
+        scan(link, |_, keys| {
+            progress.keys += keys.len() as u64;
+            for Key { name, kind } in keys {
+                kind.err().into_iter().for_each(|kind| unsupported.entry(kind).or_insert((0, name.clone())).0 += 1);
+            }
+            on_progress(progress);
+            Ok(())
+        })?;
+    }
+    if !unsupported.is_empty() && !options.skip_unsupported {
+        let one = |(kind, (count, key)): (String, (u64, Vec<u8>))| {
+            format!("{count} of type {kind}, such as \"{}\"", key.escape_ascii())
+        };
+        let keys = unsupported.into_iter().map(one).collect::<Vec<_>>().join("; ");
+        return Err(Error::Unsupported { server: source.to_string(), keys });
+    }
+    loader.begin()?;
+    progress = Progress { keys_total: progress.keys, ..Progress::default() };
+    for link in &mut links {
+        let has_deadlines = link.query::<Vec<Value>>(redis::cmd("command").arg("info").arg("pexpiretime"));
+        let has_deadlines = has_deadlines.is_ok_and(|known| known != [Value::Nil]);
+        scan(link, |link, keys| {
+            let supported: Vec<_> =
+                keys.iter().filter_map(|key| Some((&key.name[..], *key.kind.as_ref().ok()?))).collect();
+            transfer(link, &mut loader, &supported, has_deadlines)?;
+            progress.keys += supported.len() as u64;
+            progress.skipped += (keys.len() - supported.len()) as u64;
+            on_progress(progress);
+            Ok(())
+        })?;
+    }
+    loader.finish().map(|()| progress)
+}

@@ -1,0 +1,187 @@
+//! Where a server is, and how to get in.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use redis::{
+    Client, ClientTlsConfig, Cmd, Connection, ConnectionAddr, ConnectionInfo, ErrorKind, FromRedisValue,
+    IntoConnectionInfo, Pipeline, RedisError, RedisResult, TlsCertificates, Value,
+};
+
+use super::Error;
+use crate::server::files::read_text;
+use crate::server::own::FORWARD;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A backup may wait a minute for its cut.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A node of a store, or a Redis. It shows as its address, without the password.
+#[derive(Clone)]
+pub struct Endpoint {
+    info: ConnectionInfo,
+    ca: Option<PathBuf>,
+    certificate_and_key: Option<(PathBuf, PathBuf)>,
+}
+
+impl std::str::FromStr for Endpoint {
+    type Err = Error;
+
+    /// `HOST:PORT`, or `redis://USER:PASSWORD@HOST:PORT/DATABASE` with any of its parts, or `rediss://…` for TLS.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let url = if text.contains("://") { text.to_owned() } else { format!("redis://{text}") };
+        let info = url.into_connection_info().map_err(|_| {
+            Error::Refused(
+                "an address has the form HOST:PORT, redis://USER@HOST:PORT or rediss://USER@HOST:PORT".into(),
+            )
+        })?;
+        Ok(Self { info, ca: None, certificate_and_key: None })
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.info.addr().fmt(f)
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Endpoint {
+    /// Logs in with this password, unless the address has one.
+    #[must_use]
+    pub fn password(self, password: &str) -> Self {
+        let settings = self.info.redis_settings().clone();
+        let settings = if settings.password().is_some() { settings } else { settings.set_password(password) };
+        Self { info: self.info.set_redis_settings(settings), ..self }
+    }
+
+    /// With TLS, trusts the CAs in this file in place of the system's.
+    #[must_use]
+    pub fn ca(self, file: impl Into<PathBuf>) -> Self {
+        Self { ca: Some(file.into()), ..self }
+    }
+
+    /// With TLS, shows this certificate.
+    #[must_use]
+    pub fn certificate(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self { certificate_and_key: Some((certificate.into(), key.into())), ..self }
+    }
+
+    pub(super) fn info(&self) -> &ConnectionInfo {
+        &self.info
+    }
+
+    /// Another node of the same cluster.
+    pub(super) fn at(&self, host: String, port: u16) -> Self {
+        let address = match self.info.addr() {
+            ConnectionAddr::TcpTls { insecure, .. } => {
+                ConnectionAddr::TcpTls { host, port, insecure: *insecure, tls_params: None }
+            }
+            _ => ConnectionAddr::Tcp(host, port),
+        };
+        Self { info: self.info.clone().set_addr(address), ..self.clone() }
+    }
+
+    /// `None` without TLS.
+    pub(super) fn certificates(&self) -> Result<Option<TlsCertificates>, Error> {
+        if !matches!(self.info.addr(), ConnectionAddr::TcpTls { .. }) {
+            let has_files = self.ca.is_some() || self.certificate_and_key.is_some();
+            let refusal = || Error::Refused(format!("certificates need an address with TLS: rediss://{self}"));
+            return if has_files { Err(refusal()) } else { Ok(None) };
+        }
+        let read =
+            |file: &PathBuf| read_text(file).map(String::into_bytes).map_err(|error| Error::Refused(error.to_string()));
+        let client_tls = match &self.certificate_and_key {
+            Some((certificate, key)) => {
+                Some(ClientTlsConfig { client_cert: read(certificate)?, client_key: read(key)? })
+            }
+            None => None,
+        };
+        Ok(Some(TlsCertificates { client_tls, root_cert: self.ca.as_ref().map(read).transpose()? }))
+    }
+
+    fn open(&self, certificates: Option<TlsCertificates>, timeouts: [Duration; 2]) -> RedisResult<Connection> {
+        let client = match certificates {
+            Some(certificates) => Client::build_with_tls(self.info.clone(), certificates)?,
+            None => Client::open(self.info.clone())?,
+        };
+        let connection = client.get_connection_with_timeout(timeouts[0])?;
+        connection.set_read_timeout(Some(timeouts[1]))?;
+        connection.set_write_timeout(Some(timeouts[1]))?;
+        Ok(connection)
+    }
+
+    pub(super) fn connect(&self) -> Result<Link, Error> {
+        match self.open(self.certificates()?, [CONNECT_TIMEOUT, RESPONSE_TIMEOUT]) {
+            Ok(connection) => Ok(Link { connection, server: self.to_string() }),
+            Err(error) => Err(Error::Server { server: self.to_string(), why: explain(&error) }),
+        }
+    }
+
+    /// Fails if the server is there and does not let this client in: waiting would not help.
+    pub(super) fn check_login(&self, timeout: Duration) -> Result<(), Error> {
+        let pinged =
+            self.open(self.certificates()?, [timeout; 2]).and_then(|mut open| redis::cmd("ping").exec(&mut open));
+        match pinged {
+            Err(error) if error.kind() == ErrorKind::AuthenticationFailed || error.code() == Some("NOAUTH") => {
+                Err(Error::Server { server: self.to_string(), why: explain(&error) })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A connection on which a store serves every key.
+    pub(super) fn connect_to_store(&self) -> Result<Link, Error> {
+        let mut link = self.connect()?;
+        let is_known: Vec<Value> = link.query(redis::cmd("command").arg("info").arg(FORWARD))?;
+        if is_known == [Value::Nil] {
+            return Err(link.error("this is a Redis, or a store of an earlier release: upgrade it first"));
+        }
+        link.query::<()>(&redis::cmd(FORWARD)).map(|()| link)
+    }
+}
+
+/// A server's error as the server has written it.
+fn explain(error: &RedisError) -> String {
+    match error.code() {
+        Some("NOAUTH") => "it needs a user and a password".into(),
+        Some(code) => format!("{code} {}", error.detail().unwrap_or_default()),
+        None => error.to_string(),
+    }
+}
+
+/// A connection whose errors name its server.
+pub(super) struct Link {
+    connection: Connection,
+    server: String,
+}
+
+impl Link {
+    pub(super) fn error(&self, why: impl Into<String>) -> Error {
+        Error::Server { server: self.server.clone(), why: why.into() }
+    }
+
+    pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
+        command.query(&mut self.connection).map_err(|error| self.error(explain(&error)))
+    }
+
+    /// The replies to all commands, or the first error among them.
+    pub(super) fn query_all(&mut self, mut commands: Pipeline) -> Result<Vec<Value>, Error> {
+        if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let replies = commands.ignore_errors().query::<Vec<Value>>(&mut self.connection);
+        let checked = replies.and_then(|replies| replies.into_iter().map(Value::extract_error).collect());
+        checked.map_err(|error| self.error(explain(&error)))
+    }
+
+    pub(super) fn parse<T: FromRedisValue>(&self, reply: Value) -> Result<T, Error> {
+        T::from_redis_value(reply).map_err(|_| self.error("it has given an unexpected reply"))
+    }
+}

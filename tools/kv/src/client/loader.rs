@@ -1,0 +1,85 @@
+//! Writes keys into a store that had none, in a way that can be repeated.
+
+use super::endpoint::Link;
+use super::{Endpoint, Error};
+use crate::machine::dump::Piece;
+use crate::store::value::Type;
+
+/// Is there while a store is being filled. It holds how many chunks are done, and their source.
+pub(super) const MARKER: &[u8] = b"synod:loading";
+
+pub(super) struct Loader {
+    link: Link,
+    source: String,
+    /// By an earlier run.
+    done: Option<u64>,
+}
+
+impl Loader {
+    /// Refuses a store with keys, unless an earlier run has left them from the same source.
+    pub(super) fn connect(store: &Endpoint, source: String) -> Result<Self, Error> {
+        let mut link = store.connect_to_store()?;
+        let marker: Option<String> = link.query(redis::cmd("get").arg(MARKER))?;
+        let keys: u64 = link.query(&redis::cmd("dbsize"))?;
+        let done = match marker.as_deref().and_then(|marker| marker.split_once(' ')) {
+            Some((done, earlier)) if earlier == source => done.parse().ok(),
+            Some((_, earlier)) => {
+                let why = format!(
+                    "{store}: the store is partly filled from {earlier}: finish that, or empty it with FLUSHALL"
+                );
+                return Err(Error::Refused(why));
+            }
+            None if keys > 0 => {
+                return Err(Error::Refused(format!(
+                    "{store}: the store has keys, {keys} in all: only an empty store is filled"
+                )));
+            }
+            None => None,
+        };
+        Ok(Self { link, source, done })
+    }
+
+    /// Marks the store, and returns how many chunks it has already.
+    pub(super) fn begin(&mut self) -> Result<u64, Error> {
+        let done = self.done.unwrap_or(0);
+        self.record(done).map(|()| done)
+    }
+
+    /// These chunks need not be written again.
+    pub(super) fn record(&mut self, chunks: u64) -> Result<(), Error> {
+        self.link.query(redis::cmd("set").arg(MARKER).arg(format!("{chunks} {}", self.source)))
+    }
+
+    /// The first piece of a key replaces what an earlier run has left of it.
+    pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
+        let (mut commands, mut lengths) = (redis::pipe(), Vec::new());
+        for Piece { key, kind, deadline_ms, offset, is_last, words } in pieces {
+            if *offset == 0 && *kind != Type::Text {
+                commands.cmd("del").arg(key);
+            }
+            if *kind == Type::List {
+                lengths.push((commands.len(), offset + words.len() as u64));
+            }
+            commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&words[..]);
+            // Not before, or the key could expire between two pieces.
+            if let Some(deadline_ms) = deadline_ms.filter(|_| *is_last) {
+                commands.cmd("pexpireat").arg(key).arg(deadline_ms);
+            }
+        }
+        let replies = self.link.query_all(commands).map_err(|error| match error {
+            Error::Server { server, why } => {
+                Error::Server { server, why: format!("{why}; run this again to continue") }
+            }
+            other => other,
+        })?;
+        // A push is the one command that does harm twice, and one of an interrupted run may still have been in flight.
+        match lengths.into_iter().all(|(at, len)| replies[at] == redis::Value::Int(len as i64)) {
+            true => Ok(()),
+            false => Err(self.link.error("somebody else has changed a list meanwhile; run this again to continue")),
+        }
+    }
+
+    pub(super) fn finish(mut self) -> Result<(), Error> {
+        self.link.query(redis::cmd("del").arg(MARKER))
+    }
+}

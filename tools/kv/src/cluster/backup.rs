@@ -1,0 +1,152 @@
+//! Backups: [dumps](crate::machine::dump) of all groups at one moment, read in chunks from the replicas that have taken them.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use synod::{GroupId, NodeId};
+
+use super::holds::Hold;
+use super::requests::{self, Query, Request};
+use super::{Cluster, random};
+use crate::machine::dump::{Dump, Summary, cut};
+use crate::machine::ledger::TransactionId;
+use crate::resp::Error;
+use crate::store::reclaim;
+
+/// How long writes are held at first, so that all groups come to rest. Slow disks and far nodes get longer holds later.
+const HOLD_MIN: Duration = Duration::from_millis(25);
+const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Every so many attempts, the hold doubles.
+const ATTEMPTS_PER_HOLD: u32 = 4;
+const CUT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a dump is kept for a backup that does not go on.
+const DUMP_LIFE: Duration = Duration::from_secs(60);
+
+type DumpsOfBackup = (Instant, HashMap<GroupId, Dump>);
+
+/// The dumps that this node has taken, by backup, and when each backup last went on.
+#[derive(Default)]
+pub(super) struct Dumps(Mutex<HashMap<u64, DumpsOfBackup>>);
+
+impl Dumps {
+    fn all(&self) -> MutexGuard<'_, HashMap<u64, DumpsOfBackup>> {
+        self.0.lock().expect("nobody panics with it")
+    }
+
+    pub(super) fn add(&self, backup: u64, group: GroupId, dump: Dump) {
+        self.all().entry(backup).or_insert_with(|| (Instant::now(), HashMap::new())).1.insert(group, dump);
+    }
+
+    pub(super) fn keep(&self, backup: u64, keeps: bool) {
+        if keeps {
+            self.all().entry(backup).and_modify(|(used, _)| *used = Instant::now());
+        } else if let Some(dumps) = self.all().remove(&backup) {
+            reclaim::discard(usize::MAX, dumps);
+        }
+    }
+
+    pub(super) fn sweep(&self) {
+        let is_abandoned = |_: &u64, (used, _): &mut DumpsOfBackup| used.elapsed() > DUMP_LIFE;
+        self.all().extract_if(is_abandoned).for_each(|dumps| reclaim::discard(usize::MAX, dumps));
+    }
+
+    pub(super) fn next_chunk(&self, backup: u64, group: GroupId, undo: &[TransactionId]) -> Result<Vec<u8>, Error> {
+        let taken = self.all().get_mut(&backup).and_then(|(_, dumps)| dumps.remove(&group));
+        let mut dump = taken.ok_or(Error::new("ERR a node has restarted, or the backup has paused for a minute"))?;
+        dump.undo(undo);
+        let chunk = dump.next_chunk();
+        self.add(backup, group, dump);
+        Ok(chunk)
+    }
+}
+
+/// A dump of each group. Dropping it frees them.
+pub(crate) struct Backup {
+    cluster: Arc<Cluster>,
+    id: u64,
+    /// The groups that are not read yet, their nodes, and the transactions to undo.
+    unread: VecDeque<(GroupId, NodeId, Vec<TransactionId>)>,
+    pub(crate) keys: u64,
+}
+
+impl Backup {
+    async fn dump_all(cluster: &Arc<Cluster>) -> Result<(Self, Vec<Summary>), Error> {
+        let mut backup = Self { cluster: Arc::clone(cluster), id: random(), unread: VecDeque::new(), keys: 0 };
+        let dump = |group| {
+            requests::ask_among(cluster, group, Query::Dump { backup: backup.id }, move || {
+                cluster.topology.replicas(group)
+            })
+        };
+        let mut summaries = Vec::new();
+        for (group, dumped) in (1..).zip(join_all((1..=cluster.groups()).map(dump).collect::<Vec<_>>()).await) {
+            let (node, summary): (NodeId, Summary) = dumped?;
+            backup.unread.push_back((group, node, Vec::new()));
+            backup.keys += summary.keys;
+            summaries.push(summary);
+        }
+        Ok((backup, summaries))
+    }
+
+    /// Dumps all groups again and again, until the dumps are a cut or the time is over.
+    async fn find_cut(cluster: &Arc<Cluster>, time: Duration) -> Result<Option<Self>, Error> {
+        let (begin, mut earlier) = (Instant::now(), Vec::new());
+        while earlier.is_empty() || begin.elapsed() < time {
+            let (mut backup, later) = Self::dump_all(cluster).await?;
+            if let Some(undone) = cut(&earlier, &later) {
+                backup.unread.iter_mut().zip(undone).for_each(|(group, undo)| group.2 = undo);
+                return Ok(Some(backup));
+            }
+            if !std::mem::replace(&mut earlier, later).is_empty() {
+                cluster.waits.sleep(time / 25).await;
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) async fn begin(cluster: &Arc<Cluster>) -> Result<Self, Error> {
+        let begin = Instant::now();
+        for attempt in (0..).take_while(|_| begin.elapsed() < CUT_TIMEOUT) {
+            let time = HOLD_MAX.min(HOLD_MIN * (1 << (attempt / ATTEMPTS_PER_HOLD).min(10)));
+            let hold = Hold::new(cluster, 0);
+            if cluster.groups() > 1 {
+                hold.begin(None, time);
+            }
+            if let Some(backup) = Self::find_cut(cluster, time).await? {
+                return Ok(backup);
+            }
+            drop(hold);
+            cluster.waits.sleep(4 * time).await;
+        }
+        Err(Error::new(
+            "TRYAGAIN the groups do not come to rest: nodes of an earlier release, or programs, keep writing",
+        ))
+    }
+
+    fn keep(&self, keeps: bool) {
+        requests::broadcast(&self.cluster, &Request::KeepDumps { backup: self.id, keeps });
+        self.cluster.dumps.keep(self.id, keeps);
+    }
+
+    /// `None` at the end. After an error, the backup is incomplete.
+    pub(crate) async fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.keep(true);
+        while let Some((group, node, undo)) = self.unread.front_mut() {
+            let request = Request::Group(*group, Query::Chunk { backup: self.id, undo: std::mem::take(undo) });
+            let response = requests::call::<Vec<u8>>(&self.cluster, *node, &request, DUMP_LIFE).await;
+            let chunk = response.map_err(|error| Error::coded("ERR", format_args!("node {node}: {error}")))??;
+            if !chunk.is_empty() {
+                return Ok(Some(chunk));
+            }
+            self.unread.pop_front();
+        }
+        Ok(None)
+    }
+}
+
+impl Drop for Backup {
+    fn drop(&mut self) {
+        self.keep(false);
+    }
+}

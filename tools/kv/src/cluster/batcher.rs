@@ -1,0 +1,120 @@
+//! Commands of many clients go to a group together: that costs little more than for one of them.
+//!
+//! The first of those clients lets the others that are ready take their turns, sends the commands of all, and hands out the
+//! answers.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+
+use synod::{Entries, GroupId};
+use tokio::sync::oneshot::{Sender, channel};
+use tokio::task::yield_now;
+
+use super::Cluster;
+use super::read::{self, Progress};
+use super::write::{self, Answer, BATCH_BYTES_MAX, Failure};
+use crate::machine::reads::Reads;
+use crate::resp::Error;
+use crate::resp::reply::Protocol;
+use crate::store::slots::SLOTS;
+
+/// So many commands wait for no others: the shard can work on them while more are read.
+pub(super) const ENOUGH: usize = 64;
+/// How many turns other clients get to add theirs.
+const TURNS_MAX: usize = 8;
+const BATCH_ENTRIES_MAX: usize = 1024;
+
+/// By the number of the group, for as many as a store can have.
+pub(super) struct Batcher(Vec<OnceLock<Box<Mutex<Waiting>>>>);
+
+#[derive(Default)]
+struct Waiting {
+    reads: Vec<(Reads, Protocol)>,
+    readers: Vec<Sender<Result<Progress, Error>>>,
+    entries: Entries,
+    bytes: usize,
+    /// Whose the entries are, and how many.
+    writers: Vec<(Sender<Vec<Answer>>, usize)>,
+}
+
+impl Batcher {
+    pub(super) fn new() -> Self {
+        Self((0..=SLOTS).map(|_| OnceLock::new()).collect())
+    }
+
+    fn waiting(&self, group: GroupId) -> MutexGuard<'_, Waiting> {
+        self.0[group as usize].get_or_init(Box::default).lock().expect("nobody panics with it")
+    }
+
+    /// Gives all clients that are ready their turn, and again while that brings more commands.
+    async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> usize) {
+        for _ in 0..TURNS_MAX {
+            let before = count(&self.waiting(group));
+            if before >= ENOUGH {
+                return;
+            }
+            yield_now().await;
+            if count(&self.waiting(group)) == before {
+                return;
+            }
+        }
+    }
+}
+
+/// Executes linearizable reads.
+pub(super) async fn read(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    reads: Reads,
+    protocol: Protocol,
+) -> Result<Progress, Error> {
+    let (batcher, (respond, response)) = (&cluster.batcher, channel());
+    let is_first = {
+        let mut waiting = batcher.waiting(group);
+        waiting.reads.push((reads, protocol));
+        waiting.readers.push(respond);
+        waiting.readers.len() == 1
+    };
+    if is_first {
+        batcher.let_others_join(group, |waiting| waiting.reads.iter().map(|(reads, _)| reads.len()).sum()).await;
+        let (clients, readers) = {
+            let mut waiting = batcher.waiting(group);
+            (std::mem::take(&mut waiting.reads), std::mem::take(&mut waiting.readers))
+        };
+        match read::together(cluster, group, clients, false).await {
+            Ok(all) => readers.into_iter().zip(all).for_each(|(reader, progress)| drop(reader.send(Ok(progress)))),
+            Err(error) => readers.into_iter().for_each(|reader| drop(reader.send(Err(error.clone())))),
+        }
+    }
+    response.await.unwrap_or(Err(Error::new("CLUSTERDOWN the server stops")))
+}
+
+/// Commits entries of so many bytes, and gives an answer for each.
+pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries, bytes: usize) -> Vec<Answer> {
+    let (batcher, (respond, response)) = (&cluster.batcher, channel());
+    let writers = {
+        let mut waiting = batcher.waiting(group);
+        let fits =
+            waiting.entries.len() + entries.len() <= BATCH_ENTRIES_MAX && waiting.bytes + bytes <= BATCH_BYTES_MAX;
+        fits.then(|| {
+            entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the log takes longer batches"));
+            waiting.bytes += bytes;
+            waiting.writers.push((respond, entries.len()));
+            waiting.writers.len()
+        })
+    };
+    match writers {
+        None => return write::submit(cluster, group, entries).await,
+        Some(1) => {
+            batcher.let_others_join(group, |waiting| waiting.entries.len()).await;
+            let (all, writers) = {
+                let mut waiting = batcher.waiting(group);
+                waiting.bytes = 0;
+                (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
+            };
+            let mut answers = write::submit(cluster, group, &all).await.into_iter();
+            writers.into_iter().for_each(|(writer, count)| drop(writer.send(answers.by_ref().take(count).collect())));
+        }
+        Some(_) => {}
+    }
+    response.await.unwrap_or_else(|_| vec![Err(Failure::Unknown("the server stops".into())); entries.len()])
+}

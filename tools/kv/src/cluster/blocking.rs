@@ -1,0 +1,116 @@
+//! A client that waits for an element: it queues among the [waiters](crate::machine::waiters) at the leaders of its keys' groups.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select_all};
+use synod::{GroupId, NodeId};
+
+use super::requests::{self, Query, Request};
+use super::{Cluster, RETRY_PAUSE, TIMEOUT, random, read, write};
+use crate::command::blocking::Pop;
+use crate::machine::Machine;
+use crate::machine::waiters::{Ticket, Waiter};
+use crate::resp::Error;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::words::{Words, slices};
+
+/// Dropping it leaves the queues.
+pub(crate) struct Blocked<'a> {
+    cluster: &'a Arc<Cluster>,
+    pop: &'a Pop<'a, 'a>,
+    ticket: Ticket,
+    keys: BTreeMap<GroupId, Words>,
+    is_new: bool,
+}
+
+impl<'a> Blocked<'a> {
+    pub(crate) fn new(cluster: &'a Arc<Cluster>, pop: &'a Pop<'a, 'a>) -> Self {
+        let ticket = Ticket { since_us: cluster.clock.now_us(), random: random() };
+        Self { cluster, pop, ticket, keys: cluster.by_group(pop.sources.iter().copied()), is_new: true }
+    }
+
+    /// The leader first. If it runs an earlier release, another replica has the queue.
+    fn replicas(&self, group: GroupId) -> Vec<NodeId> {
+        let topology = &self.cluster.topology;
+        let (mut replicas, leader) = (topology.replicas(group), topology.leader(group));
+        replicas.sort_by_key(|node| Some(*node) != leader || topology.is_silent(*node));
+        replicas
+    }
+
+    async fn register(&self, group: GroupId, is_new: bool, waits: bool) -> Result<Option<Vec<u8>>, Error> {
+        let waiter = Waiter { ticket: self.ticket, keys: self.keys[&group].clone(), kind: self.pop.kind(), is_new };
+        let response = requests::ask_among(self.cluster, group, Query::Wait { waiter, waits }, || self.replicas(group));
+        response.await.map(|(_, granted)| granted)
+    }
+
+    async fn turn_in(&self, group: GroupId) -> Result<Vec<u8>, Error> {
+        loop {
+            match self.register(group, false, true).await {
+                Ok(Some(key)) => return Ok(key),
+                Ok(None) => {}
+                Err(error) if self.cluster.topology.is_gone(group) => return Err(error),
+                Err(_) => self.cluster.waits.sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Waits until a key has an element for this client. The future may be dropped.
+    pub(crate) async fn turn(&mut self) -> Result<Vec<u8>, Error> {
+        if std::mem::take(&mut self.is_new) {
+            let registered: Vec<_> = self.keys.keys().map(|group| self.register(*group, true, false)).collect();
+            let granted = join_all(registered).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let is_granted = |key: &&&[u8]| granted.iter().flatten().any(|granted| granted == *key);
+            if let Some(key) = self.pop.sources.iter().find(is_granted) {
+                return Ok(key.to_vec());
+            }
+        }
+        let turns: Vec<_> = self.keys.keys().map(|group| self.turn_in(*group).boxed()).collect();
+        select_all(turns).await.0
+    }
+
+    /// The first key that exists. A client that times out must have had none.
+    pub(crate) async fn last_chance(&self) -> Result<Option<Vec<u8>>, Error> {
+        let versions = read::versions(self.cluster, self.pop.sources).await?;
+        Ok(self.pop.sources.iter().find(|key| versions.get(**key) != Some(&0)).map(|key| key.to_vec()))
+    }
+
+    /// Takes an element, and returns the client's reply. `None` if another client was faster.
+    pub(crate) async fn pop(&self, key: &[u8]) -> Result<Option<Reply>, Error> {
+        let entry = Machine::entry(&self.pop.words_for(key), Protocol::Two);
+        write::wait_turn(self.cluster, &entry, Instant::now()).await?;
+        let answer = write::execute_for_answer(self.cluster, self.cluster.group_of_key(key), entry).await?;
+        let reply = Reply::read(&answer).and_then(|(popped, _)| self.pop.reply(key, popped));
+        if reply.is_none() {
+            // The replica that has granted the turn may lag.
+            self.cluster.waits.sleep(RETRY_PAUSE).await;
+        }
+        Ok(reply)
+    }
+
+    /// Returns an element whose client has gone.
+    pub(crate) async fn put_back(&self, reply: &Reply) {
+        let Some(words) = self.pop.undo(reply) else { return };
+        let (group, entry) =
+            (self.cluster.group_of_key(&words[1]), Machine::admitted_transaction(&[slices(&words).to_vec()], &[]));
+        if let Err(failure) = write::execute_for_answer(self.cluster, group, entry).await {
+            let (key, why) = (words[1].escape_ascii().to_string(), Error::from(failure).0);
+            tracing::error!(key, %why, "an element was popped for a client that has gone, and may not be back");
+        }
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        for group in self.keys.keys() {
+            // Any other registration lapses.
+            let request = Request::Group(*group, Query::StopWaiting(self.ticket));
+            let nodes = self.replicas(*group).into_iter().enumerate();
+            for (_, node) in nodes.filter(|(rank, node)| *rank == 0 || *node == self.cluster.handle.node()) {
+                drop(requests::call::<()>(self.cluster, node, &request, TIMEOUT));
+            }
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Keys whose writes a server delays: so a script that keeps losing to them gets its turn, and a backup finds all groups at rest.
+//!
+//! A hold is only in the servers' memory, and lapses by itself. No safety depends on it: a script's writes stay conditional, and
+//! a backup checks its cut. Holders and writers wait only for the holds that were there before them, so neither starves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use synod::GroupId;
+use tokio::sync::Notify;
+
+use super::requests::{self, Request};
+use super::waits::{Waits, until};
+use super::{Cluster, TIMEOUT};
+use crate::resp::words::Words;
+
+const HOLD_MAX: Duration = Duration::from_secs(60);
+
+/// A random number, and the group of the keys.
+pub(super) type Holder = (u64, GroupId);
+
+#[derive(Default)]
+pub(super) struct Holds {
+    /// Spares writes the mutex.
+    is_any: AtomicBool,
+    state: Mutex<State>,
+    released: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    next_ticket: u64,
+    held: BTreeMap<u64, Held>,
+}
+
+struct Held {
+    holder: Holder,
+    /// `None`: all.
+    keys: Option<BTreeSet<Vec<u8>>>,
+    until: Instant,
+}
+
+impl State {
+    /// Until when holds before this ticket have one of the keys.
+    fn held_until(&self, keys: &[&[u8]], ticket: u64) -> Option<Instant> {
+        let has_one = |held: &&Held| held.keys.as_ref().is_none_or(|held| keys.iter().any(|key| held.contains(*key)));
+        let ends = self.held.range(..ticket).map(|(_, held)| held).filter(has_one).map(|held| held.until);
+        ends.max().filter(|until| *until > Instant::now())
+    }
+}
+
+impl Holds {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("nobody panics with it")
+    }
+
+    pub(super) fn is_any(&self) -> bool {
+        self.is_any.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_any_of(&self, keys: &[&[u8]]) -> bool {
+        self.state().held_until(keys, u64::MAX).is_some()
+    }
+
+    /// Waits until these keys may be written.
+    pub(super) async fn wait(&self, waits: &Waits, keys: &[&[u8]]) {
+        let ticket = self.state().next_ticket;
+        self.wait_before(waits, keys, ticket).await;
+    }
+
+    async fn wait_before(&self, waits: &Waits, keys: &[&[u8]], ticket: u64) {
+        let end = Instant::now() + TIMEOUT;
+        while Instant::now() < end {
+            let released = self.released.notified();
+            let Some(held_until) = self.state().held_until(keys, ticket) else { return };
+            until(waits.sleep(held_until.min(end).saturating_duration_since(Instant::now())), released).await;
+        }
+    }
+
+    /// Holds keys for this long, or renews the holder's hold. Returns its ticket.
+    pub(super) fn hold(&self, holder: Holder, keys: Option<Words>, time: Duration) -> u64 {
+        let state = &mut *self.state();
+        let ticket =
+            state.held.iter().find(|(_, held)| held.holder == holder).map_or(state.next_ticket, |(ticket, _)| *ticket);
+        state.next_ticket += 1;
+        let (keys, until) = (keys.map(BTreeSet::from_iter), Instant::now() + time.min(HOLD_MAX));
+        state.held.insert(ticket, Held { holder, keys, until });
+        self.is_any.store(true, Ordering::Relaxed);
+        ticket
+    }
+
+    /// Waits for earlier holders of a hold's keys. The hold's time begins then.
+    pub(super) async fn take_turn(&self, waits: &Waits, ticket: u64, time: Duration) {
+        let extend = |time: Duration| {
+            let mut state = self.state();
+            let held = state.held.get_mut(&ticket)?;
+            held.until = Instant::now() + time.min(HOLD_MAX);
+            held.keys.clone()
+        };
+        let keys = extend(TIMEOUT).unwrap_or_default();
+        self.wait_before(waits, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>(), ticket).await;
+        extend(time);
+    }
+
+    fn retain(&self, stays: impl Fn(&Held) -> bool) {
+        let mut state = self.state();
+        state.held.retain(|_, held| stays(held));
+        self.is_any.store(!state.held.is_empty(), Ordering::Relaxed);
+        self.released.notify_waiters();
+    }
+
+    pub(super) fn release(&self, holder: Holder) {
+        self.retain(|held| held.holder != holder);
+    }
+
+    /// Forgets the holds that have lapsed.
+    pub(super) fn sweep(&self) {
+        self.retain(|held| held.until > Instant::now());
+    }
+}
+
+/// A hold on all nodes. Dropping it releases the keys.
+pub(super) struct Hold {
+    cluster: Arc<Cluster>,
+    holder: Holder,
+}
+
+impl Hold {
+    pub(super) fn new(cluster: &Arc<Cluster>, group: GroupId) -> Self {
+        Self { cluster: Arc::clone(cluster), holder: (super::random(), group) }
+    }
+
+    /// Waits for its turn at the group's leader, which orders the holders, and then [begins](Self::begin).
+    pub(super) async fn queue(&self, keys: &Words, time: Duration) {
+        let (cluster, holder @ (_, group)) = (&self.cluster, self.holder);
+        if let Some(leader) = cluster.topology.leader(group) {
+            let request = Request::Hold { holder, keys: Some(keys.clone()), time, queues: true };
+            until(
+                cluster.topology.better_replica(leader, group),
+                requests::call::<()>(cluster, leader, &request, TIMEOUT),
+            )
+            .await;
+        }
+        self.begin(Some(keys.clone()), time);
+    }
+
+    /// Has all servers hold these keys, or all keys, for this long from now.
+    pub(super) fn begin(&self, keys: Option<Words>, time: Duration) {
+        requests::broadcast(
+            &self.cluster,
+            &Request::Hold { holder: self.holder, keys: keys.clone(), time, queues: false },
+        );
+        self.cluster.holds.hold(self.holder, keys, time);
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        requests::broadcast(&self.cluster, &Request::Release { holder: self.holder });
+        self.cluster.holds.release(self.holder);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_delays_its_own_keys_until_it_is_released_or_lapses() {
+        let (holds, keys) = (Holds::default(), Some(vec![b"a".to_vec(), b"b".to_vec()]));
+        let ticket = holds.hold((1, 1), keys.clone(), HOLD_MAX);
+        assert!(holds.is_any() && holds.has_any_of(&[b"c", b"b"]) && !holds.has_any_of(&[b"c"]));
+        assert!(holds.state().held_until(&[b"a"], ticket).is_none(), "an earlier writer does not wait for it");
+        holds.hold((2, 0), None, HOLD_MAX);
+        assert!(holds.has_any_of(&[]));
+        holds.release((2, 0));
+        assert_eq!(holds.hold((1, 1), keys, Duration::ZERO), ticket);
+        assert!(!holds.has_any_of(&[b"a"]));
+        holds.sweep();
+        assert!(!holds.is_any());
+    }
+}

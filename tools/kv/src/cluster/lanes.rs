@@ -1,0 +1,74 @@
+//! Scripts that wait on this node. Those with a key in common share a lane: they run one after the other and commit together,
+//! instead of invalidating each other's snapshots.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Mutex, MutexGuard};
+
+use tokio::sync::oneshot::Sender;
+
+use crate::resp::reply::Protocol;
+use crate::resp::words::Words;
+
+pub(super) type LaneId = u64;
+
+/// An unlogged command that a client waits for.
+pub(super) struct Job {
+    pub(super) words: Words,
+    pub(super) keys: Words,
+    pub(super) protocol: Protocol,
+    pub(super) reply: Sender<Vec<u8>>,
+}
+
+#[derive(Default)]
+pub(super) struct Lanes(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    last: LaneId,
+    waiting: HashMap<LaneId, VecDeque<Job>>,
+    /// The lane of each key, and how many unanswered jobs name the key.
+    keys: HashMap<Vec<u8>, (LaneId, usize)>,
+}
+
+impl Lanes {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("nobody panics with it")
+    }
+
+    /// Returns the job's lane if that is new: the caller must then [`take`](Self::take) its jobs until there are none.
+    pub(super) fn add(&self, job: Job) -> Option<LaneId> {
+        let state = &mut *self.state();
+        let lanes = job.keys.iter().filter_map(|key| Some(state.keys.get(key)?.0));
+        let joined = lanes.into_iter().find(|lane| state.waiting.contains_key(lane));
+        state.last += 1;
+        let lane = joined.unwrap_or(state.last);
+        for key in &job.keys {
+            let (of, count) = state.keys.entry(key.clone()).or_default();
+            (*of, *count) = (lane, *count + 1);
+        }
+        state.waiting.entry(lane).or_default().push_back(job);
+        joined.is_none().then_some(lane)
+    }
+
+    /// Moves the lane's jobs behind those that are left from before. If there are none at all, the lane ends.
+    pub(super) fn take(&self, lane: LaneId, jobs: &mut VecDeque<Job>) -> bool {
+        let mut state = self.state();
+        jobs.append(state.waiting.get_mut(&lane).expect("only this ends a lane"));
+        if jobs.is_empty() {
+            state.waiting.remove(&lane);
+        }
+        !jobs.is_empty()
+    }
+
+    pub(super) fn answer(&self, job: Job, reply: Vec<u8>) {
+        let mut state = self.state();
+        for key in &job.keys {
+            let (_, count) = state.keys.get_mut(key).expect("the job has counted it");
+            *count -= 1;
+            if *count == 0 {
+                state.keys.remove(key);
+            }
+        }
+        let _ = job.reply.send(reply);
+    }
+}

@@ -1,0 +1,134 @@
+//! All that servers of 3b0b169 need while a store is upgraded.
+//!
+//! They take neither submissions nor calls. Instead they hand entries to each other at their ports for clients, in plain text,
+//! by the command [`EXECUTE`]. A node is asked in this way only after the engine has found that it runs such a release.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use synod::{GroupId, NodeId};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::Cluster;
+use super::peers::{HEARTBEAT_TIMEOUT, Heartbeat};
+use super::topology::Status;
+use super::waits::Waits;
+use super::write::{Answer, Failure, propose_here};
+use crate::machine::Machine;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::{Error, number};
+
+/// Its arguments are pairs of a group and an entry. Its reply is the answer, or a list of them if there are several.
+pub(crate) const EXECUTE: &str = "synod.execute";
+/// The codes of the errors after which an entry has no effect, and the code if that is not known.
+const NO_EFFECT: [&str; 3] = ["MOVED", "CLUSTERDOWN", "TRYAGAIN"];
+const UNKNOWN: &str = "UNKNOWN";
+/// How many idle connections are kept for each node.
+const IDLE_MAX: usize = 16;
+
+pub(super) struct Legacy {
+    addresses: BTreeMap<NodeId, SocketAddr>,
+    idle: Mutex<BTreeMap<NodeId, Vec<TcpStream>>>,
+}
+
+async fn exchange(stream: &mut TcpStream, request: &[u8]) -> io::Result<Reply> {
+    stream.write_all(request).await?;
+    let mut response = Vec::new();
+    loop {
+        response.reserve(8 << 10);
+        if stream.read_buf(&mut response).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if let Some((reply, _)) = Reply::read(&response) {
+            return Ok(reply);
+        }
+    }
+}
+
+impl Legacy {
+    pub(super) fn new(addresses: &BTreeMap<NodeId, SocketAddr>) -> Self {
+        Self { addresses: addresses.clone(), idle: Mutex::default() }
+    }
+
+    fn idle(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<TcpStream>>> {
+        self.idle.lock().expect("nobody panics with it")
+    }
+
+    /// The future needs the runtime. With the reply, it gives the connection back.
+    fn ask(&self, node: NodeId, words: &[&[u8]]) -> impl Future<Output = Result<(Reply, TcpStream), Failure>> + use<> {
+        let request = Reply::List(words.iter().map(|word| Reply::bytes(word)).collect()).encoded(Protocol::Two);
+        let (address, idle) = (self.addresses.get(&node).copied(), self.idle().get_mut(&node).and_then(Vec::pop));
+        let unreachable = move |why: &dyn std::fmt::Display| {
+            Failure::Rejected(Error::coded(
+                "CLUSTERDOWN",
+                format_args!("node {node}, of an earlier release, leads: {why}"),
+            ))
+        };
+        async move {
+            let address = address.ok_or_else(|| unreachable(&"nobody said where it serves clients"))?;
+            let mut stream = match idle {
+                Some(stream) => stream,
+                None => TcpStream::connect(address).await.map_err(|error| unreachable(&error))?,
+            };
+            stream.set_nodelay(true).map_err(|error| unreachable(&error))?;
+            let reply = exchange(&mut stream, &request).await;
+            Ok((reply.map_err(|error| Failure::Unknown(format!("node {node} has not answered: {error}")))?, stream))
+        }
+    }
+
+    fn keep(&self, node: NodeId, stream: TcpStream) {
+        let mut idle = self.idle();
+        let streams = idle.entry(node).or_default();
+        streams.extend((streams.len() < IDLE_MAX).then_some(stream));
+    }
+
+    /// Reads a node's clock. This needs the runtime.
+    pub(super) async fn heartbeat(&self, node: NodeId) -> Option<Heartbeat> {
+        let (reply, stream) = tokio::time::timeout(HEARTBEAT_TIMEOUT, self.ask(node, &[b"time"])).await.ok()?.ok()?;
+        self.keep(node, stream);
+        let Reply::List(parts) = reply else { return None };
+        let [Reply::Bytes(seconds), Reply::Bytes(micros)] = &parts[..] else { return None };
+        let clock_us = number::whole(seconds)?.checked_mul(1_000_000)?.checked_add(number::whole(micros)?)?;
+        Some(Heartbeat { clock_us: clock_us.try_into().ok()?, format: 1, status: Status::default() })
+    }
+
+    /// Has a leader propose a numbered entry, once.
+    pub(super) async fn execute(&self, waits: &Waits, node: NodeId, group: GroupId, entry: &[u8]) -> Answer {
+        let asked = self.ask(node, &[EXECUTE.as_bytes(), group.to_string().as_bytes(), entry]);
+        let (reply, stream) = waits.in_runtime(asked).await?;
+        self.keep(node, stream);
+        match reply {
+            Reply::Bytes(answer) => Ok(answer),
+            Reply::Error(error) if error.split(' ').next().is_some_and(|code| NO_EFFECT.contains(&code)) => {
+                Err(Failure::Rejected(Error::coded("TRYAGAIN", format_args!("node {node} says: {error}"))))
+            }
+            Reply::Error(error) => Err(Failure::Unknown(error)),
+            _ => Err(Failure::AnswerLost),
+        }
+    }
+}
+
+/// Serves [`EXECUTE`].
+pub(crate) async fn serve(cluster: &Cluster, args: &[&[u8]]) -> Result<Reply, Error> {
+    let (pairs, []) = args.as_chunks() else { return Err(Error::SYNTAX) };
+    let group = |[group, _]: &[&[u8]; 2]| number::whole(group).and_then(|group| u64::try_from(group).ok());
+    let groups: Vec<GroupId> = pairs.iter().map(group).collect::<Option<_>>().ok_or(Error::NO_WHOLE)?;
+    cluster.wait_clock(Instant::now()).await?;
+    let propose = |(group, [_, entry]): (GroupId, &[&[u8]; 2])| {
+        propose_here(cluster, group, &Machine::at(entry.to_vec(), cluster.clock.now_ms()))
+    };
+    let proposed: Vec<_> = groups.into_iter().zip(pairs).map(propose).collect();
+    let reply = |answer| match answer {
+        Ok(answer) => Reply::Bytes(answer),
+        Err(Failure::Rejected(error)) => error.into(),
+        Err(Failure::Unknown(why)) => Error::coded(UNKNOWN, why).into(),
+        Err(Failure::AnswerLost) => Reply::Nothing,
+    };
+    let mut replies: Vec<Reply> = join_all(proposed).await.into_iter().map(reply).collect();
+    Ok(if replies.len() == 1 { replies.remove(0) } else { Reply::List(replies) })
+}

@@ -1,0 +1,148 @@
+//! Opens the store: finds out how many groups share the hash slots.
+//!
+//! The log of group 1 says so, once and for ever, and all servers go by that: with two numbers, they would look for one key in
+//! two groups. Groups that the nodes' configs lack are then made. No key is served before all of them are there, and none is
+//! made afterwards: one that somebody has dropped must not come back empty.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::de::DeserializeOwned;
+use synod::limits::GROUPS_MADE_MAX;
+use synod::{GroupError, GroupId, Handle};
+
+use super::requests::{Query, ask};
+use super::waits::block_on_while;
+use super::{Cluster, RETRY_PAUSE, peers, write};
+use crate::machine::Machine;
+use crate::resp::reply::Reply;
+use crate::store::layout::Layout;
+
+/// The group whose log has the layout.
+const FIRST: GroupId = 1;
+/// How long one step may take; it is then tried again.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns when the store is open, or the server stops. A new store gets `wanted` groups.
+pub(super) fn run(cluster: &Arc<Cluster>, wanted: u64) {
+    let mut logged = None;
+    while !cluster.is_open() && !cluster.is_stopping() {
+        match step(cluster, wanted) {
+            Ok(Some(groups)) => {
+                peers::refresh(cluster, groups, true);
+                cluster.groups.get_or_init(|| groups);
+                tracing::info!(groups, "the store is open");
+            }
+            Ok(None) => thread::park_timeout(RETRY_PAUSE),
+            Err(why) => {
+                if logged.replace(why.clone()).is_none_or(|before| before != why) {
+                    tracing::error!(why, "the store cannot begin with this number of groups");
+                }
+                thread::park_timeout(STEP_TIMEOUT);
+            }
+        }
+    }
+}
+
+/// The work's result, unless it takes too long or the server stops. This needs no timer of the runtime, which ends first.
+fn wait<T>(cluster: &Cluster, work: impl Future<Output = T>) -> Option<T> {
+    let begin = Instant::now();
+    block_on_while(work, || begin.elapsed() < STEP_TIMEOUT && !cluster.is_stopping())
+}
+
+fn query<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Option<T> {
+    wait(cluster, ask(cluster, group, query))?.ok()
+}
+
+/// Takes one step towards a store that can serve keys. Returns the number of its groups once it can.
+///
+/// # Errors
+/// What stands against it, other than a wait for a leader.
+fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
+    let look = |is_stale| query::<Layout>(cluster, FIRST, Query::Layout { is_stale });
+    // A node that has known it before needs no quorum.
+    let known = look(true).filter(|layout| layout.is_whole).or_else(|| look(false));
+    let Some(Layout { groups: decided, is_whole }) = known else { return Ok(None) };
+    if is_whole {
+        return Ok(Some(decided.into()));
+    }
+    let groups = if decided > 0 { decided.into() } else { wanted };
+    let Ok(placement) = cluster.handle.layout() else { return Ok(None) };
+    let missing: Vec<GroupId> = (FIRST..=groups).filter(|group| placement.group(*group).is_none()).collect();
+    if decided > 0 && !missing.is_empty() {
+        return make(&cluster.handle, &missing).map(|()| None);
+    }
+    if missing.len() > GROUPS_MADE_MAX {
+        return Err(format!(
+            "it would have to make {} groups, and at most {GROUPS_MADE_MAX} can be made",
+            missing.len()
+        ));
+    }
+    // Keys and locks can be older than the record. With more groups, they would be looked for elsewhere.
+    peers::refresh(cluster, groups, true);
+    for group in (FIRST..=groups).filter(|group| !missing.is_empty() && missing.binary_search(group).is_err()) {
+        match query(cluster, group, Query::IsEmpty) {
+            Some(true) => {}
+            Some(false) => return Err(format!("group {group} has keys or locks already: no groups can be added")),
+            None => return Ok(None),
+        }
+    }
+    // The entry must not move the group's time before the clocks are compared.
+    let entry = Machine::layout_entry(Layout { groups: groups as u16, is_whole: missing.is_empty() });
+    let answer = cluster.clock.is_ready().then(|| wait(cluster, write::once(cluster, FIRST, entry))?.ok()).flatten();
+    match answer.as_deref().and_then(Reply::read) {
+        Some((Reply::Error(why), _)) => Err(why.trim_start_matches("ERR ").to_owned()),
+        _ => Ok(None),
+    }
+}
+
+/// Makes those of the groups whose directories are led here. The servers of the other leaders make the rest.
+fn make(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
+    let orders: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
+    orders.into_iter().try_for_each(|(group, order)| match order.wait() {
+        Err(error @ (GroupError::TooMany | GroupError::UsedUp)) => Err(format!("group {group} is not made: {error}")),
+        _ => Ok(()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::reply::Protocol;
+    use crate::store::slots::SLOTS;
+
+    fn record(machine: &mut Machine, groups: u16, is_whole: bool) -> String {
+        String::from_utf8(machine.execute(1, &Machine::layout_entry(Layout { groups, is_whole })).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn the_first_number_counts_and_only_its_groups_make_the_store_whole() {
+        let mut machine = Machine::new(usize::MAX);
+        for (groups, is_whole, expected) in [
+            (0, true, (0, false)),
+            (8, false, (8, false)),
+            (2, true, (8, false)),
+            (8, true, (8, true)),
+            (8, false, (8, true)),
+        ] {
+            assert_eq!(record(&mut machine, groups, is_whole), "+OK\r\n");
+            assert_eq!((machine.layout().groups, machine.layout().is_whole), expected);
+        }
+        assert_eq!(
+            Machine::layout_entry(Layout { groups: 258, is_whole: true })[10..],
+            *b"\x0c\0\0\0synod.groups\x03\0\0\0\x02\x01\x01"
+        );
+        assert_eq!(machine.execute(1, &Machine::layout_entry(Layout { groups: SLOTS + 1, is_whole: true })), None);
+    }
+
+    #[test]
+    fn older_keys_are_not_divided_anew() {
+        let mut machine = Machine::new(usize::MAX);
+        // In slot 5061: with four groups it would be in the second.
+        machine.execute(1, &Machine::entry(&[b"set", b"bar", b"1"], Protocol::Two));
+        assert_eq!(record(&mut machine, 4, false), "-ERR it has keys already, in fewer than 4 groups\r\n");
+        assert_eq!(machine.layout(), Layout::default());
+        assert_eq!(record(&mut machine, 3, true), "+OK\r\n");
+    }
+}

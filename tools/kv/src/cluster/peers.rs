@@ -1,0 +1,95 @@
+//! Keeps the [topology](super::topology) and the readings of the other nodes' clocks current.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use synod::{CallError, NodeId};
+
+use super::Cluster;
+use super::clock::keeper::Reading;
+use super::clock::monotonic_us;
+use super::requests::{self, Request};
+use super::topology::Status;
+use crate::machine::entry::FORMAT_VERSION;
+use crate::machine::system_us;
+
+/// How often this node's replicas are asked for their leaders, and every how many times for the layout too.
+const TICK: Duration = Duration::from_millis(100);
+const LAYOUT_TICKS: u64 = 3;
+/// How many replicas are asked at a time: a shard's mailbox is bounded.
+pub(super) const GROUPS_AT_ONCE: usize = 256;
+const HEARTBEAT_PERIOD: Duration = Duration::from_millis(400);
+/// The period while a node has not answered yet or the server has no time.
+const FIRST_PERIOD: Duration = Duration::from_millis(50);
+/// A slower response says too little about the time.
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The response to [`Request::Heartbeat`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Heartbeat {
+    /// By the node's own clock.
+    pub(super) clock_us: u64,
+    /// The newest format of entries that it applies.
+    pub(super) format: u32,
+    pub(super) status: Status,
+}
+
+impl Heartbeat {
+    pub(super) fn own(cluster: &Cluster) -> Self {
+        Self { clock_us: system_us(), format: FORMAT_VERSION, status: cluster.topology.own_status() }
+    }
+}
+
+/// Asks this node's shards where the groups up to this one are.
+pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
+    if with_layout && let Ok(layout) = cluster.handle.layout() {
+        cluster.topology.set_layout(&layout, groups);
+    }
+    let mut infos = Vec::new();
+    for first in (1..=groups).step_by(GROUPS_AT_ONCE) {
+        let asked: Vec<_> =
+            (first..=groups).take(GROUPS_AT_ONCE).map(|group| (group, cluster.handle.info_async(group))).collect();
+        infos.extend(asked.into_iter().map(|(group, info)| (group, info.wait())));
+    }
+    cluster.topology.set_replicas(&infos);
+}
+
+/// Returns when the server stops.
+pub(super) fn run(cluster: Arc<Cluster>) {
+    let mut followed = BTreeSet::new();
+    for tick in (0..).take_while(|_| !cluster.is_stopping()) {
+        // Until the store is open, its first group says how many there are.
+        refresh(&cluster, cluster.groups().max(1), tick % LAYOUT_TICKS == 0);
+        for node in cluster.topology.peers().into_iter().filter(|node| followed.insert(*node)) {
+            cluster.waits.spawn(follow(Arc::clone(&cluster), node));
+        }
+        cluster.keeper.review(&cluster);
+        thread::park_timeout(TICK);
+    }
+}
+
+/// Sends heartbeats to a node. One that is forgotten never comes back, and the engine then refuses the calls at once.
+async fn follow(cluster: Arc<Cluster>, node: NodeId) {
+    let begin = Instant::now();
+    loop {
+        let (taken, before_us) = (Instant::now(), monotonic_us());
+        let heartbeat = match requests::call::<Heartbeat>(&cluster, node, &Request::Heartbeat, HEARTBEAT_TIMEOUT).await
+        {
+            Err(CallError::NeedsUpgrade) => cluster.legacy.heartbeat(node).await,
+            response => response.ok().and_then(Result::ok),
+        };
+        let reading = heartbeat.as_ref().map(|heartbeat| Reading {
+            offset_us: heartbeat.clock_us.min(u64::MAX / 4) as i64 - before_us.midpoint(monotonic_us()),
+            format: heartbeat.format,
+            taken,
+        });
+        let is_starting = heartbeat.is_none() && (!cluster.clock.is_ready() || begin.elapsed() < 10 * HEARTBEAT_PERIOD);
+        cluster.topology.set_status(node, heartbeat.map(|heartbeat| heartbeat.status));
+        cluster.keeper.set_reading(node, reading);
+        cluster.keeper.review(&cluster);
+        tokio::time::sleep(if is_starting { FIRST_PERIOD } else { HEARTBEAT_PERIOD }).await;
+    }
+}

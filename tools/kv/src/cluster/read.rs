@@ -1,0 +1,122 @@
+//! Reads, at this node's replica if it has one, and otherwise at another node's.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::future::join_all;
+use synod::{Consistency, GroupId, ReadError};
+
+use super::batcher::ENOUGH;
+use super::requests::{Query, ask, local};
+use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, batcher};
+use crate::machine::reads::{self, Reads};
+use crate::machine::{Machine, Usage};
+use crate::resp::Error;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::words::{Words, slices};
+
+/// The replies to a client's first reads, and the reads that are left: a key is locked, or the replies are long.
+pub(crate) type Progress = (Vec<u8>, Reads);
+
+/// Executes the reads of several clients in one query.
+pub(super) async fn together(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    mut clients: Vec<(Reads, Protocol)>,
+    is_stale: bool,
+) -> Result<Vec<Progress>, Error> {
+    if cluster.topology.is_local(group) {
+        // The engine drops the closure if the replica has just left, so that must not own the only copy.
+        let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
+        let (shared, now_ms) = (Arc::new(std::sync::Mutex::new(clients)), cluster.clock.now_ms());
+        let take =
+            |shared: &std::sync::Mutex<Vec<_>>| std::mem::take(&mut *shared.lock().expect("nobody panics with it"));
+        let of_query = Arc::clone(&shared);
+        let read = move |machine: &Machine| reads::execute(machine, now_ms, take(&of_query));
+        match cluster.handle.query(group, consistency, TIMEOUT, read).await {
+            Ok(progress) => return Ok(progress),
+            Err(ReadError::UnknownGroup(_) | ReadError::Moving) => clients = take(&shared),
+            Err(error) => return Err(Error::coded("CLUSTERDOWN", error)),
+        }
+    }
+    Box::pin(ask(cluster, group, Query::Read { clients, is_stale })).await
+}
+
+/// Executes at least the first of a client's reads. If its key stays locked, its reply says so.
+pub(crate) async fn some(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    mut reads: Reads,
+    protocol: Protocol,
+    is_stale: bool,
+) -> Result<Progress, Error> {
+    let (count, mut locked_since) = (reads.len(), None);
+    loop {
+        let (replies, rest) = if is_stale || count >= ENOUGH {
+            together(cluster, group, vec![(reads, protocol)], is_stale).await?.pop().ok_or(Error::SYNTAX)?
+        } else {
+            batcher::read(cluster, group, reads, protocol).await?
+        };
+        reads = rest;
+        if reads.len() < count {
+            return Ok((replies, reads));
+        }
+        if locked_since.get_or_insert_with(Instant::now).elapsed() > TIMEOUT {
+            reads.skip(1);
+            return Ok((Reply::from(LOCKED_TOO_LONG).encoded(protocol), reads));
+        }
+        cluster.waits.sleep(LOCKED_PAUSE).await;
+    }
+}
+
+/// Executes one command that only reads.
+pub(crate) async fn one(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    words: &[&[u8]],
+    is_stale: bool,
+) -> Result<Reply, Error> {
+    let mut reads = Reads::default();
+    reads.push(words);
+    match Reply::read(&some(cluster, group, reads, Protocol::Two, is_stale).await?.0) {
+        Some((Reply::Error(error), _)) => Err(Error(error.into())),
+        reply => reply.map(|(reply, _)| reply).ok_or(Error::new("ERR a group has given no reply")),
+    }
+}
+
+/// Executes one command that only reads, and gives the version of its first key too.
+pub(crate) async fn with_version(cluster: &Arc<Cluster>, group: GroupId, words: Words) -> Result<(Reply, u64), Error> {
+    let begin = Instant::now();
+    while begin.elapsed() < TIMEOUT {
+        let (words, now_ms) = (words.clone(), cluster.clock.now_ms());
+        let read = if cluster.topology.is_local(group) {
+            local(cluster, group, false, move |machine| machine.read_with_version(&slices(&words), now_ms)).await?
+        } else {
+            let read: Option<(Vec<u8>, u64)> = ask(cluster, group, Query::ReadWithVersion(words)).await?;
+            read.and_then(|(reply, version)| Some((Reply::read(&reply)?.0, version)))
+        };
+        match read {
+            Some(read) => return Ok(read),
+            None => cluster.waits.sleep(LOCKED_PAUSE).await,
+        }
+    }
+    Err(LOCKED_TOO_LONG)
+}
+
+/// The current [version](Machine::version) of each key.
+pub(crate) async fn versions(cluster: &Arc<Cluster>, keys: &[&[u8]]) -> Result<BTreeMap<Vec<u8>, u64>, Error> {
+    let mut all = BTreeMap::new();
+    for (group, keys) in cluster.by_group(keys.iter().copied()) {
+        let versions: Vec<u64> = ask(cluster, group, Query::Versions(keys.clone())).await?;
+        all.extend(keys.into_iter().zip(versions));
+    }
+    Ok(all)
+}
+
+/// How much this node's replicas hold now.
+pub(crate) async fn usage(cluster: &Cluster) -> Usage {
+    let groups = (1..=cluster.groups()).filter(|group| cluster.topology.has_copy(*group));
+    let asked: Vec<_> = groups.map(|group| local(cluster, group, true, Machine::usage)).collect();
+    Usage::total(join_all(asked).await.into_iter().flatten())
+}

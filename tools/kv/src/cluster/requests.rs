@@ -1,0 +1,324 @@
+//! What nodes ask each other outside the log, by [`Handle::call`](synod::Handle::call).
+//!
+//! A request is in postcard's encoding, and so is its response: a `Result` of the type that the variant names, or an [`Error`].
+//! Nodes of different releases exchange these, so new variants go last and fields stay.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use synod::{CallError, Consistency, GroupId, NodeId};
+use tokio::sync::oneshot::channel;
+
+use super::clock::monotonic_ms;
+use super::holds::Holder;
+use super::peers::Heartbeat;
+use super::waits::until;
+use super::{Cluster, RETRY_PAUSE, TIMEOUT, runner, write};
+use crate::machine::Machine;
+use crate::machine::ledger::TransactionId;
+use crate::machine::reads::{self, Reads};
+use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
+use crate::resp::Error;
+use crate::resp::reply::Protocol;
+use crate::resp::words::{Words, slices};
+
+/// For a request whose node keeps answering heartbeats: it may run scripts for a minute.
+const CALL_TIMEOUT: Duration = Duration::from_secs(90);
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Request {
+    /// [`Heartbeat`].
+    Heartbeat,
+    /// For this node's subscribers.
+    Publish {
+        channel: Vec<u8>,
+        message: Vec<u8>,
+    },
+    /// Delays writes to these keys, or to all. With `queues`, the response comes once earlier holders are done.
+    Hold {
+        holder: Holder,
+        keys: Option<Words>,
+        time: Duration,
+        queues: bool,
+    },
+    Release {
+        holder: Holder,
+    },
+    /// Keeps the dumps of a backup for a while longer, or drops them.
+    KeepDumps {
+        backup: u64,
+        keeps: bool,
+    },
+    Group(GroupId, Query),
+}
+
+/// A request for a replica of a group. All but `Chunk` and `Propose` can be repeated at any other replica.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum Query {
+    /// For each client: replies, and the reads that are left.
+    Read {
+        clients: Vec<(Reads, Protocol)>,
+        is_stale: bool,
+    },
+    /// The version of each key.
+    Versions(Words),
+    /// [`Layout`](crate::store::layout::Layout).
+    Layout {
+        is_stale: bool,
+    },
+    /// Whether the group has neither keys nor locks.
+    IsEmpty,
+    /// [`Machine::times`].
+    Times,
+    /// [`Machine::parked`].
+    Parked {
+        index: u64,
+    },
+    /// [`Machine::snapshot`].
+    Snapshot(Words),
+    /// [`runner::Run`].
+    Run(Vec<(Words, Protocol)>),
+    /// The key on which the waiter has its turn, if any. With `waits`, that may take until the waiter must renew.
+    Wait {
+        waiter: Waiter,
+        waits: bool,
+    },
+    StopWaiting(Ticket),
+    /// Takes a dump, and gives its [`Summary`](crate::machine::dump::Summary).
+    Dump {
+        backup: u64,
+    },
+    /// The next chunk of that dump.
+    Chunk {
+        backup: u64,
+        undo: Vec<TransactionId>,
+    },
+    /// Proposes a numbered entry at the leader: [`write::Answer`].
+    Propose(Vec<u8>),
+    /// [`Machine::read_with_version`], with the reply in RESP2.
+    ReadWithVersion(Words),
+}
+
+type Response = BoxFuture<'static, Vec<u8>>;
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).expect("these types can be encoded")
+}
+
+fn decode<T: DeserializeOwned>(response: &[u8]) -> Result<T, Error> {
+    postcard::from_bytes(response).unwrap_or(Err(Error::new("ERR another node's response is malformed")))
+}
+
+fn response<T: Serialize>(result: impl Future<Output = Result<T, Error>> + Send + 'static) -> Response {
+    result.map(|result| encode(&result)).boxed()
+}
+
+/// Runs a closure on this node's replica of a group. The query is sent before this returns.
+pub(super) fn local<T: Send + 'static, F: FnOnce(&Machine) -> T + Send + 'static>(
+    cluster: &Cluster,
+    group: GroupId,
+    is_stale: bool,
+    query: F,
+) -> impl Future<Output = Result<T, Error>> + Send + use<T, F> {
+    let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
+    let result = cluster.handle.query(group, consistency, TIMEOUT, query);
+    result.map(|result| result.map_err(|error| Error::coded("CLUSTERDOWN", error)))
+}
+
+/// Begins to serve a request. Whatever depends on the order of requests happens before this returns.
+fn respond(cluster: &Arc<Cluster>, request: Request) -> Response {
+    match request {
+        Request::Heartbeat => return response(ready(Ok(Heartbeat::own(cluster)))),
+        Request::Publish { channel, message } => _ = cluster.channels.deliver(channel, message),
+        Request::Hold { holder, keys, time, queues } => {
+            let (ticket, cluster) = (cluster.holds.hold(holder, keys, time), Arc::clone(cluster));
+            if queues {
+                return response(async move { cluster.holds.take_turn(&cluster.waits, ticket, time).map(Ok).await });
+            }
+        }
+        Request::Release { holder } => cluster.holds.release(holder),
+        Request::KeepDumps { backup, keeps } => cluster.dumps.keep(backup, keeps),
+        Request::Group(group, query) => return respond_for(cluster, group, query),
+    }
+    response(ready(Ok(())))
+}
+
+fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response {
+    let shared = Arc::clone(cluster);
+    match query {
+        Query::Read { clients, is_stale } if clients.iter().all(|(reads, _)| reads.is_whole()) => {
+            let now_ms = cluster.clock.now_ms();
+            response(local(cluster, group, is_stale, move |machine| reads::execute(machine, now_ms, clients)))
+        }
+        Query::Read { .. } => response(ready(Err::<(), _>(Error::SYNTAX))),
+        Query::Versions(keys) => response(local(cluster, group, false, move |machine| {
+            keys.iter().map(|key| machine.version(key)).collect::<Vec<_>>()
+        })),
+        Query::Layout { is_stale } => response(local(cluster, group, is_stale, Machine::layout)),
+        Query::IsEmpty => response(local(cluster, group, false, Machine::is_empty)),
+        Query::Times => response(local(cluster, group, true, Machine::times)),
+        Query::Parked { index } => {
+            let parked = local(cluster, group, false, move |machine| machine.parked(index));
+            response(parked.map(|parked| parked?.ok_or(Error::new("ERR this replica lacks the reply"))))
+        }
+        Query::Snapshot(keys) => response(local(cluster, group, false, |machine| machine.snapshot(keys))),
+        Query::Run(jobs) => response(runner::run_here(shared, group, jobs)),
+        Query::Wait { waiter, waits } => {
+            let (notify, mut granted) = channel();
+            let registered = local(cluster, group, true, |machine| machine.wait(waiter, monotonic_ms(), notify));
+            response(async move {
+                registered.await?;
+                Ok(match granted.try_recv() {
+                    Err(_) if waits => {
+                        until(shared.waits.sleep(Duration::from_millis(RENEW_MS)), granted).await.and_then(Result::ok)
+                    }
+                    granted => granted.ok(),
+                })
+            })
+        }
+        Query::StopWaiting(ticket) => {
+            response(local(cluster, group, true, move |machine| machine.stop_waiting(ticket)))
+        }
+        Query::Dump { backup } => response(local(cluster, group, false, Machine::dump).map(move |dumped| {
+            let (summary, dump) = dumped?;
+            shared.dumps.add(backup, group, dump);
+            Ok(summary)
+        })),
+        Query::Chunk { backup, undo } => response(async move {
+            let of_thread = Arc::clone(&shared);
+            shared.waits.blocking(move || of_thread.dumps.next_chunk(backup, group, &undo)).await
+        }),
+        Query::Propose(entry) => response(write::propose_here(cluster, group, &entry).map(Ok)),
+        Query::ReadWithVersion(words) => {
+            let now_ms = cluster.clock.now_ms();
+            response(local(cluster, group, false, move |machine| {
+                let read = machine.read_with_version(&slices(&words), now_ms);
+                read.map(|(reply, version)| (reply.encoded(Protocol::Two), version))
+            }))
+        }
+    }
+}
+
+/// Serves the other nodes' requests until the server stops.
+pub(super) fn serve(cluster: &Arc<Cluster>) {
+    let weak = Arc::downgrade(cluster);
+    cluster.handle.on_call(move |call| {
+        let Some(cluster) = weak.upgrade().filter(|cluster| !cluster.is_stopping()) else { return };
+        let Ok(request) = postcard::from_bytes(call.request()) else {
+            return call
+                .respond(encode(&Err::<(), _>(Error::new("ERR the node does not know this request: upgrade it"))));
+        };
+        let mut response = respond(&cluster, request);
+        match (&mut response).now_or_never() {
+            Some(response) => call.respond(response),
+            None => cluster.waits.spawn(async move { call.respond(response.await) }),
+        }
+    });
+}
+
+/// Sends a request to a node, which may be this one, before it returns. Dropping the future does not take it back.
+pub(super) fn call<T: DeserializeOwned>(
+    cluster: &Arc<Cluster>,
+    node: NodeId,
+    request: &Request,
+    timeout: Duration,
+) -> impl Future<Output = Result<Result<T, Error>, CallError>> + Send + use<T> {
+    let response = match node == cluster.handle.node() {
+        true => respond(cluster, request.clone()).map(Ok).left_future(),
+        false => cluster.handle.call(node, encode(request), timeout).right_future(),
+    };
+    response.map(|response| response.map(|response| decode(&response)))
+}
+
+/// Sends a request to all other nodes, and expects no responses.
+pub(super) fn broadcast(cluster: &Cluster, request: &Request) {
+    let request = encode(request);
+    cluster.topology.servers().into_iter().for_each(|node| drop(cluster.handle.call(node, request.clone(), TIMEOUT)));
+}
+
+pub(super) fn lacks_group(group: GroupId) -> Error {
+    Error::coded(
+        "CLUSTERDOWN",
+        format_args!("this node lacks group {group}, which has the key: if it was dropped, its keys are lost"),
+    )
+}
+
+/// Asks these replicas of a group in turn, until one responds or the timeout has passed. Returns that node too.
+pub(super) async fn ask_among<T: DeserializeOwned>(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    query: Query,
+    replicas: impl Fn() -> Vec<NodeId>,
+) -> Result<(NodeId, T), Error> {
+    let (request, begin) = (Request::Group(group, query), Instant::now());
+    let mut error = Error::coded("CLUSTERDOWN", format_args!("no replica of group {group} responds"));
+    loop {
+        for node in replicas() {
+            let response = call(cluster, node, &request, CALL_TIMEOUT);
+            match until(cluster.topology.better_replica(node, group), response).await {
+                Some(Ok(Ok(response))) => return Ok((node, response)),
+                Some(Ok(Err(refusal))) => error = refusal,
+                Some(Err(_)) | None => {}
+            }
+            if begin.elapsed() >= TIMEOUT {
+                break;
+            }
+        }
+        if cluster.topology.is_gone(group) {
+            return Err(lacks_group(group));
+        }
+        if begin.elapsed() >= TIMEOUT || cluster.is_stopping() {
+            return Err(error);
+        }
+        cluster.waits.sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Asks any replica of a group: this node's own, if it has one.
+pub(super) async fn ask<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Result<T, Error> {
+    ask_among(cluster, group, query, || cluster.topology.replicas(group)).await.map(|(_, response)| response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_keep_their_bytes() {
+        let (keys, ticket) = (vec![b"k".to_vec()], Ticket { since_us: 1, random: 2 });
+        let waiter = Waiter { ticket, keys: keys.clone(), kind: crate::store::value::Type::List, is_new: true };
+        let mut reads = Reads::default();
+        reads.push(&[b"a"]);
+        let of_group = |query| Request::Group(9, query);
+        let time = Duration::from_secs(3);
+        let all: [(Request, &[u8]); 19] = [
+            (Request::Heartbeat, b"\0"),
+            (Request::Publish { channel: b"c".into(), message: b"m".into() }, b"\x01\x01c\x01m"),
+            (Request::Hold { holder: (1, 2), keys: None, time, queues: true }, b"\x02\x01\x02\0\x03\0\x01"),
+            (Request::Release { holder: (1, 2) }, b"\x03\x01\x02"),
+            (Request::KeepDumps { backup: 7, keeps: true }, b"\x04\x07\x01"),
+            (
+                of_group(Query::Read { clients: vec![(reads, Protocol::Three)], is_stale: false }),
+                b"\x05\x09\0\x01\x09\x05\0\0\0\x01\0\0\0a\x01\x01\0",
+            ),
+            (of_group(Query::Versions(keys.clone())), b"\x05\x09\x01\x01\x01k"),
+            (of_group(Query::Layout { is_stale: true }), b"\x05\x09\x02\x01"),
+            (of_group(Query::IsEmpty), b"\x05\x09\x03"),
+            (of_group(Query::Times), b"\x05\x09\x04"),
+            (of_group(Query::Parked { index: 7 }), b"\x05\x09\x05\x07"),
+            (of_group(Query::Snapshot(keys.clone())), b"\x05\x09\x06\x01\x01k"),
+            (of_group(Query::Run(vec![(keys, Protocol::Two)])), b"\x05\x09\x07\x01\x01\x01k\0"),
+            (of_group(Query::Wait { waiter, waits: false }), b"\x05\x09\x08\x01\x02\x01\x01k\x02\x01\0"),
+            (of_group(Query::StopWaiting(ticket)), b"\x05\x09\x09\x01\x02"),
+            (of_group(Query::Dump { backup: 7 }), b"\x05\x09\x0a\x07"),
+            (of_group(Query::Chunk { backup: 7, undo: vec![3] }), b"\x05\x09\x0b\x07\x01\x03"),
+            (of_group(Query::Propose(b"e".into())), b"\x05\x09\x0c\x01e"),
+            (of_group(Query::ReadWithVersion(Vec::new())), b"\x05\x09\x0d\0"),
+        ];
+        all.iter().for_each(|(request, bytes)| assert_eq!(encode(request), *bytes));
+    }
+}

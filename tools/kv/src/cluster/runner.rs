@@ -1,0 +1,286 @@
+//! Takes scripts and other [unlogged](Command::is_unlogged) commands from snapshot to commit, and runs them again while their keys
+//! change in between.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use synod::GroupId;
+use tokio::sync::oneshot::channel;
+
+use super::coordinator::{self, Plan};
+use super::holds::Hold;
+use super::lanes::{Job, LaneId};
+use super::requests::{Query, ask, local};
+use super::transaction::Chores;
+use super::write::{self, Failure};
+use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, channels, random};
+use crate::command::{Answer, Command};
+use crate::lua::Script;
+use crate::machine::{REPLIES_BYTES_MAX, Snapshot};
+use crate::resp::Error;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::words::{Words, owned, slices};
+use crate::script::interpreter;
+use crate::script::sandbox::{Effects, Sandbox, is_committed};
+
+/// A batch takes no more scripts once it has run for so long, or has so many bytes of writes.
+const BATCH_TIME: Duration = Duration::from_millis(20);
+const BATCH_BYTES: usize = 512 << 10;
+/// A script whose keys keep changing fails after the timeout, but not before it has run so often.
+const CONFLICTS_MIN: u32 = 4;
+
+/// What has become of jobs in a sandbox.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Run {
+    /// The replies to the first jobs, and their effects.
+    Done(Vec<Vec<u8>>, Effects),
+    /// This job was killed or has reached a limit. The others must run again, without its writes.
+    Stopped(usize, Error),
+}
+
+/// The distinct keys of these commands.
+fn keys_of<'a>(commands: impl IntoIterator<Item = &'a Words>) -> BTreeSet<&'a [u8]> {
+    let of_command = |words| {
+        let words = slices(words);
+        Command::for_client(&words).map(|command| command.keys_of(&words)).unwrap_or_default()
+    };
+    commands.into_iter().flat_map(of_command).collect()
+}
+
+/// The bindings panic beyond 8,000 references. The caller throws the sandbox away then.
+fn in_lua<T>(run: impl FnOnce() -> T) -> Result<T, Error> {
+    catch_unwind(AssertUnwindSafe(run))
+        .or(Err(Error::new("ERR the script has too many values at once: it has no effect")))
+}
+
+/// `SCRIPT LOAD` refuses what does not compile.
+pub(crate) async fn check_syntax(cluster: &Arc<Cluster>, text: Vec<u8>) -> Result<(), Error> {
+    let shared = Arc::clone(cluster);
+    let check = move || {
+        let _permit = shared.running.begin();
+        in_lua(|| interpreter::check_syntax(&text))?
+    };
+    cluster.waits.blocking(check).await
+}
+
+/// Runs one command. A script needs a [deep stack](crate::lua::STACK_BYTES), as the threads of the server's runtime have. After an
+/// error the sandbox must be thrown away.
+fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, words: &Words) -> Answer {
+    let words = slices(words);
+    let command = Command::for_client(&words)?;
+    if !command.may_lack_keys() {
+        sandbox.check().map_err(|reason| Error::coded("ERR", format_args!("{reason}: it has no effect")))?;
+        return Ok(sandbox.execute(command, &words).unwrap_or_else(Reply::from));
+    }
+    match Script::parse(&words[1..]) {
+        Ok(script) => in_lua(|| interpreter::run(sandbox, script, &cluster.running.begin().limit))?,
+        Err(error) => Ok(error.into()),
+    }
+}
+
+/// Waits while a transaction has locked one of the keys.
+async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Words, is_local: bool) -> Result<Snapshot, Error> {
+    let begin = Instant::now();
+    while begin.elapsed() < TIMEOUT {
+        let keys = keys.clone();
+        let taken = match is_local {
+            true => local(cluster, group, false, |machine| machine.snapshot(keys)).await?,
+            false => ask(cluster, group, Query::Snapshot(keys)).await?,
+        };
+        if let Some(snapshot) = taken {
+            return Ok(snapshot);
+        }
+        cluster.waits.sleep(LOCKED_PAUSE).await;
+    }
+    Err(LOCKED_TOO_LONG)
+}
+
+/// Runs jobs on a snapshot of this node's replica. That has no effect yet.
+pub(super) async fn run_here(
+    cluster: Arc<Cluster>,
+    group: GroupId,
+    jobs: Vec<(Words, Protocol)>,
+) -> Result<Run, Error> {
+    cluster.wait_clock(Instant::now()).await?;
+    let keys = owned(&Vec::from_iter(keys_of(jobs.iter().map(|(words, _)| words))));
+    let (snapshot, shared) = (snapshot(&cluster, group, &keys, true).await?, Arc::clone(&cluster));
+    let run = move || {
+        let mut sandbox = Sandbox::new(vec![snapshot], shared.clock.now_us(), random());
+        let (mut replies, begin) = (Vec::new(), Instant::now());
+        for (words, protocol) in &jobs {
+            match run_command(&shared, &mut sandbox, words) {
+                Ok(reply) => replies.push(reply.encoded(*protocol)),
+                Err(error) => return Run::Stopped(replies.len(), error),
+            }
+            if begin.elapsed() > BATCH_TIME || sandbox.effects_bytes() > BATCH_BYTES {
+                break;
+            }
+        }
+        Run::Done(replies, sandbox.finish())
+    };
+    Ok(cluster.waits.blocking(run).await)
+}
+
+/// Starts an unlogged command whose keys are in this group. Commands with a key in common run in the order of these calls.
+pub(crate) fn submit(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    words: Words,
+    protocol: Protocol,
+) -> impl Future<Output = Vec<u8>> + use<> {
+    let (keys, (reply, replied)) = (owned(&Vec::from_iter(keys_of([&words]))), channel());
+    if let Some(lane) = cluster.lanes.add(Job { words, keys, protocol, reply }) {
+        cluster.waits.spawn(run_lane(Arc::clone(cluster), group, lane));
+    }
+    let stopped = move |_| Reply::from(Error::from(Failure::Unknown("the server stops".into()))).encoded(protocol);
+    async move { replied.await.unwrap_or_else(stopped) }
+}
+
+fn fail(cluster: &Cluster, job: Job, error: &Error) {
+    let reply = Reply::from(error.clone()).encoded(job.protocol);
+    cluster.lanes.answer(job, reply);
+}
+
+async fn run_lane(cluster: Arc<Cluster>, group: GroupId, lane: LaneId) {
+    let mut jobs = VecDeque::new();
+    while cluster.lanes.take(lane, &mut jobs) {
+        if let Err(error) = run_batch(&cluster, group, &mut jobs).await {
+            jobs.drain(..).for_each(|job| fail(&cluster, job, &error));
+        }
+    }
+}
+
+/// Answers the first jobs. After an error, none of the remaining ones has had an effect.
+async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<Job>) -> Result<(), Error> {
+    let mut attempts = Attempts::new(cluster, keys_of(jobs.iter().map(|job| &job.words)));
+    while !jobs.is_empty() {
+        let query = Query::Run(jobs.iter().map(|job| (job.words.clone(), job.protocol)).collect());
+        let (replies, effects) = match ask(cluster, group, query).await? {
+            Run::Done(replies, effects) => (replies, effects),
+            Run::Stopped(index, error) => {
+                fail(cluster, jobs.remove(index).ok_or_else(|| error.clone())?, &error);
+                continue;
+            }
+        };
+        match commit(cluster, group, &effects, attempts.is_holder()).await {
+            Ok(false) => attempts.conflict().await?,
+            outcome => {
+                effects.messages.into_iter().filter(|_| outcome.is_ok()).for_each(|(channel, message)| {
+                    channels::publish(cluster, channel, message);
+                });
+                for (job, reply) in jobs.drain(..replies.len().min(jobs.len())).zip(replies) {
+                    match &outcome {
+                        Ok(_) => cluster.lanes.answer(job, reply),
+                        Err(error) => fail(cluster, job, error),
+                    }
+                }
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether the keys were unchanged, so that the writes have taken effect.
+async fn commit(cluster: &Arc<Cluster>, group: GroupId, effects: &Effects, is_holder: bool) -> Result<bool, Error> {
+    // Without writes, the scripts took effect when the snapshot was taken.
+    if effects.commands.is_empty() {
+        return Ok(true);
+    }
+    let entry = effects.entry();
+    if !is_holder {
+        write::wait_turn(cluster, &entry, Instant::now()).await?;
+    }
+    is_committed(&write::execute(cluster, group, &entry).await?)
+}
+
+/// Like [`coordinator::execute`], for a transaction that has unlogged commands.
+pub(crate) async fn execute_together(
+    cluster: &Arc<Cluster>,
+    commands: Vec<Words>,
+    watched: &[(Vec<u8>, u64)],
+    protocol: Protocol,
+) -> Result<(Option<Vec<u8>>, Chores), Error> {
+    let commands = Arc::new(commands);
+    let mut keys = keys_of(commands.iter());
+    keys.extend(watched.iter().map(|(key, _)| &key[..]));
+    let mut attempts = Attempts::new(cluster, keys);
+    loop {
+        cluster.wait_clock(Instant::now()).await?;
+        let mut snapshots = Vec::new();
+        for (group, keys) in &attempts.keys {
+            snapshots.push(snapshot(cluster, *group, keys, cluster.topology.is_local(*group)).await?);
+        }
+        let mut sandbox = Sandbox::new(snapshots, cluster.clock.now_us(), random());
+        if watched.iter().any(|(key, version)| sandbox.watch(key) != *version) {
+            return Ok((None, Chores::default()));
+        }
+        let (shared, commands) = (Arc::clone(cluster), Arc::clone(&commands));
+        let mut plan = cluster.waits.blocking(move || plan(&shared, sandbox, &commands, protocol)).await?;
+        plan.is_holder = attempts.is_holder();
+        match coordinator::execute(cluster, &plan, true, protocol).await {
+            (None, chores) => coordinator::do_chores(cluster, chores).await,
+            done => return Ok(done),
+        }
+        attempts.conflict().await?;
+    }
+}
+
+fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Words], protocol: Protocol) -> Result<Plan, Error> {
+    let (mut plan, mut bytes) = (Plan::default(), 0);
+    for words in commands {
+        let command = Command::for_client(&slices(words))?;
+        if command.keys.first == 0 && !command.writes() && !command.is_publish() {
+            // It may concern keys that the sandbox lacks: the group answers, after the writes so far.
+            plan.add_writes(cluster, &sandbox.take_commands())?;
+            plan.add(cluster, words, false)?;
+            continue;
+        }
+        let reply = run_command(cluster, &mut sandbox, words)?.encoded(protocol);
+        bytes += reply.len();
+        if bytes > REPLIES_BYTES_MAX {
+            return Err(Error::new("ERR the replies are too long: the transaction has no effect"));
+        }
+        plan.add_reply(reply);
+    }
+    plan.add_effects(cluster, sandbox.finish())?;
+    Ok(plan)
+}
+
+/// The runs of scripts on some keys, until one finds them unchanged.
+struct Attempts<'a> {
+    cluster: &'a Arc<Cluster>,
+    keys: BTreeMap<GroupId, Words>,
+    holds: BTreeMap<GroupId, Hold>,
+    first: Instant,
+    last: Instant,
+    conflicts: u32,
+}
+
+impl<'a> Attempts<'a> {
+    fn new(cluster: &'a Arc<Cluster>, keys: BTreeSet<&[u8]>) -> Self {
+        let now = Instant::now();
+        Self { cluster, keys: cluster.by_group(keys), holds: BTreeMap::new(), first: now, last: now, conflicts: 0 }
+    }
+
+    fn is_holder(&self) -> bool {
+        self.conflicts > 0
+    }
+
+    /// Has the keys [held](super::holds) for the next attempt, or gives up.
+    async fn conflict(&mut self) -> Result<(), Error> {
+        self.conflicts += 1;
+        if self.conflicts >= CONFLICTS_MIN && self.first.elapsed() > TIMEOUT {
+            return Err(Error::new("TRYAGAIN the script's keys keep changing while it runs: it has no effect"));
+        }
+        let time = 2 * self.last.elapsed() + Duration::from_secs(1);
+        for (group, keys) in &self.keys {
+            self.holds.entry(*group).or_insert_with(|| Hold::new(self.cluster, *group)).queue(keys, time).await;
+        }
+        self.last = Instant::now();
+        Ok(())
+    }
+}

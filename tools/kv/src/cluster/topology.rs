@@ -1,0 +1,309 @@
+//! Where the groups are, which nodes lead them, and which nodes are up.
+//!
+//! All of it may be outdated by a second. It only decides whom to ask: the engine decides what is true.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use synod::client::protocol::GroupInfoV1;
+use synod::placement::Layout;
+use synod::{GroupId, NodeId};
+use tokio::sync::Notify;
+
+use crate::machine::Usage;
+use crate::store::slots::SLOTS;
+
+/// Clients are told that a node has failed once it has been silent for so long.
+const FAILED_AFTER: Duration = Duration::from_secs(2);
+
+const LEADS: u8 = 1;
+/// This node has a full copy, and votes.
+const IS_LOCAL: u8 = 2;
+/// The group is placed, and one of its replicas has no room.
+const IS_FULL: u8 = 4;
+
+/// What a node says about itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Status {
+    /// Where clients reach it.
+    pub(super) address: String,
+    /// The groups that it leads, with their epochs.
+    pub(super) leads: BTreeMap<GroupId, u64>,
+    /// The groups for which it has no room, in order.
+    pub(super) full: Vec<GroupId>,
+}
+
+#[derive(Default)]
+struct Peer {
+    status: Status,
+    heard: Option<Instant>,
+    /// It has not answered the last heartbeat.
+    is_silent: bool,
+    /// A witness or a drained node: it need not serve clients.
+    is_optional: bool,
+}
+
+impl Peer {
+    fn is_up(&self) -> bool {
+        self.heard.is_some_and(|heard| heard.elapsed() < FAILED_AFTER)
+    }
+}
+
+#[derive(Clone, Default)]
+struct Route {
+    /// The nodes with a full copy, or none if they are not known.
+    replicas: Vec<NodeId>,
+    is_placed: bool,
+    /// As this node's replica has it.
+    leader: Option<NodeId>,
+    has_copy: bool,
+    votes: bool,
+}
+
+#[derive(Default)]
+struct State {
+    own: Status,
+    peers: BTreeMap<NodeId, Peer>,
+    routes: BTreeMap<GroupId, Route>,
+    usage: Usage,
+}
+
+pub(crate) struct Topology {
+    node: NodeId,
+    /// For nodes that have not said their addresses.
+    configured: BTreeMap<NodeId, String>,
+    state: RwLock<State>,
+    /// By group. Every command looks at them.
+    flags: Vec<AtomicU8>,
+    fell_silent: Notify,
+}
+
+/// A node, as clients of Redis Cluster see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeView {
+    pub(crate) node: NodeId,
+    pub(crate) address: String,
+    pub(crate) is_up: bool,
+    pub(crate) leads: Vec<GroupId>,
+    pub(crate) holds: Vec<GroupId>,
+}
+
+/// An address as Redis writes it: without brackets around an IPv6 host.
+pub(crate) fn address_text(address: SocketAddr) -> String {
+    format!("{}:{}", address.ip(), address.port())
+}
+
+impl State {
+    fn leader(&self, group: GroupId) -> Option<NodeId> {
+        let claims = self.peers.iter().filter(|(_, peer)| !peer.is_silent);
+        let claims = claims.filter_map(|(node, peer)| Some((*peer.status.leads.get(&group)?, *node)));
+        match self.routes.get(&group) {
+            Some(route) if route.votes || route.leader.is_some() => route.leader,
+            _ => claims.max().map(|(_, node)| node),
+        }
+    }
+
+    fn is_silent(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_silent)
+    }
+}
+
+impl Topology {
+    pub(super) fn new(node: NodeId, address: String, configured: &BTreeMap<NodeId, SocketAddr>) -> Self {
+        Self {
+            node,
+            configured: configured.iter().map(|(node, address)| (*node, address_text(*address))).collect(),
+            state: RwLock::new(State { own: Status { address, ..Status::default() }, ..State::default() }),
+            flags: (0..=SLOTS).map(|_| AtomicU8::new(0)).collect(),
+            fell_silent: Notify::new(),
+        }
+    }
+
+    fn state(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().expect("nobody panics with it")
+    }
+
+    fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().expect("nobody panics with it")
+    }
+
+    fn has(&self, group: GroupId, flag: u8) -> bool {
+        self.flags[group as usize].load(Ordering::Relaxed) & flag != 0
+    }
+
+    pub(crate) fn leads(&self, group: GroupId) -> bool {
+        self.has(group, LEADS)
+    }
+
+    /// Whether this node has a full copy of a group, and votes in it.
+    pub(super) fn is_local(&self, group: GroupId) -> bool {
+        self.has(group, IS_LOCAL)
+    }
+
+    pub(super) fn is_full(&self, group: GroupId) -> bool {
+        self.has(group, IS_FULL)
+    }
+
+    /// Whether this node has a copy of a group, with or without a vote.
+    pub(crate) fn has_copy(&self, group: GroupId) -> bool {
+        self.is_local(group) || self.state().routes.get(&group).is_some_and(|route| route.has_copy)
+    }
+
+    /// Whether a layout was taken over.
+    pub(super) fn is_known(&self) -> bool {
+        !self.state().routes.is_empty()
+    }
+
+    /// Whether a group was dropped.
+    pub(super) fn is_gone(&self, group: GroupId) -> bool {
+        self.is_known()
+            && self.state().routes.get(&group).is_none_or(|route| route.is_placed && route.replicas.is_empty())
+    }
+
+    pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
+        self.state().leader(group)
+    }
+
+    /// The nodes that can answer for a group, the best first: this one if it votes, then the leader.
+    pub(super) fn replicas(&self, group: GroupId) -> Vec<NodeId> {
+        let state = self.state();
+        let Some(route) = state.routes.get(&group) else { return vec![self.node] };
+        let leader = state.leader(group);
+        let mut nodes: Vec<NodeId> =
+            route.replicas.iter().copied().chain(leader).filter(|node| *node != self.node).collect();
+        nodes.extend(route.has_copy.then_some(self.node));
+        nodes.sort_by_key(|node| {
+            let is_own = *node == self.node;
+            (!(is_own && route.votes), state.is_silent(*node), Some(*node) != leader, is_own, *node)
+        });
+        nodes.dedup();
+        nodes
+    }
+
+    pub(super) fn is_silent(&self, node: NodeId) -> bool {
+        self.state().is_silent(node)
+    }
+
+    /// Returns when a node is silent while another replica of the group is not.
+    pub(super) async fn better_replica(&self, node: NodeId, group: GroupId) {
+        loop {
+            let changed = self.fell_silent.notified();
+            if self.is_silent(node) && self.replicas(group).into_iter().any(|other| !self.is_silent(other)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Where clients reach a node.
+    pub(crate) fn address(&self, node: NodeId) -> Option<String> {
+        self.address_in(&self.state(), node)
+    }
+
+    fn address_in(&self, state: &State, node: NodeId) -> Option<String> {
+        let said = if node == self.node { Some(&state.own) } else { state.peers.get(&node).map(|peer| &peer.status) };
+        said.map(|status| &status.address).filter(|address| !address.is_empty()).or(self.configured.get(&node)).cloned()
+    }
+
+    /// All other nodes.
+    pub(super) fn peers(&self) -> Vec<NodeId> {
+        self.state().peers.keys().copied().collect()
+    }
+
+    /// The other nodes that serve clients, or should.
+    pub(super) fn servers(&self) -> Vec<NodeId> {
+        self.state().peers.iter().filter(|(_, peer)| peer.is_up() || !peer.is_optional).map(|(node, _)| *node).collect()
+    }
+
+    /// This node, and the others whose addresses are known.
+    pub(crate) fn nodes(&self) -> Vec<NodeView> {
+        let state = self.state();
+        let peers = state.peers.iter().filter(|(_, peer)| peer.is_up() || !peer.is_optional);
+        let view = |(node, is_up)| {
+            let address = self.address_in(&state, node)?;
+            Some((node, NodeView { node, address, is_up, leads: Vec::new(), holds: Vec::new() }))
+        };
+        let all = peers.map(|(node, peer)| (*node, peer.is_up())).chain([(self.node, true)]);
+        let mut nodes: BTreeMap<NodeId, NodeView> = all.filter_map(view).collect();
+        for (group, route) in &state.routes {
+            if let Some(leader) = state.leader(*group).and_then(|leader| nodes.get_mut(&leader)) {
+                leader.leads.push(*group);
+                // It may have begun to lead before its first heartbeat.
+                leader.is_up |= route.leader.is_some();
+            }
+            let holders = nodes.values_mut().filter(|view| !route.is_placed || route.replicas.contains(&view.node));
+            holders.for_each(|view| view.holds.push(*group));
+        }
+        nodes.into_values().collect()
+    }
+
+    /// Of this node's replicas together.
+    pub(crate) fn usage(&self) -> Usage {
+        self.state().usage
+    }
+
+    pub(super) fn own_status(&self) -> Status {
+        self.state().own.clone()
+    }
+
+    /// Records the outcome of a heartbeat.
+    pub(super) fn set_status(&self, node: NodeId, status: Option<Status>) {
+        if let Some(peer) = self.state_mut().peers.get_mut(&node) {
+            peer.is_silent = status.is_none();
+            if let Some(status) = status {
+                (peer.status, peer.heard) = (status, Some(Instant::now()));
+            }
+        }
+        self.fell_silent.notify_waiters();
+    }
+
+    pub(super) fn set_usage(&self, groups: &[(GroupId, Usage)]) {
+        let mut state = self.state_mut();
+        state.own.full = groups.iter().filter(|(_, usage)| usage.is_full).map(|(group, _)| *group).collect();
+        state.usage = Usage::total(groups.iter().map(|(_, usage)| *usage));
+    }
+
+    /// Takes over the nodes, and the replicas of the groups up to this one.
+    pub(super) fn set_layout(&self, layout: &Layout, groups: u64) {
+        let state = &mut *self.state_mut();
+        state.peers.retain(|node, _| layout.node(*node).is_some());
+        for node in layout.nodes.iter().filter(|node| node.node != self.node) {
+            state.peers.entry(node.node).or_default().is_optional = node.witness || node.drained;
+        }
+        state.routes.retain(|group, _| layout.group(*group).is_some());
+        for group in layout.groups.iter().filter(|group| group.group <= groups) {
+            let route = state.routes.entry(group.group).or_default();
+            let nodes = group.nodes.iter().chain(&group.leaving).copied();
+            route.replicas = nodes.filter(|node| layout.node(*node).is_some_and(|node| !node.witness)).collect();
+            route.is_placed = group.policy.is_some();
+        }
+    }
+
+    /// Takes over what this node's replicas know.
+    pub(super) fn set_replicas(&self, infos: &[(GroupId, Option<GroupInfoV1>)]) {
+        let State { own, peers, routes, .. } = &mut *self.state_mut();
+        for (group, info) in infos {
+            let mut gone = Route::default();
+            let route = routes.get_mut(group).unwrap_or(&mut gone);
+            route.leader = info.as_ref().map(|info| info.leader).filter(|leader| *leader != 0);
+            route.has_copy = info.as_ref().is_some_and(|info| !info.witness);
+            route.votes = info.as_ref().is_some_and(|info| !info.witness && info.votes);
+            let leads = route.leader == Some(self.node);
+            own.leads.remove(group);
+            own.leads.extend(info.as_ref().filter(|_| leads).map(|info| (*group, info.epoch)));
+            let statuses = route.replicas.iter().filter_map(|node| match peers.get(node) {
+                Some(peer) => peer.is_up().then_some(&peer.status),
+                None => (*node == self.node).then_some(&*own),
+            });
+            // Replicas of groups that are on all nodes are equally full, and the leader sees that for itself.
+            let is_full = route.is_placed && { statuses }.any(|status| status.full.binary_search(group).is_ok());
+            let flags = [(leads, LEADS), (route.votes, IS_LOCAL), (is_full, IS_FULL)];
+            self.flags[*group as usize]
+                .store(flags.iter().filter(|flag| flag.0).map(|flag| flag.1).sum(), Ordering::Relaxed);
+        }
+    }
+}

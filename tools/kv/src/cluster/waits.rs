@@ -1,0 +1,83 @@
+//! Waits for tasks that may run on a shard's thread, where the server's runtime is not at hand and nothing may block.
+
+use std::future::{Future, pending, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::oneshot::channel;
+
+/// The timers and threads of the server's runtime, for use from any thread. Once the server is dropped, its waits never end:
+/// the connections are dropped too.
+pub(crate) struct Waits(pub(crate) Handle);
+
+impl Waits {
+    pub(crate) async fn sleep(&self, time: Duration) {
+        // The timer stays in the runtime: elsewhere it would panic when the runtime ends.
+        self.in_runtime(async move { tokio::time::sleep(time).await }).await;
+    }
+
+    /// Runs a task on the server's threads.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn(task);
+    }
+
+    /// Runs a future that needs the runtime itself.
+    pub(crate) async fn in_runtime<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
+        let (mut respond, response) = channel();
+        self.0.spawn(async move {
+            if let Some(result) = until(respond.closed(), work).await {
+                let _ = respond.send(result);
+            }
+        });
+        match response.await {
+            Ok(result) => result,
+            Err(_) => pending().await,
+        }
+    }
+
+    /// Runs something that blocks, on a thread of its own.
+    pub(crate) async fn blocking<T: Send + 'static>(&self, run: impl FnOnce() -> T + Send + 'static) -> T {
+        match self.0.spawn_blocking(run).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => pending().await,
+        }
+    }
+}
+
+/// The result of `work`, unless `end` comes first.
+pub(crate) async fn until<T>(end: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
+    let (mut end, mut work) = (pin!(end), pin!(work));
+    poll_fn(|context| match end.as_mut().poll(context) {
+        Poll::Ready(()) => Poll::Ready(None),
+        Poll::Pending => work.as_mut().poll(context).map(Some),
+    })
+    .await
+}
+
+/// Waits for a future on this thread. Unlike the runtime's own way, this works within another runtime too.
+pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+    block_on_while(future, || true).expect("it never gives up")
+}
+
+/// Like [`block_on`], but gives up once `goes_on` says so.
+pub(super) fn block_on_while<T>(future: impl Future<Output = T>, goes_on: impl Fn() -> bool) -> Option<T> {
+    struct Unpark(Thread);
+    impl Wake for Unpark {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Unpark(thread::current()))));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(result) => return Some(result),
+            Poll::Pending if goes_on() => thread::park_timeout(Duration::from_millis(100)),
+            Poll::Pending => return None,
+        }
+    }
+}

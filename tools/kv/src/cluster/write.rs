@@ -1,0 +1,294 @@
+//! Entries on their way into a group's log.
+//!
+//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates them. It takes no entry above 1 MiB, and a leader
+//! of 3b0b169 takes none from it: those get a [number](crate::machine::receipts) and are sent to the leader directly.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use synod::{CallError, Entries, GroupId, NodeId, ProposeError, Rejection, SubmitError};
+
+use super::requests::{self, Query, Request, lacks_group};
+use super::waits::until;
+use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, RETRY_PAUSE, TIMEOUT, batcher};
+use crate::machine::entry::ENTRY_BYTES_MAX;
+use crate::machine::parked::PARKED_ANSWER;
+use crate::machine::{Machine, is_locked};
+use crate::resp::Error;
+
+/// The most bytes of entries that go to a group together, but for a single one.
+pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
+/// The most groups of a pipeline's writes that are in flight together.
+const BATCHES_MAX: usize = 32;
+/// For how long an entry is repeated whose answer must not be lost.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often to look for another leader while one has a request.
+const LEADER_PERIOD: Duration = Duration::from_millis(100);
+
+pub(crate) const TOO_LONG: Error = Error::new("ERR the command is too long");
+const NO_LEADER: Error = Error::new("CLUSTERDOWN no node leads the key's group now");
+
+/// Why an entry has no answer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Failure {
+    /// It has no effect.
+    Rejected(Error),
+    /// It may take effect, at most once.
+    Unknown(String),
+    /// It has taken effect.
+    AnswerLost,
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Rejected(error) => error,
+            Failure::Unknown(why) => Self::coded("ERR the outcome is unknown:", why),
+            Failure::AnswerLost => Self::new("ERR it was done, but its reply is lost"),
+        }
+    }
+}
+
+pub(crate) type Answer = Result<Vec<u8>, Failure>;
+
+fn rejected(group: GroupId, rejection: Rejection) -> Failure {
+    Failure::Rejected(match rejection {
+        Rejection::NotLeader { .. } => NO_LEADER,
+        Rejection::TooLarge => TOO_LONG,
+        Rejection::UnknownGroup | Rejection::GroupDropped => lacks_group(group),
+        other => Error::coded("TRYAGAIN", other),
+    })
+}
+
+/// Writes the time into an entry, and what this node knows about its group.
+pub(super) fn stamp(cluster: &Cluster, group: GroupId, entry: Vec<u8>) -> Vec<u8> {
+    let mut entry = Machine::at(entry, cluster.clock.now_ms());
+    if cluster.topology.is_full(group) {
+        Machine::mark_full(&mut entry);
+    }
+    if !cluster.topology.is_local(group) {
+        Machine::mark_remote(&mut entry);
+    }
+    entry
+}
+
+/// Whether an entry must [wait for its turn](wait_turn).
+pub(crate) fn must_wait(cluster: &Cluster, entry: &[u8]) -> bool {
+    !cluster.clock.is_ready() || cluster.holds.is_any() && cluster.holds.has_any_of(&Machine::keys_of(entry))
+}
+
+/// Waits until nobody holds an entry's keys, and the server has a time.
+pub(crate) async fn wait_turn(cluster: &Cluster, entry: &[u8], since: Instant) -> Result<(), Error> {
+    if cluster.holds.is_any() {
+        cluster.holds.wait(&cluster.waits, &Machine::keys_of(entry)).await;
+    }
+    cluster.wait_clock(since).await
+}
+
+/// Commits [stamped](stamp) entries in order, each at most once.
+pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<Answer> {
+    let failure = match cluster.handle.submit_batch(group, entries.clone(), TIMEOUT).await {
+        Ok(done) => {
+            let mut answers = Vec::with_capacity(entries.len());
+            for (index, answer) in (done.committed.first_index..).zip(done.answers) {
+                answers.push(match answer {
+                    Some(answer) if answer == PARKED_ANSWER => Box::pin(fetch_parked(cluster, group, index)).await,
+                    answer => answer.ok_or(Failure::AnswerLost),
+                });
+            }
+            return answers;
+        }
+        Err(SubmitError::NeedsUpgrade(_) | SubmitError::Rejected(Rejection::TooLarge)) => {
+            return Box::pin(send_each(cluster, group, entries)).await;
+        }
+        Err(SubmitError::Rejected(rejection)) => rejected(group, rejection),
+        Err(SubmitError::AnswerLost(_)) => Failure::AnswerLost,
+        Err(_) => Failure::Unknown("no quorum has confirmed it in time".into()),
+    };
+    vec![Err(failure); entries.len()]
+}
+
+async fn fetch_parked(cluster: &Arc<Cluster>, group: GroupId, index: u64) -> Answer {
+    requests::ask(cluster, group, Query::Parked { index }).await.or(Err(Failure::AnswerLost))
+}
+
+async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<Answer> {
+    let mut answers: Vec<Answer> = Vec::new();
+    for entry in entries.iter() {
+        answers.push(match answers.last() {
+            // One entry that has waited in vain is enough.
+            Some(Err(Failure::Rejected(_) | Failure::Unknown(_))) => Err(Failure::Rejected(NO_LEADER)),
+            _ => send_to_leader(cluster, group, entry.to_vec()).await,
+        });
+    }
+    answers
+}
+
+/// Repeats an entry at whichever node leads, until it is answered.
+async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
+    let _number = (!Machine::is_numbered(&entry)).then(|| cluster.numbers.give(&mut entry));
+    Machine::unmark_remote(&mut entry);
+    let (begin, mut failure) = (Instant::now(), Failure::Rejected(NO_LEADER));
+    while begin.elapsed() < TIMEOUT {
+        if let Some(leader) = cluster.leader(group).await {
+            let is_over = async {
+                while begin.elapsed() < 2 * TIMEOUT && cluster.leader(group).await == Some(leader) {
+                    cluster.waits.sleep(LEADER_PERIOD).await;
+                }
+            };
+            let answer = until(is_over, propose_at(cluster, leader, group, &entry)).await;
+            match answer.unwrap_or_else(|| Err(Failure::Unknown(format!("node {leader} has not answered")))) {
+                Ok(answer) => return Ok(answer),
+                Err(Failure::Rejected(_)) if !matches!(failure, Failure::Rejected(_)) => {}
+                Err(newer) => failure = newer,
+            }
+        }
+        cluster.waits.sleep(RETRY_PAUSE).await;
+    }
+    Err(failure)
+}
+
+async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry: &[u8]) -> Answer {
+    if node == cluster.handle.node() {
+        return propose_here(cluster, group, entry).await;
+    }
+    match requests::call(cluster, node, &Request::Group(group, Query::Propose(entry.to_vec())), 2 * TIMEOUT).await {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(error)) => Err(Failure::Unknown(error.0.into_owned())),
+        Err(CallError::NeedsUpgrade) => cluster.legacy.execute(&cluster.waits, node, group, entry).await,
+        Err(error @ CallError::NoResponse) => Err(Failure::Unknown(format!("node {node}: {error}"))),
+        Err(error) => {
+            Err(Failure::Rejected(Error::coded("CLUSTERDOWN", format_args!("node {node}, which leads: {error}"))))
+        }
+    }
+}
+
+/// Proposes an entry once, if this node leads. The proposal is made before this returns.
+pub(super) fn propose_here(
+    cluster: &Cluster,
+    group: GroupId,
+    entry: &[u8],
+) -> impl Future<Output = Answer> + Send + use<> {
+    cluster.handle.execute(group, entry).map(move |outcome| match outcome {
+        Ok(executed) => executed.answer.ok_or(Failure::AnswerLost),
+        Err(ProposeError::Rejected(rejection)) => Err(rejected(group, rejection)),
+        Err(ProposeError::Superseded) => Err(Failure::Rejected(Error::new("TRYAGAIN the leader has changed"))),
+        Err(error) => Err(Failure::Unknown(error.to_string())),
+    })
+}
+
+/// Commits one entry, at most once.
+pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>) -> Answer {
+    if entry.len() > ENTRY_BYTES_MAX {
+        return Err(Failure::Rejected(TOO_LONG));
+    }
+    let entries = Entries::one(&stamp(cluster, group, entry)).expect("the log takes longer entries");
+    submit(cluster, group, &entries).await.pop().expect("there is one for each")
+}
+
+/// Like [`once`], but waits while a transaction has locked a key.
+pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]) -> Answer {
+    let begin = Instant::now();
+    loop {
+        match once(cluster, group, entry.to_vec()).await? {
+            answer if !is_locked(&answer) => return Ok(answer),
+            _ if begin.elapsed() > TIMEOUT => return Err(Failure::Rejected(LOCKED_TOO_LONG)),
+            _ => cluster.waits.sleep(LOCKED_PAUSE).await,
+        }
+    }
+}
+
+/// Like [`execute`], for an entry whose answer is the only copy of something. The group keeps the answer, also in its
+/// checkpoints, and the entry is repeated until the answer is here.
+pub(super) async fn execute_for_answer(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
+    let (_number, begin) = (cluster.numbers.give(&mut entry), Instant::now());
+    let mut doubt = None;
+    loop {
+        match execute(cluster, group, &entry).await {
+            Err(Failure::Rejected(_)) if doubt.is_some() => {}
+            Err(failure @ (Failure::Unknown(_) | Failure::AnswerLost)) => doubt = Some(failure),
+            answer => return answer,
+        }
+        if let Some(doubt) = doubt.take_if(|_| begin.elapsed() > LONG_TIMEOUT || cluster.is_stopping()) {
+            return Err(doubt);
+        }
+        cluster.waits.sleep(RETRY_PAUSE).await;
+    }
+}
+
+struct Batch {
+    group: GroupId,
+    entries: Entries,
+    bytes: usize,
+}
+
+/// The writes of one client that go out together: one batch for each group, since the engine keeps the order only within a batch.
+#[derive(Default)]
+pub(crate) struct Pipeline {
+    batches: Vec<Batch>,
+    /// The batch of each write.
+    order: Vec<u8>,
+}
+
+impl Pipeline {
+    pub(crate) fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    pub(crate) fn has_room(&self, group: GroupId, entry: &[u8]) -> bool {
+        let batch = self.batches.iter().find(|batch| batch.group == group);
+        batch.map_or(self.batches.len() < BATCHES_MAX, |batch| batch.bytes + entry.len() <= BATCH_BYTES_MAX)
+    }
+
+    /// It must [have room](Self::has_room).
+    pub(crate) fn push(&mut self, cluster: &Cluster, group: GroupId, entry: Vec<u8>) -> Result<(), Error> {
+        if entry.len() > ENTRY_BYTES_MAX {
+            return Err(TOO_LONG);
+        }
+        let at = self.batches.iter().position(|batch| batch.group == group).unwrap_or_else(|| {
+            self.batches.push(Batch { group, entries: Entries::new(), bytes: 0 });
+            self.batches.len() - 1
+        });
+        self.batches[at].bytes += entry.len();
+        self.batches[at].entries.push(&stamp(cluster, group, entry)).expect("one alone may be as long as that");
+        self.order.push(at as u8);
+        Ok(())
+    }
+
+    /// Commits all writes, and passes their replies on in order.
+    pub(crate) async fn flush(&mut self, cluster: &Arc<Cluster>, mut on_reply: impl FnMut(Result<Vec<u8>, Error>)) {
+        if let [batch] = &self.batches[..] {
+            batch.commit(cluster).await.into_iter().for_each(|answer| on_reply(answer.map_err(Error::from)));
+        } else {
+            let commits: Vec<_> = self.batches.iter().map(|batch| batch.commit(cluster)).collect();
+            let mut answers: Vec<_> = join_all(commits).await.into_iter().map(Vec::into_iter).collect();
+            let in_order = self.order.iter().filter_map(|at| answers[usize::from(*at)].next());
+            in_order.for_each(|answer| on_reply(answer.map_err(Error::from)));
+        }
+        self.batches.clear();
+        self.order.clear();
+    }
+}
+
+impl Batch {
+    async fn commit(&self, cluster: &Arc<Cluster>) -> Vec<Answer> {
+        let mut answers = batcher::write(cluster, self.group, &self.entries, self.bytes).await;
+        let was_locked = |answer: &Answer| answer.as_deref().is_ok_and(is_locked);
+        // Only the writes at the end can be repeated without a change of their order.
+        let repeated = answers.iter().rposition(|answer| !was_locked(answer)).map_or(0, |last| last + 1);
+        for answer in answers[..repeated].iter_mut().filter(|answer| was_locked(answer)) {
+            let error = Error::new("TRYAGAIN a transaction has locked the key, and later commands have taken effect");
+            *answer = Err(Failure::Rejected(error));
+        }
+        for (at, entry) in self.entries.iter().enumerate().skip(repeated) {
+            answers[at] = match at > repeated && answers[at - 1].is_err() {
+                true => Err(Failure::Rejected(LOCKED_TOO_LONG)),
+                false => Box::pin(execute(cluster, self.group, entry)).await,
+            };
+        }
+        answers
+    }
+}

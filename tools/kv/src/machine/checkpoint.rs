@@ -1,0 +1,349 @@
+//! The store in a file.
+//!
+//! A checkpoint is a version, the store's time, its [layout](crate::store::layout), what it knows about transactions across
+//! groups, locks, replies that may be asked for again, and each key with what it holds. Integers are little-endian.
+//! Version 1 had only the time and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 has the
+//! latest time after the store's time; it is written only while they differ, since 3b0b169 reads no more than version 4.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, Read, Write};
+use std::sync::Arc;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use synod::Checkpoint;
+
+use crate::machine::ledger::{Decision, Ledger, Prepared};
+use crate::machine::receipts::{Receipts, Replies};
+use crate::store::Store;
+use crate::store::keyspace::{Item, Keyspace};
+use crate::store::layout::Layout;
+use crate::store::list::List;
+use crate::store::locks::{Lock, Locks, Turn};
+use crate::store::sorted::Sorted;
+use crate::store::table::Table;
+use crate::store::value::{Set, Value};
+
+const VERSION: u8 = 5;
+/// After so many keys, the writer lets go of them.
+const KEYS_AT_ONCE: usize = 1024;
+
+/// All keys at one moment.
+pub(crate) struct Frozen {
+    pub(crate) keys: Keyspace,
+    pub(crate) now_ms: u64,
+    pub(crate) latest_ms: u64,
+    pub(crate) layout: Layout,
+    pub(crate) ledger: Ledger,
+    pub(crate) locks: Locks,
+    pub(crate) receipts: Receipts,
+}
+
+fn put(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+    put_count(out, bytes.len())?;
+    out.write_all(bytes)
+}
+
+fn put_count(out: &mut dyn Write, count: usize) -> io::Result<()> {
+    out.write_all(&(count as u32).to_le_bytes())
+}
+
+fn put_head(out: &mut dyn Write, key: &[u8], deadline_ms: Option<u64>, version: u64) -> io::Result<()> {
+    put(out, key)?;
+    // Nobody lives in 1970.
+    out.write_all(&deadline_ms.unwrap_or(0).to_le_bytes())?;
+    out.write_all(&version.to_le_bytes())
+}
+
+fn put_value(out: &mut dyn Write, value: &Value) -> io::Result<()> {
+    out.write_all(&[value.kind() as u8])?;
+    put_count(out, value.len())?;
+    match value {
+        Value::Text(text) => out.write_all(text),
+        Value::Hash(hash) => hash.iter().try_for_each(|(field, value)| {
+            put(out, field)?;
+            put(out, value)
+        }),
+        Value::List(list) => list.iter().try_for_each(|item| put(out, item)),
+        Value::Set(Set(set)) => set.iter().try_for_each(|(member, _)| put(out, member)),
+        Value::Sorted(sorted) => sorted.unsorted().try_for_each(|(member, score)| {
+            put(out, member)?;
+            out.write_all(&score.to_le_bytes())
+        }),
+    }
+}
+
+fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
+    put_head(out, key, item.deadline_ms, item.version)?;
+    put_value(out, &item.value)
+}
+
+/// Between nodes, an item has the bytes that it has in a checkpoint.
+impl Serialize for Item {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut bytes = Vec::new();
+        put_item(&mut bytes, b"", self).expect("memory takes everything");
+        serializer.serialize_bytes(&bytes)
+    }
+}
+
+impl<'de> Deserialize<'de> for Item {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        take_item(&mut <&[u8]>::deserialize(deserializer)?).map(|(_, item)| item).map_err(serde::de::Error::custom)
+    }
+}
+
+fn put_groups(out: &mut dyn Write, groups: &[u64]) -> io::Result<()> {
+    put_count(out, groups.len())?;
+    groups.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))
+}
+
+fn put_ledger(out: &mut dyn Write, ledger: &Ledger) -> io::Result<()> {
+    put_count(out, ledger.prepared.len())?;
+    for (id, Prepared { home, until_ms, before }) in &ledger.prepared {
+        out.write_all(&id.to_le_bytes())?;
+        out.write_all(&home.to_le_bytes())?;
+        out.write_all(&until_ms.to_le_bytes())?;
+        put_count(out, before.len())?;
+        for (key, item) in before {
+            out.write_all(&[item.is_some().into()])?;
+            match item {
+                Some(item) => put_item(out, key, item)?,
+                None => put(out, key)?,
+            }
+        }
+    }
+    put_count(out, ledger.decided.len())?;
+    for (id, decision) in &ledger.decided {
+        out.write_all(&id.to_le_bytes())?;
+        match decision {
+            Decision::Aborted { until_ms } => {
+                out.write_all(&[0])?;
+                out.write_all(&until_ms.to_le_bytes())?;
+            }
+            Decision::Committed { others, answer, until_ms } => {
+                out.write_all(&[1])?;
+                out.write_all(&until_ms.to_le_bytes())?;
+                put_groups(out, others)?;
+                put(out, answer)?;
+            }
+            Decision::Staged { others, until_ms } => {
+                out.write_all(&[2])?;
+                out.write_all(&until_ms.to_le_bytes())?;
+                put_groups(out, others)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn put_locks(out: &mut dyn Write, Locks(locks): &Locks) -> io::Result<()> {
+    put_count(out, locks.len())?;
+    for (name, lock) in locks {
+        put(out, name)?;
+        out.write_all(&lock.token.to_le_bytes())?;
+        put_count(out, lock.turns.len())?;
+        for turn in &lock.turns {
+            put(out, &turn.owner)?;
+            out.write_all(&turn.lease_ms.to_le_bytes())?;
+            out.write_all(&turn.renewed.to_le_bytes())?;
+        }
+    }
+    Ok(())
+}
+
+fn put_receipts(out: &mut dyn Write, Receipts(servers): &Receipts) -> io::Result<()> {
+    put_count(out, servers.len())?;
+    for (server, Replies { settled, used, replies }) in servers {
+        [server, settled, used].into_iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
+        put_count(out, replies.len())?;
+        for (number, reply) in replies {
+            out.write_all(&number.to_le_bytes())?;
+            put(out, reply)?;
+        }
+    }
+    Ok(())
+}
+
+impl Checkpoint for Frozen {
+    fn write(mut self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
+        let is_set_back = self.latest_ms > self.now_ms;
+        out.write_all(&[if is_set_back { VERSION } else { 4 }])?;
+        out.write_all(&self.now_ms.to_le_bytes())?;
+        if is_set_back {
+            out.write_all(&self.latest_ms.to_le_bytes())?;
+        }
+        out.write_all(&self.layout.encode())?;
+        put_ledger(out, &self.ledger)?;
+        put_locks(out, &self.locks)?;
+        put_receipts(out, &self.receipts)?;
+        while self.keys.len() > 0 {
+            let count = self.keys.len().min(KEYS_AT_ONCE);
+            for (key, item) in self.keys.iter_from(0).take(count) {
+                put_head(out, key, item.deadline_ms, item.version)?;
+                put_value(out, &item.value())?;
+            }
+            self.keys.remove_range(0..count);
+        }
+        Ok(())
+    }
+}
+
+fn invalid(text: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
+fn number<const N: usize>(input: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    input.read_exact(&mut bytes).map(|()| bytes)
+}
+
+fn long(input: &mut dyn Read) -> io::Result<u64> {
+    number(input).map(u64::from_le_bytes)
+}
+
+fn count(input: &mut dyn Read) -> io::Result<u32> {
+    number(input).map(u32::from_le_bytes)
+}
+
+/// Reads so many bytes, without trust in the number.
+fn take(input: &mut dyn Read, len: u32) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::with_capacity(len.min(32 << 20) as usize);
+    let read = input.take(len.into()).read_to_end(&mut bytes)?;
+    if read == len as usize { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+}
+
+fn take_one(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let len = count(input)?;
+    take(input, len)
+}
+
+fn take_item(input: &mut dyn Read) -> io::Result<(Vec<u8>, Item)> {
+    let key = take_one(input)?;
+    let deadline_ms = Some(long(input)?).filter(|ms| *ms > 0);
+    let version = long(input)?;
+    let [kind] = number(input)?;
+    let len = count(input)?;
+    let value = match kind {
+        0 => Value::Text(take(input, len)?),
+        1 => {
+            let mut hash = Table::default();
+            for _ in 0..len {
+                let field = take_one(input)?;
+                hash.insert(&field, &take_one(input)?);
+            }
+            Value::Hash(hash)
+        }
+        2 => {
+            let mut list = List::default();
+            for _ in 0..len {
+                list.push(&take_one(input)?, false);
+            }
+            Value::List(list)
+        }
+        3 => {
+            let mut set = Table::default();
+            for _ in 0..len {
+                set.insert(&take_one(input)?, b"");
+            }
+            Value::Set(Set(set))
+        }
+        4 => {
+            let mut sorted = Sorted::default();
+            for _ in 0..len {
+                let member = take_one(input)?;
+                let score = f64::from_le_bytes(number(input)?);
+                if score.is_nan() {
+                    return Err(invalid("a score is not a number"));
+                }
+                sorted.insert(&member, score);
+            }
+            Value::Sorted(sorted)
+        }
+        _ => {
+            return Err(invalid("a key holds something unknown: the checkpoint is from a newer version, or damaged"));
+        }
+    };
+    Ok((key, Item { value: Arc::new(value), deadline_ms, version }))
+}
+
+fn take_groups(input: &mut dyn Read) -> io::Result<Vec<u64>> {
+    (0..count(input)?).map(|_| long(input)).collect()
+}
+
+fn take_ledger(input: &mut dyn Read) -> io::Result<Ledger> {
+    let mut ledger = Ledger::default();
+    for _ in 0..count(input)? {
+        let id = number(input).map(u128::from_le_bytes)?;
+        let (home, until_ms) = (long(input)?, long(input)?);
+        let mut before = Vec::new();
+        for _ in 0..count(input)? {
+            let is_there = number(input)? != [0];
+            before.push(if is_there {
+                take_item(input).map(|(key, item)| (key, Some(item)))?
+            } else {
+                (take_one(input)?, None)
+            });
+        }
+        ledger.prepare(id, Prepared { home, until_ms, before });
+    }
+    for _ in 0..count(input)? {
+        let id = number(input).map(u128::from_le_bytes)?;
+        let ([kind], until_ms) = (number(input)?, long(input)?);
+        let decision = match kind {
+            0 => Decision::Aborted { until_ms },
+            1 => Decision::Committed { others: take_groups(input)?, answer: take_one(input)?, until_ms },
+            2 => Decision::Staged { others: take_groups(input)?, until_ms },
+            _ => return Err(invalid("a transaction is in an unknown state")),
+        };
+        ledger.decided.insert(id, decision);
+    }
+    Ok(ledger)
+}
+
+fn take_locks(input: &mut dyn Read) -> io::Result<Locks> {
+    let mut locks = Locks::default();
+    for _ in 0..count(input)? {
+        let (name, token) = (take_one(input)?, long(input)?);
+        let waiting = count(input)?;
+        let turn = |_| Ok(Turn { owner: take_one(input)?, lease_ms: long(input)?, renewed: long(input)? });
+        let turns = (0..waiting).map(turn).collect::<io::Result<_>>()?;
+        locks.0.insert(name, Lock { token, turns });
+    }
+    Ok(locks)
+}
+
+fn take_receipts(input: &mut dyn Read) -> io::Result<Receipts> {
+    let mut receipts = Receipts::default();
+    for _ in 0..count(input)? {
+        let server = long(input)?;
+        let mut of = Replies { settled: long(input)?, used: long(input)?, replies: BTreeMap::new() };
+        for _ in 0..count(input)? {
+            let number = long(input)?;
+            of.replies.insert(number, take_one(input)?.into());
+        }
+        receipts.0.insert(server, of);
+    }
+    Ok(receipts)
+}
+
+pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, Ledger, Receipts)> {
+    let [version] = number(input)?;
+    if !(1..=VERSION).contains(&version) {
+        return Err(invalid("this checkpoint of a key-value store is from a newer version"));
+    }
+    let mut store = Store::default();
+    let now_ms = long(input)?;
+    store.advance(if version >= 5 { long(input)? } else { now_ms });
+    store.set_back(now_ms);
+    if version >= 4 {
+        store.layout = Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is wrong"))?;
+    }
+    let ledger = if version == 1 { Ledger::default() } else { take_ledger(input)? };
+    store.locks = if version == 1 { Locks::default() } else { take_locks(input)? };
+    let receipts = if version == 1 { Receipts::default() } else { take_receipts(input)? };
+    while !input.fill_buf()?.is_empty() {
+        let (key, item) = take_item(input)?;
+        store.put(&key, Some(item));
+    }
+    Ok((store, ledger, receipts))
+}

@@ -1,0 +1,178 @@
+//! The keys of a group at one index, in pieces, for a backup.
+//!
+//! Dumps of all groups are a consistent *cut* if they were all current at one moment, no transaction was staged then, and the
+//! prepared parts of transactions that were not committed are undone. A group whose [`Summary`] is the same in two linearizable
+//! reads has not changed between them; so two equal rounds of summaries prove the first condition.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use synod::GroupId;
+
+use super::Machine;
+use super::ledger::{Decision, Ledger, TransactionId};
+use crate::resp::number;
+use crate::resp::words::{Slices, join, split, unpack};
+use crate::store::keyspace::Keyspace;
+use crate::store::value::{Set, Type, Value};
+
+/// A piece ends at so many elements or bytes, and a chunk at so many bytes, unless a single element is longer.
+const PIECE_ELEMENTS: usize = 1024;
+const PIECE_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
+
+/// A string, or consecutive elements of a collection. Backups store this.
+///
+/// Its bytes are [joined](join) words: a head, the key, and the elements. The head has the type (1), whether the piece is the
+/// key's last (1), the deadline or 0 (8), and the number of elements before it (8).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Piece<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) kind: Type,
+    pub(crate) deadline_ms: Option<u64>,
+    pub(crate) offset: u64,
+    pub(crate) is_last: bool,
+    /// As the arguments of `SET`, `HSET`, `RPUSH`, `SADD` or `ZADD`.
+    pub(crate) words: Slices<'a>,
+}
+
+impl<'a> Piece<'a> {
+    fn append(&self, chunk: &mut Vec<u8>) {
+        let mut head = vec![self.kind as u8, self.is_last.into()];
+        [self.deadline_ms.unwrap_or(0), self.offset].iter().for_each(|number| head.extend(number.to_le_bytes()));
+        let start = chunk.len() + 4;
+        chunk.extend([0; 4]);
+        join(&[&head, self.key], chunk);
+        join(&self.words, chunk);
+        let len = (chunk.len() - start) as u32;
+        chunk[start - 4..start].copy_from_slice(&len.to_le_bytes());
+    }
+
+    fn decode(bytes: &'a [u8]) -> Option<Self> {
+        let all = unpack(bytes)?;
+        let [head, key, words @ ..] = &all[..] else { return None };
+        let (&[kind, is_last @ (0 | 1)], numbers) = head.split_first_chunk()? else { return None };
+        let (&[deadline_ms, offset], []) = numbers.as_chunks() else { return None };
+        let kind = *Type::ALL.get(usize::from(kind))?;
+        let is_whole = match kind {
+            Type::Text => words.len() == 1,
+            Type::List | Type::Set => !words.is_empty(),
+            Type::Hash | Type::Sorted => !words.is_empty() && words.len().is_multiple_of(2),
+        };
+        let (deadline_ms, offset) =
+            (Some(u64::from_le_bytes(deadline_ms)).filter(|ms| *ms > 0), u64::from_le_bytes(offset));
+        is_whole.then(|| Self { key, kind, deadline_ms, offset, is_last: is_last == 1, words: words.into() })
+    }
+
+    /// The pieces of a chunk; `None` if it is malformed.
+    pub(crate) fn all_in(chunk: &'a [u8]) -> Option<Vec<Self>> {
+        unpack(chunk)?.into_iter().map(Self::decode).collect()
+    }
+}
+
+/// What a dump's group knew about transactions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Summary {
+    index: u64,
+    pub(crate) keys: u64,
+    has_staged: bool,
+    /// With their homes.
+    prepared: Vec<(TransactionId, GroupId)>,
+    committed: BTreeSet<TransactionId>,
+}
+
+/// Given two consecutive rounds of summaries of all groups, returns the transactions that each group's later dump must undo.
+/// `None` if these dumps are no cut.
+pub(crate) fn cut(earlier: &[Summary], later: &[Summary]) -> Option<Vec<Vec<TransactionId>>> {
+    let is_committed = |(id, home): &&(TransactionId, GroupId)| {
+        later.get((*home as usize).wrapping_sub(1)).is_some_and(|home| home.committed.contains(id))
+    };
+    let undone =
+        |group: &Summary| group.prepared.iter().filter(|part| !is_committed(part)).map(|(id, _)| *id).collect();
+    let is_current = later.len() == 1 || earlier == later;
+    (is_current && !later.iter().any(|group| group.has_staged)).then(|| later.iter().map(undone).collect())
+}
+
+pub(crate) struct Dump {
+    /// Those that were not read yet.
+    keys: Keyspace,
+    ledger: Ledger,
+    now_ms: u64,
+    /// How many elements of the first key were read.
+    offset: usize,
+}
+
+impl Machine {
+    /// Takes no time.
+    pub(crate) fn dump(&self) -> (Summary, Dump) {
+        let (store, ledger) = (&self.store, &self.ledger);
+        let committed = ledger.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
+        let summary = Summary {
+            index: store.index(),
+            keys: store.len() as u64,
+            has_staged: ledger.decided.values().any(|decision| matches!(decision, Decision::Staged { .. })),
+            prepared: ledger.prepared.iter().map(|(id, part)| (*id, part.home)).collect(),
+            committed: committed.map(|(id, _)| *id).collect(),
+        };
+        (summary, Dump { keys: store.freeze(), ledger: ledger.clone(), now_ms: store.now_ms(), offset: 0 })
+    }
+}
+
+/// Joins the words of some elements, from one on. Returns how many elements these are.
+fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
+    let mut count = 0;
+    let mut add = |words: &[&[u8]]| {
+        let bytes: usize = words.iter().map(|word| word.len()).sum();
+        let fits = count == 0 || count < PIECE_ELEMENTS && out.len() + bytes <= PIECE_BYTES;
+        if fits {
+            join(words, out);
+            count += 1;
+        }
+        fits
+    };
+    match value {
+        Value::Text(text) => return if add(&[text]) { text.len() } else { 0 },
+        Value::Hash(hash) => hash.iter_from(offset).all(|(field, value)| add(&[field, value])),
+        Value::List(list) => list.range(offset..list.len()).all(|item| add(&[item])),
+        Value::Set(Set(set)) => set.iter_from(offset).all(|(member, _)| add(&[member])),
+        Value::Sorted(set) => {
+            set.range(offset..set.len()).all(|(name, score)| add(&[number::text(score).as_bytes(), name]))
+        }
+    };
+    count
+}
+
+impl Dump {
+    /// Gives the keys of these transactions back what they held before. Call it before the first chunk.
+    pub(crate) fn undo(&mut self, transactions: &[TransactionId]) {
+        for (key, item) in transactions.iter().filter_map(|id| self.ledger.finish(*id)).flat_map(|part| part.before) {
+            match item {
+                Some(item) => _ = self.keys.put(&key, item),
+                None => _ = self.keys.remove(&key),
+            }
+        }
+    }
+
+    /// The next pieces; none at the end.
+    pub(crate) fn next_chunk(&mut self) -> Vec<u8> {
+        let (mut chunk, mut joined, mut done) = (Vec::new(), Vec::new(), 0);
+        'keys: for (key, item) in self.keys.iter_from(0) {
+            let (value, deadline_ms) = (item.value(), item.deadline_ms);
+            let mut is_last = deadline_ms.is_some_and(|deadline_ms| deadline_ms <= self.now_ms);
+            while !is_last {
+                if chunk.len() >= CHUNK_BYTES {
+                    break 'keys;
+                }
+                joined.clear();
+                let offset = self.offset as u64;
+                self.offset += join_elements(&value, self.offset, &mut joined);
+                is_last = self.offset == value.len();
+                Piece { key, kind: item.kind, deadline_ms, offset, is_last, words: split(&joined).collect() }
+                    .append(&mut chunk);
+            }
+            (self.offset, done) = (0, done + 1);
+        }
+        self.keys.remove_range(0..done);
+        chunk
+    }
+}

@@ -1,0 +1,50 @@
+//! Long answers for nodes without a replica. The engine carries only 1 MiB of answers per batch to such a node, so every replica
+//! keeps the rest for a while, and the node fetches it from any of them.
+
+use std::collections::BTreeMap;
+
+use super::Machine;
+
+/// The answer in place of a parked one. No reply begins like this.
+pub(crate) const PARKED_ANSWER: &[u8] = &[0xfe];
+/// The answers to a batch that are sent as they are.
+const SENT_BYTES_MAX: usize = 512 << 10;
+const BYTES_MAX: usize = 256 << 20;
+/// Longer than a node waits for a replica.
+const LIFE_MS: u64 = 6_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Parked {
+    /// By the entry's index: the answer, and when a sweep first saw it.
+    answers: BTreeMap<u64, (Vec<u8>, Option<u64>)>,
+    bytes: usize,
+}
+
+impl Parked {
+    /// The answer to send for an entry. `sent_bytes` counts those of its batch.
+    pub(super) fn answer(&mut self, index: u64, answer: Vec<u8>, sent_bytes: &mut usize) -> Vec<u8> {
+        if *sent_bytes + answer.len() <= SENT_BYTES_MAX {
+            *sent_bytes += answer.len();
+            return answer;
+        }
+        while self.bytes + answer.len() > BYTES_MAX
+            && let Some((_, (oldest, _))) = self.answers.pop_first()
+        {
+            self.bytes -= oldest.len();
+        }
+        self.bytes += answer.len();
+        self.answers.insert(index, (answer, None));
+        PARKED_ANSWER.to_vec()
+    }
+
+    pub(super) fn sweep(&mut self, now_ms: u64) {
+        self.answers.retain(|_, (_, seen_ms)| now_ms < *seen_ms.get_or_insert(now_ms) + LIFE_MS);
+        self.bytes = self.answers.values().map(|(answer, _)| answer.len()).sum();
+    }
+}
+
+impl Machine {
+    pub(crate) fn parked(&self, index: u64) -> Option<Vec<u8>> {
+        self.parked.borrow().answers.get(&index).map(|(answer, _)| answer.clone())
+    }
+}

@@ -1,0 +1,214 @@
+//! Commands as clients send them: lists of words with their lengths, or a line that a person has typed.
+//!
+//! Nothing is stored that is beyond a limit.
+
+use crate::resp::frames::{BAD_LENGTH, Frames};
+use crate::resp::words::Words;
+
+/// The longest word: a command must fit into one entry of the log.
+pub(crate) const WORD_BYTES_MAX: usize = 32 << 20;
+/// The most words of a command, as in Redis.
+const WORDS_MAX: usize = 1 << 20;
+/// What all words of a command may take together.
+const BYTES_MAX: usize = 48 << 20;
+
+/// The limits before a client has logged in, as in Redis.
+const UNAUTHENTICATED_WORDS_MAX: usize = 10;
+const UNAUTHENTICATED_WORD_BYTES_MAX: usize = 16 << 10;
+
+const TOO_LONG: &str = "the command is too long";
+
+/// Takes bytes, and gives commands.
+#[derive(Default)]
+pub(crate) struct Requests {
+    frames: Frames,
+    /// The command that is being read, and how many words it lacks.
+    words: Words,
+    lacks: usize,
+    /// Words of the last command, last first, whose memory is used again.
+    spare: Words,
+    bytes: usize,
+    is_unauthenticated: bool,
+}
+
+impl Requests {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.frames.push(bytes);
+    }
+
+    /// Lowers the limits for the next commands, or lifts them again.
+    pub(crate) fn set_unauthenticated(&mut self, is_unauthenticated: bool) {
+        self.is_unauthenticated = is_unauthenticated;
+    }
+
+    /// Bytes that have arrived and are in no command yet.
+    pub(crate) fn unread(&self) -> usize {
+        self.frames.unread()
+    }
+
+    /// Takes back the command that was just given, unless it has much memory.
+    pub(crate) fn recycle(&mut self, mut words: Words) {
+        if self.spare.len() + words.capacity() <= 16 && words.iter().all(|word| word.capacity() <= 1024) {
+            self.spare.extend(words.drain(..).rev());
+            self.words = words;
+        }
+    }
+
+    /// The next command, if all of it is there. An empty one asks for nothing.
+    ///
+    /// # Errors
+    /// What is wrong: nothing after it can be understood.
+    pub(crate) fn next(&mut self) -> Result<Option<Words>, &'static str> {
+        if self.lacks == 0 {
+            let Some(line) = self.frames.line()? else { return Ok(None) };
+            let Some(count) = line.strip_prefix(b"*") else {
+                return split(line).map(Some).ok_or("unbalanced quotes in request");
+            };
+            let count = crate::resp::number::whole(count).filter(|count| *count <= WORDS_MAX as i64);
+            self.lacks = usize::try_from(count.ok_or("invalid multibulk length")?).unwrap_or(0);
+            if self.is_unauthenticated && self.lacks > UNAUTHENTICATED_WORDS_MAX {
+                return Err("unauthenticated multibulk length");
+            }
+            self.bytes = 0;
+        }
+        while self.lacks > 0 {
+            let room = BYTES_MAX.checked_sub(self.bytes + 4).ok_or(TOO_LONG)?;
+            let (limit, if_longer) = match self.is_unauthenticated {
+                true => (UNAUTHENTICATED_WORD_BYTES_MAX, "unauthenticated bulk length"),
+                false if room < WORD_BYTES_MAX => (room, TOO_LONG),
+                false => (WORD_BYTES_MAX, BAD_LENGTH),
+            };
+            let Some(word) = self.frames.word(limit, if_longer)? else { return Ok(None) };
+            let mut own = self.spare.pop().unwrap_or_default();
+            word.clone_into(&mut own);
+            self.words.push(own);
+            (self.bytes, self.lacks) = (self.bytes + word.len() + 4, self.lacks - 1);
+        }
+        Ok(Some(std::mem::take(&mut self.words)))
+    }
+}
+
+/// Splits a line at its spaces. Words in quotes may have some, and `\n`, `\x00` and the like in double quotes. `None` if a quote
+/// does not end, or something follows it at once.
+fn split(line: &[u8]) -> Option<Words> {
+    let mut words = Words::new();
+    let mut rest = line.trim_ascii();
+    while let Some(first) = rest.first() {
+        let mut word = Vec::new();
+        if let quote @ (b'"' | b'\'') = first {
+            rest = &rest[1..];
+            loop {
+                let (byte, after) = rest.split_first()?;
+                rest = after;
+                match *byte {
+                    end if end == *quote => break,
+                    b'\\' if *quote == b'"' => {
+                        let (code, after) = rest.split_first()?;
+                        let hex =
+                            rest.get(1..3).filter(|_| *code == b'x').and_then(|hex| std::str::from_utf8(hex).ok());
+                        if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
+                            word.push(byte);
+                            rest = &rest[3..];
+                            continue;
+                        }
+                        rest = after;
+                        word.push(match code {
+                            b'n' => b'\n',
+                            b'r' => b'\r',
+                            b't' => b'\t',
+                            b'a' => 7,
+                            b'b' => 8,
+                            plain => *plain,
+                        });
+                    }
+                    b'\\' if rest.first() == Some(&b'\'') => {
+                        word.push(b'\'');
+                        rest = &rest[1..];
+                    }
+                    plain => word.push(plain),
+                }
+            }
+            if rest.first().is_some_and(|next| !next.is_ascii_whitespace()) {
+                return None;
+            }
+        } else {
+            let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
+            word.extend_from_slice(&rest[..end]);
+            rest = &rest[end..];
+        }
+        words.push(word);
+        rest = rest.trim_ascii_start();
+    }
+    Some(words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::resp::frames::LINE_BYTES_MAX;
+
+    fn words(words: &[&str]) -> Words {
+        words.iter().map(|word| word.as_bytes().to_vec()).collect()
+    }
+
+    #[test]
+    fn commands_are_read_whatever_pieces_they_come_in() {
+        let sent =
+            b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\nPING\r\n*0\r\n\r\n set \"a b\\x41\\n\" 'c d'\n*1\r\n$4\r\nQUIT\r\n";
+        let all = [
+            words(&["GET", "a\r\nb"]),
+            words(&["PING"]),
+            words(&[]),
+            words(&[]),
+            words(&["set", "a bA\n", "c d"]),
+            words(&["QUIT"]),
+        ];
+        for piece in 1..sent.len() {
+            let (mut requests, mut read) = (Requests::default(), Vec::new());
+            for part in sent.chunks(piece) {
+                requests.push(part);
+                while let Some(words) = requests.next().unwrap() {
+                    read.push(words);
+                }
+            }
+            assert_eq!(read, all, "in pieces of {piece}");
+        }
+    }
+
+    #[test]
+    fn what_is_too_long_or_no_command_is_refused_at_once() {
+        let long = format!("*1\r\n${}\r\n", 1_u64 << 63);
+        let line = "x".repeat(LINE_BYTES_MAX + 1);
+        let (zeros, word) = (format!("*1\r\n${}", "0".repeat(40)), format!("*1\r\n${}\r\n", WORD_BYTES_MAX + 1));
+        let cases: [&str; 12] = [
+            &long,
+            &line,
+            &zeros,
+            &word,
+            "*1\r\n$1\na\n",
+            "*1\r\n*1\r\n",
+            "*9999999\r\n",
+            "*x\r\n",
+            "*1\r\n$-1\r\n",
+            "*1\r\n+OK\r\n",
+            "set \"a\n",
+            "set \"a\"b\n",
+        ];
+        for case in cases {
+            let mut requests = Requests::default();
+            requests.push(case.as_bytes());
+            assert!(requests.next().is_err(), "{}", &case[..case.len().min(20)]);
+        }
+        let mut requests = Requests::default();
+        requests.push(b"*3\r\n");
+        for _ in 0..2 {
+            requests.push(format!("${WORD_BYTES_MAX}\r\n").as_bytes());
+            if requests.next().is_err() {
+                return;
+            }
+            requests.push(&vec![b'x'; WORD_BYTES_MAX]);
+            requests.push(b"\r\n");
+        }
+        assert!(requests.next().is_err(), "together they are too long");
+    }
+}

@@ -1,0 +1,77 @@
+//! Scripts that clients have sent, by name: so they need not send them again.
+//!
+//! Each node has its own. A client that asks for one that is not here sends it, as Redis's clients do.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use crate::command::is;
+use crate::lua::name_of;
+use crate::resp::Error;
+use crate::resp::words::Words;
+
+/// What all of them together may take. Beyond it, they are forgotten.
+const BYTES_MAX: usize = 16 << 20;
+
+#[derive(Default)]
+pub(crate) struct Scripts(Mutex<Known>);
+
+#[derive(Default)]
+struct Known {
+    by_name: HashMap<String, Arc<[u8]>>,
+    bytes: usize,
+}
+
+pub(crate) fn is_script(words: &Words) -> bool {
+    is(&words[0], "eval") || is(&words[0], "evalsha")
+}
+
+impl Scripts {
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock().expect("nobody panics with it")
+    }
+
+    /// Remembers a script. Returns its name.
+    pub(crate) fn add(&self, text: &[u8]) -> String {
+        let name = name_of(text);
+        let mut known = self.known();
+        if !known.by_name.contains_key(&name) {
+            if known.bytes + text.len() > BYTES_MAX {
+                *known = Known::default();
+            }
+            known.bytes += text.len();
+            known.by_name.insert(name.clone(), text.into());
+        }
+        name
+    }
+
+    fn get(&self, name: &[u8]) -> Option<Arc<[u8]>> {
+        let name = std::str::from_utf8(name).ok()?.to_ascii_lowercase();
+        self.known().by_name.get(&name).cloned()
+    }
+
+    pub(crate) fn has(&self, name: &[u8]) -> bool {
+        self.get(name).is_some()
+    }
+
+    pub(crate) fn clear(&self) {
+        *self.known() = Known::default();
+    }
+
+    /// Puts a script in the place of its name, as groups know no names.
+    ///
+    /// # Errors
+    /// If it is not known.
+    pub(crate) fn resolve(&self, words: &mut Words) -> Result<(), Error> {
+        if words.len() < 2 {
+            return Ok(());
+        }
+        if is(&words[0], "eval") {
+            self.add(&words[1]);
+        } else if is(&words[0], "evalsha") {
+            let text = self.get(&words[1]).ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL."))?;
+            (words[0], words[1]) = (b"eval".to_vec(), text.to_vec());
+        }
+        Ok(())
+    }
+}

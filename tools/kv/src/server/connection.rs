@@ -1,0 +1,497 @@
+//! One client: its commands in order, its replies in the same order.
+//!
+//! Clients are tasks on a few threads, which may be those of the shards. A command sees all those before it; those of a pipeline
+//! go to their groups together.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use synod::GroupId;
+use synod::tls::Access;
+use tokio::task::yield_now;
+
+use super::service::Counted;
+use super::session::Session;
+use super::socket::Socket;
+use super::wire::{OUT_BYTES, UNSENT_BYTES_MAX, Wire};
+use super::{everywhere, own, subscriptions};
+use crate::cluster::blocking::Blocked;
+use crate::cluster::channels::INBOX_BYTES_MAX;
+use crate::cluster::coordinator::{self, Plan};
+use crate::cluster::transaction::Chores;
+use crate::cluster::waits::until;
+use crate::cluster::write::{self, Pipeline};
+use crate::cluster::{read, runner};
+use crate::command::Command;
+use crate::command::blocking::{Pop, is_blocking};
+use crate::machine::Machine;
+use crate::machine::reads::Reads;
+use crate::resp::Error;
+use crate::resp::reply::{Protocol, Reply};
+use crate::resp::words::{Words, slices};
+use crate::store::slots::slot_of;
+
+/// How many commands of a client are in flight at a time.
+const PENDING_MAX: usize = 1024;
+/// For how long the commands of a pipeline may keep a thread, and after how many of them the clock is read.
+const TIME_SLICE: Duration = Duration::from_micros(200);
+const CLOCK_EVERY: u32 = 8;
+/// The most that a transaction may hold.
+const TRANSACTION_BYTES_MAX: usize = 32 << 20;
+/// How long a client may keep its connection without logging in.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Shares a thread: one read may bring thousands of commands that wait for nothing, and a shard must answer its peers meanwhile.
+#[derive(Default)]
+struct TimeSlice {
+    commands: u32,
+    since: Option<Instant>,
+}
+
+impl TimeSlice {
+    /// Counts a command, and says whether it is time to let other tasks run.
+    fn is_over(&mut self, now: impl FnOnce() -> Instant) -> bool {
+        self.commands += 1;
+        if !self.commands.is_multiple_of(CLOCK_EVERY) {
+            return false;
+        }
+        let now = now();
+        let is_over = now - *self.since.get_or_insert(now) > TIME_SLICE;
+        if is_over {
+            self.since = None;
+        }
+        is_over
+    }
+}
+
+fn access_for(command: &Command) -> Access {
+    match command.name {
+        "flushall" | "flushdb" | "lock.end" => Access::Admin,
+        _ if command.writes() || command.is_publish() => Access::Write,
+        _ => Access::Read,
+    }
+}
+
+pub(super) struct Connection<S> {
+    session: Session,
+    wire: Wire<S>,
+    /// There while commands are in progress.
+    busy: Option<Counted>,
+    /// Since when the commands that were read last wait for the store to open, or for its clock. Those of a pipeline wait once,
+    /// not one after the other.
+    waits_since: Option<Instant>,
+    writes: Pipeline,
+    reads: Reads,
+    reads_from: GroupId,
+}
+
+impl<S: Socket> Connection<S> {
+    pub(super) fn new(session: Session, wire: Wire<S>) -> Self {
+        Self {
+            session,
+            wire,
+            busy: None,
+            waits_since: None,
+            writes: Pipeline::default(),
+            reads: Reads::default(),
+            reads_from: 0,
+        }
+    }
+
+    pub(super) async fn serve(&mut self) -> io::Result<()> {
+        let mut login_deadline = Instant::now() + LOGIN_TIMEOUT;
+        loop {
+            self.busy = self.session.service.busy();
+            self.session.renew_login();
+            self.session.ends |= self.busy.is_none();
+            self.take_all().await;
+            if !self.session.ends && self.session.subscriber.is_some() {
+                self.deliver();
+            }
+            self.send().await;
+            self.busy = None;
+            if self.session.ends || self.wire.has_ended() {
+                return Box::pin(self.wire.close()).await;
+            }
+            let Session { subscriber, cluster, .. } = &self.session;
+            if let Some((subscriber, _)) = subscriber {
+                if self.wire.backlog() > 0 || !subscriber.has_messages() {
+                    until(subscriber.arrival(), self.wire.progress()).await.transpose()?;
+                } else {
+                    yield_now().await;
+                }
+            } else if self.session.is_authenticated() {
+                self.wire.progress().await?;
+                if self.session.service.has_users() {
+                    login_deadline = Instant::now() + LOGIN_TIMEOUT;
+                }
+            } else {
+                let late = Box::pin(cluster.waits.sleep(login_deadline.saturating_duration_since(Instant::now())));
+                until(late, self.wire.progress())
+                    .await
+                    .filter(|_| Instant::now() < login_deadline)
+                    .ok_or(io::ErrorKind::TimedOut)??;
+            }
+        }
+    }
+
+    /// Executes the commands that have arrived.
+    async fn take_all(&mut self) {
+        let (mut slice, mut count) = (TimeSlice::default(), 0);
+        self.waits_since = None;
+        while !self.session.ends {
+            self.wire.requests.set_unauthenticated(!self.session.is_authenticated());
+            match self.wire.requests.next() {
+                Ok(Some(words)) if words.is_empty() => {}
+                Ok(Some(mut words)) => {
+                    if let Err(error) = self.take(&mut words).await {
+                        self.session.transaction.iter_mut().for_each(|transaction| transaction.is_broken = true);
+                        self.settle().await;
+                        self.reply(&error.into());
+                    }
+                    self.wire.requests.recycle(words);
+                    count += 1;
+                }
+                Ok(None) => break,
+                Err(text) => {
+                    self.settle().await;
+                    self.reply(&Reply::Error(format!("ERR Protocol error: {text}")));
+                    self.session.ends = true;
+                }
+            }
+            if self.wire.out.len() > OUT_BYTES {
+                self.send().await;
+            }
+            if slice.is_over(Instant::now) {
+                yield_now().await;
+            }
+        }
+        self.settle().await;
+        self.session.service.stats.commands.fetch_add(count, Ordering::Relaxed);
+    }
+
+    fn reply(&mut self, reply: &Reply) {
+        reply.write(self.session.protocol, &mut self.wire.out);
+    }
+
+    /// Sends the replies so far, and ends the connection if the client does not take them.
+    async fn send(&mut self) {
+        match self.wire.make_room().await {
+            Ok(true) => {}
+            Ok(false) => self.overflow(&format!("replies are beyond the limit of {} MiB", UNSENT_BYTES_MAX >> 20)),
+            Err(_) => self.session.ends = true,
+        }
+    }
+
+    /// The client gets the replies so far, and then the reason.
+    fn overflow(&mut self, what: &str) {
+        if !self.wire.is_cut_off() {
+            tracing::warn!(client = self.session.id, "a client is disconnected: its unread {what}");
+            self.session.service.stats.overflows.fetch_add(1, Ordering::Relaxed);
+            self.reply(
+                &Error::coded("ERR", format_args!("the connection is closed: this client's unread {what}")).into(),
+            );
+            self.wire.cut_off();
+        }
+        (self.session.ends, self.session.subscriber) = (true, None);
+    }
+
+    fn deliver(&mut self) {
+        if self.session.subscriber.as_ref().is_some_and(|(subscriber, _)| subscriber.has_overflowed()) {
+            return self.overflow(&format!("messages are beyond the limit of {} MiB", INBOX_BYTES_MAX >> 20));
+        }
+        if self.wire.backlog() == self.wire.out.len() {
+            subscriptions::deliver(&self.session, &mut self.wire.out, OUT_BYTES / 4);
+        }
+    }
+
+    /// Answers everything that was asked so far.
+    async fn settle(&mut self) {
+        let Session { cluster, protocol, .. } = &self.session;
+        if self.writes.len() > 0 {
+            let out = &mut self.wire.out;
+            let on_reply = |reply: Result<Vec<u8>, Error>| match reply {
+                Ok(reply) => out.extend_from_slice(&reply),
+                Err(error) => Reply::from(error).write(*protocol, out),
+            };
+            self.writes.flush(cluster, on_reply).await;
+        }
+        // Their replies are made a few at a time, as each may be long.
+        while !self.reads.is_empty() && !self.wire.is_cut_off() {
+            let (Session { cluster, protocol, takes_stale, .. }, count) = (&self.session, self.reads.len());
+            match read::some(cluster, self.reads_from, std::mem::take(&mut self.reads), *protocol, *takes_stale).await {
+                Ok((replies, rest)) => {
+                    self.wire.out.extend_from_slice(&replies);
+                    self.reads = rest;
+                }
+                Err(error) => (0..count).for_each(|_| self.reply(&error.clone().into())),
+            }
+            if self.wire.out.len() > OUT_BYTES {
+                self.send().await;
+            }
+        }
+    }
+
+    fn waits_since(&mut self) -> Instant {
+        *self.waits_since.get_or_insert_with(Instant::now)
+    }
+
+    async fn wait_open(&mut self) -> Result<(), Error> {
+        let since = self.waits_since();
+        Box::pin(self.session.cluster.wait_open(since)).await
+    }
+
+    /// A client of RESP2 could not tell other replies from its messages.
+    fn check_subscribed(&self, name: &str) -> Result<(), Error> {
+        let is_allowed = || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
+        if self.session.subscriber.is_none() || self.session.protocol == Protocol::Three || is_allowed() {
+            return Ok(());
+        }
+        let allowed = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
+        Err(Error::coded("ERR", format_args!("Can't execute '{name}': {allowed}")))
+    }
+
+    async fn take(&mut self, words: &mut Words) -> Result<(), Error> {
+        if let Some(own) = own::find(&words[0]) {
+            own.check(words.len())?;
+            own.access.map_or(Ok(()), |access| self.session.authorize(own.name, access))?;
+            self.check_subscribed(own.name)?;
+            if self.session.transaction.is_none() || own.is_at_once() {
+                return Box::pin(self.take_own(&own, &slices(words)[1..])).await;
+            }
+            if crate::command::find(own.name.as_bytes()).is_none() {
+                return Err(Error::new("ERR Command not allowed inside a transaction"));
+            }
+        }
+        if self.session.service.has_users() && crate::script::cache::is_script(words) {
+            self.session.authorize("eval", Access::Write)?;
+        }
+        self.session.service.scripts.resolve(words)?;
+        let sliced = slices(words);
+        let command = Command::for_client(&sliced)?;
+        if self.session.service.has_users() {
+            self.session.authorize(command.name, access_for(command))?;
+        }
+        self.check_subscribed(command.name)?;
+        if !self.session.cluster.is_open() {
+            self.wait_open().await?;
+        }
+        if self.session.transaction.is_some() {
+            return Box::pin(self.queue(command, words)).await;
+        }
+        let mut keys = command.places_of(&sliced).map(|at| sliced[at]);
+        let Some(slot) = keys.next().map(slot_of) else { return Box::pin(self.take_keyless(command, words)).await };
+        if command.writes() && command.is_unlogged() {
+            return Box::pin(self.take_unlogged(command, words)).await;
+        }
+        let group = match self.session.common_group(slot, keys) {
+            Err(_) if self.session.forwards => return Box::pin(self.take_across(words)).await,
+            group => group?,
+        };
+        let (cluster, forwards) = (&self.session.cluster, self.session.forwards);
+        if command.writes() {
+            if !forwards && !cluster.topology.leads(group) {
+                Box::pin(cluster.redirect(slot)).await?;
+            }
+            return self.write(group, Machine::entry(&sliced, self.session.protocol)).await;
+        }
+        if !forwards && !cluster.topology.has_copy(group) {
+            Box::pin(cluster.redirect(slot)).await?;
+        }
+        if self.writes.len() > 0
+            || !self.reads.is_empty() && self.reads_from != group
+            || self.reads.len() >= PENDING_MAX
+        {
+            self.settle().await;
+        }
+        self.reads_from = group;
+        self.reads.push(&sliced);
+        Ok(())
+    }
+
+    async fn write(&mut self, group: GroupId, entry: Vec<u8>) -> Result<(), Error> {
+        let must_wait = write::must_wait(&self.session.cluster, &entry);
+        if must_wait
+            || !self.reads.is_empty()
+            || self.writes.len() >= PENDING_MAX
+            || !self.writes.has_room(group, &entry)
+        {
+            self.settle().await;
+        }
+        if must_wait {
+            let since = self.waits_since();
+            Box::pin(write::wait_turn(&self.session.cluster, &entry, since)).await?;
+        }
+        // A client that was disconnected meanwhile would never learn of it.
+        if self.session.ends { Ok(()) } else { self.writes.push(&self.session.cluster, group, entry) }
+    }
+
+    async fn take_own(&mut self, own: &own::Own, args: &[&[u8]]) -> Result<(), Error> {
+        self.settle().await;
+        if own.needs_groups(args) {
+            self.wait_open().await?;
+        }
+        if own.name == "exec" {
+            return self.execute_transaction().await;
+        }
+        if own.changes_subscriptions() {
+            subscriptions::change(&mut self.session, own.name, args, &mut self.wire.out);
+        } else {
+            let reply = own::run(&mut self.session, own.name, args).await?;
+            self.reply(&reply);
+        }
+        Ok(())
+    }
+
+    async fn take_keyless(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
+        self.settle().await;
+        if command.may_lack_keys() {
+            let replied = runner::submit(&self.session.cluster, 1, words.clone(), self.session.protocol);
+            self.wire.out.extend(replied.await);
+            return Ok(());
+        }
+        let reply = match command.is_publish() {
+            true => own::publish(&self.session, &slices(words)[1..]),
+            false => everywhere::execute(&self.session, command, &slices(words)).await?,
+        };
+        self.reply(&reply);
+        Ok(())
+    }
+
+    async fn take_unlogged(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
+        let sliced = slices(words);
+        let keys = command.keys_of(&sliced);
+        self.session.check_leader(&keys).await?;
+        self.settle().await;
+        let group = self.session.common_group(slot_of(keys[0]), keys.iter().copied());
+        if !is_blocking(command) {
+            let replied = runner::submit(&self.session.cluster, group?, words.clone(), self.session.protocol);
+            self.wire.out.extend(replied.await);
+            return Ok(());
+        }
+        let pop = Pop::parse(command.name, &sliced[1..])?;
+        // A move is one entry.
+        if pop.sources.len() < keys.len() {
+            group?;
+        }
+        self.send().await;
+        self.block(&pop).await
+    }
+
+    /// Waits for an element, while the client is there.
+    async fn block(&mut self, pop: &Pop<'_, '_>) -> Result<(), Error> {
+        let (service, begin) = (Arc::clone(&self.session.service), Instant::now());
+        let (mut blocked, _counted) = (Blocked::new(&service.cluster, pop), service.stats.blocked.count());
+        while !self.session.ends {
+            self.busy = None;
+            let timeout = async {
+                match pop.timeout {
+                    Some(timeout) => service.cluster.waits.sleep(timeout.saturating_sub(begin.elapsed())).await,
+                    None => pending().await,
+                }
+            };
+            let turn = until(self.wire.gone(), until(timeout, blocked.turn())).await;
+            self.busy = service.busy();
+            self.session.renew_login();
+            let Some(turn) = turn.filter(|_| self.busy.is_some() && !self.session.ends) else { break };
+            let is_last = turn.is_none();
+            let key = if let Some(key) = turn { Some(key?) } else { blocked.last_chance().await? };
+            let watch = async {
+                self.wire.gone().await;
+                pending().await
+            };
+            let popped = async { if let Some(key) = key { blocked.pop(&key).await } else { Ok(None) } };
+            let Some(reply) =
+                until(watch, popped).await.expect("only the pop ends")?.or(is_last.then_some(Reply::NoList))
+            else {
+                continue;
+            };
+            self.reply(&reply);
+            if !self.wire.has_ended() && self.wire.flush().is_ok() {
+                return Ok(());
+            }
+            self.wire.out.clear();
+            blocked.put_back(&reply).await;
+            break;
+        }
+        self.session.ends = true;
+        Ok(())
+    }
+
+    // ---- transactions ----
+
+    async fn queue(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
+        Plan::check(&self.session.cluster, command)?;
+        self.session.check_leader(&command.keys_of(&slices(words))).await?;
+        let transaction = self.session.transaction.as_mut().expect("it has begun");
+        transaction.bytes += words.iter().map(|word| word.len() + 8).sum::<usize>();
+        if transaction.bytes > TRANSACTION_BYTES_MAX {
+            transaction.commands.clear();
+            return Err(Error::new("ERR the transaction is too long"));
+        }
+        transaction.commands.push(words.clone());
+        self.reply(&Reply::Word("QUEUED"));
+        Ok(())
+    }
+
+    async fn execute_transaction(&mut self) -> Result<(), Error> {
+        let transaction = self.session.transaction.take().ok_or(Error::new("ERR EXEC without MULTI"))?;
+        let (commands, watched) = (transaction.commands, std::mem::take(&mut self.session.watched));
+        if transaction.is_broken {
+            return Err(Error::new("EXECABORT Transaction discarded because of previous errors."));
+        }
+        let Session { cluster, protocol, forwards, .. } = &self.session;
+        let plan = Plan::of(cluster, &commands, &watched)?;
+        if !forwards && plan.groups().len() > 1 {
+            return Err(Error::CROSS_SLOT);
+        }
+        if plan.needs_sandbox() {
+            let done = runner::execute_together(cluster, commands, &watched, *protocol).await?;
+            self.finish(done, &Reply::NoList).await;
+        } else if let [group] = plan.groups()[..]
+            && !plan.has_messages()
+        {
+            let conditions: Vec<(&[u8], u64)> = watched.iter().map(|(key, version)| (&key[..], *version)).collect();
+            self.write(group, Machine::transaction(&commands, &conditions, *protocol)).await?;
+        } else {
+            let done = coordinator::execute(cluster, &plan, true, *protocol).await;
+            self.finish(done, &Reply::NoList).await;
+        }
+        Ok(())
+    }
+
+    /// Executes a command whose keys are in several groups.
+    async fn take_across(&mut self, words: &Words) -> Result<(), Error> {
+        let mut plan = Plan::default();
+        plan.add(&self.session.cluster, words, true)?;
+        self.settle().await;
+        let done = coordinator::execute(&self.session.cluster, &plan, false, self.session.protocol).await;
+        self.finish(done, &Reply::Whole(0)).await;
+        Ok(())
+    }
+
+    async fn finish(&mut self, (reply, chores): (Option<Vec<u8>>, Chores), if_changed: &Reply) {
+        self.wire.out.extend(reply.unwrap_or_else(|| if_changed.encoded(self.session.protocol)));
+        // The client need not wait for the rest.
+        self.session.ends |= self.wire.flush().is_err();
+        coordinator::do_chores(&self.session.cluster, chores).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pipeline_that_takes_long_gives_way() {
+        let begin = Instant::now();
+        let yields = |each: Duration| {
+            let mut slice = TimeSlice::default();
+            (0..160).filter(|command| slice.is_over(|| begin + each * *command)).count()
+        };
+        assert_eq!((yields(Duration::from_micros(1)), yields(TIME_SLICE)), (0, 10));
+    }
+}

@@ -1,0 +1,67 @@
+//! Files that are read again when they change.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// An error that names a file.
+pub(crate) fn wrong(file: &Path, why: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.display()))
+}
+
+/// A text file's lines, without what editors add around them.
+pub(crate) fn read_text(file: &Path) -> io::Result<String> {
+    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
+    let found = file.metadata().map_err(named)?;
+    if !found.is_file() || found.len() > FILE_BYTES_MAX {
+        return Err(wrong(file, "this is no regular file of at most 1 MiB"));
+    }
+    let text = String::from_utf8(std::fs::read(file).map_err(named)?).ok().filter(|text| !text.contains('\0'));
+    let text = text.ok_or_else(|| wrong(file, "this is binary or in another encoding: save it as UTF-8 text"))?;
+    Ok(text
+        .replace('\u{feff}', "")
+        .replace("\r\n", "\n")
+        .split(['\r', '\n'])
+        .flat_map(|line| [line.trim(), "\n"])
+        .collect())
+}
+
+/// Gets the files with their texts.
+type Parse<T> = fn(&[PathBuf], &[String]) -> io::Result<T>;
+
+/// A value that is made of some files. While they are wrong, the last good value stays.
+pub(super) struct Watched<T> {
+    files: Vec<PathBuf>,
+    parse: Parse<T>,
+    state: Mutex<(Vec<String>, Arc<T>)>,
+}
+
+impl<T> Watched<T> {
+    pub(super) fn new(files: Vec<PathBuf>, parse: Parse<T>) -> io::Result<Self> {
+        let texts = files.iter().map(|file| read_text(file)).collect::<io::Result<Vec<_>>>()?;
+        let value = Arc::new(parse(&files, &texts)?);
+        Ok(Self { files, parse, state: Mutex::new((texts, value)) })
+    }
+
+    fn state(&self) -> MutexGuard<'_, (Vec<String>, Arc<T>)> {
+        self.state.lock().expect("nobody panics with it")
+    }
+
+    pub(super) fn get(&self) -> Arc<T> {
+        Arc::clone(&self.state().1)
+    }
+
+    /// Returns whether the value has changed.
+    pub(super) fn reload(&self) -> io::Result<bool> {
+        let texts = self.files.iter().map(|file| read_text(file)).collect::<io::Result<Vec<_>>>()?;
+        if texts == self.state().0 {
+            return Ok(false);
+        }
+        let value = Arc::new((self.parse)(&self.files, &texts)?);
+        *self.state() = (texts, value);
+        tracing::info!(files = ?self.files, "changed files are in use");
+        Ok(true)
+    }
+}

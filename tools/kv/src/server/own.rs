@@ -1,0 +1,286 @@
+//! Commands that the server answers itself: they concern the connection, the node or the cluster.
+
+use std::sync::LazyLock;
+
+use rustc_hash::FxHashMap;
+use synod::tls::Access;
+
+use super::session::{DEFAULT_USER, Session, Transaction};
+use super::view::node_id;
+use super::{info, subscriptions};
+use crate::cluster::backup::Backup;
+use crate::cluster::{channels, legacy, read, runner};
+use crate::command::{self, Answer, Args, is};
+use crate::resp::Error;
+use crate::resp::reply::{Protocol, Reply};
+use crate::store::slots::slot_of;
+
+/// From now on, the connection is served as if the server had [`forwards`](crate::Settings::forwards).
+pub(crate) const FORWARD: &str = "synod.forward";
+/// `BEGIN` takes a [`Backup`], and replies with its time and its number of keys. `NEXT` gives a chunk, or nothing at the end.
+pub(crate) const BACKUP: &str = "synod.backup";
+
+pub(super) struct Own {
+    pub(super) name: &'static str,
+    /// As [`Command::arity`](crate::Command::arity).
+    pub(super) arity: isize,
+    /// `None` if it needs no login.
+    pub(super) access: Option<Access>,
+}
+
+const READ: Option<Access> = Some(Access::Read);
+
+const COMMANDS: &[(&str, isize, Option<Access>)] = &[
+    ("auth", -2, None),
+    ("hello", -1, None),
+    ("quit", -1, None),
+    ("reset", 1, None),
+    ("ping", -1, READ),
+    ("echo", 2, READ),
+    ("select", 2, READ),
+    ("acl", -2, READ),
+    ("client", -2, READ),
+    ("command", -1, READ),
+    ("config", -2, READ),
+    ("info", -1, READ),
+    ("cluster", -2, READ),
+    ("asking", 1, READ),
+    ("readonly", 1, READ),
+    ("readwrite", 1, READ),
+    ("time", 1, READ),
+    ("multi", 1, READ),
+    ("exec", 1, READ),
+    ("discard", 1, READ),
+    ("watch", -2, READ),
+    ("unwatch", 1, READ),
+    ("subscribe", -2, READ),
+    ("psubscribe", -2, READ),
+    ("unsubscribe", -1, READ),
+    ("punsubscribe", -1, READ),
+    ("pubsub", -2, READ),
+    ("script", -2, Some(Access::Write)),
+    (FORWARD, 1, Some(Access::Admin)),
+    (BACKUP, 2, Some(Access::Admin)),
+    (legacy::EXECUTE, -3, Some(Access::Admin)),
+];
+
+static BY_NAME: LazyLock<FxHashMap<&[u8], usize>> =
+    LazyLock::new(|| COMMANDS.iter().enumerate().map(|(index, (name, ..))| (name.as_bytes(), index)).collect());
+
+pub(super) fn find(name: &[u8]) -> Option<Own> {
+    let (name, arity, access) = COMMANDS[command::look_up(&BY_NAME, name)?];
+    Some(Own { name, arity, access })
+}
+
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    COMMANDS.iter().map(|(name, ..)| *name)
+}
+
+impl Own {
+    pub(super) fn check(&self, words: usize) -> Result<(), Error> {
+        let count = self.arity.unsigned_abs();
+        if words == count || self.arity < 0 && words > count { Ok(()) } else { Err(Error::arguments(self.name)) }
+    }
+
+    /// Whether it does not wait for the end of a transaction.
+    pub(super) fn is_at_once(&self) -> bool {
+        matches!(self.name, "exec" | "discard" | "quit" | "reset" | "watch" | "multi")
+    }
+
+    pub(super) fn changes_subscriptions(&self) -> bool {
+        self.name.ends_with("subscribe")
+    }
+
+    /// Whether it must know which group has which keys.
+    pub(super) fn needs_groups(&self, args: Args<'_, '_>) -> bool {
+        match self.name {
+            "cluster" => !["info", "keyslot", "myid"].iter().any(|what| is(args[0], what)),
+            name => matches!(name, "watch" | BACKUP),
+        }
+    }
+}
+
+fn unknown_part(command: &str, args: Args<'_, '_>) -> Error {
+    let (part, command) = (String::from_utf8_lossy(&args[0][..args[0].len().min(128)]), command.to_uppercase());
+    Error::coded(
+        "ERR",
+        format_args!("unknown subcommand or wrong number of arguments for '{part}'. Try {command} HELP."),
+    )
+}
+
+/// Executes any of them but `EXEC` and those that change subscriptions.
+pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> Answer {
+    let unknown = || unknown_part(name, args);
+    match name {
+        "ping" if session.subscriber.is_some() && session.protocol == Protocol::Two && args.len() <= 1 => {
+            return Ok(Reply::List(vec![Reply::text("pong"), Reply::bytes(args.first().copied().unwrap_or_default())]));
+        }
+        "ping" | "echo" => return command::constant::ping(args),
+        "hello" => return hello(session, args).await,
+        "reset" => {
+            *session = Session::new(session.service.clone(), session.id);
+            return Ok(Reply::Word("RESET"));
+        }
+        "acl" if args.len() == 1 && is(args[0], "whoami") => return Ok(Reply::bytes(session.user())),
+        "acl" => return Err(Error::new("ERR users are in a file of the node: see `synod kv user --help`")),
+        "client" => return client(session, args).ok_or_else(unknown),
+        "command" => return info::commands(args).ok_or_else(unknown)?,
+        "config" => return info::config(session, args),
+        "info" => return Ok(info::info(session, args).await),
+        "cluster" => return cluster(session, args).ok_or_else(unknown),
+        "time" => return Ok(Reply::time(session.cluster.clock.now_us())),
+        "pubsub" => return subscriptions::inspect(session, args).ok_or_else(unknown),
+        "script" => return script(session, args).await,
+        BACKUP => return backup(session, args[0]).await,
+        legacy::EXECUTE => return legacy::serve(&session.cluster, args).await,
+        "auth" => auth(session, args).await?,
+        "quit" => session.ends = true,
+        "select" if args[0] != b"0" => return Err(Error::new("ERR SELECT is not allowed in cluster mode")),
+        "readonly" | "readwrite" => session.takes_stale = name == "readonly",
+        FORWARD => session.forwards = true,
+        // These two errors leave the transaction as it is.
+        "multi" if session.transaction.is_some() => {
+            return Ok(Reply::Error("ERR MULTI calls can not be nested".into()));
+        }
+        "watch" if session.transaction.is_some() => {
+            return Ok(Reply::Error("ERR WATCH inside MULTI is not allowed".into()));
+        }
+        "multi" => session.transaction = Some(Transaction::default()),
+        "watch" => {
+            session.check_leader(args).await?;
+            session.watched.extend(read::versions(&session.cluster, args).await?);
+        }
+        "unwatch" => session.watched.clear(),
+        "discard" => {
+            session.transaction.take().ok_or(Error::new("ERR DISCARD without MULTI"))?;
+            session.watched.clear();
+        }
+        _ => {}
+    }
+    Ok(Reply::OK)
+}
+
+pub(super) fn publish(session: &Session, args: Args<'_, '_>) -> Reply {
+    Reply::count(channels::publish(&session.cluster, args[0].to_vec(), args[1].to_vec()))
+}
+
+async fn auth(session: &mut Session, args: Args<'_, '_>) -> Result<(), Error> {
+    match args {
+        [_] if !session.service.has_users() => Err(Error::new(
+            "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
+             configuration is correct?",
+        )),
+        [password] => session.log_in(DEFAULT_USER, password).await,
+        [name, password] => session.log_in(name, password).await,
+        _ => Err(Error::SYNTAX),
+    }
+}
+
+async fn hello(session: &mut Session, args: Args<'_, '_>) -> Answer {
+    let (protocol, mut options) = match args {
+        [] => (session.protocol, args),
+        [b"2", options @ ..] => (Protocol::Two, options),
+        [b"3", options @ ..] => (Protocol::Three, options),
+        _ => return Err(Error::new("NOPROTO unsupported protocol version")),
+    };
+    let (mut login, mut name) = (None, None);
+    while !options.is_empty() {
+        options = match options {
+            [option, user, password, rest @ ..] if is(option, "auth") => {
+                login = Some((user, password));
+                rest
+            }
+            [option, new, rest @ ..] if is(option, "setname") => {
+                name = Some(new.to_vec());
+                rest
+            }
+            _ => return Err(Error::SYNTAX),
+        };
+    }
+    if let Some((user, password)) = login {
+        session.log_in(user, password).await?;
+    }
+    if !session.is_authenticated() {
+        return Err(Error::new(
+            "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> \
+             option can be used to authenticate the client and select the RESP protocol version at the same time",
+        ));
+    }
+    (session.protocol, session.name) = (protocol, name.unwrap_or_else(|| std::mem::take(&mut session.name)));
+    let fields = [
+        ("server", Reply::text("redis")),
+        ("version", Reply::text(info::REDIS_VERSION)),
+        ("proto", Reply::Whole(if protocol == Protocol::Three { 3 } else { 2 })),
+        ("id", Reply::Whole(session.id as i64)),
+        ("mode", Reply::text("cluster")),
+        ("role", Reply::text("master")),
+        ("modules", Reply::List(Vec::new())),
+    ];
+    Ok(Reply::Map(fields.into_iter().flat_map(|(name, value)| [Reply::text(name), value]).collect()))
+}
+
+fn client(session: &mut Session, args: Args<'_, '_>) -> Option<Reply> {
+    Some(match args {
+        [what] if is(what, "id") => Reply::Whole(session.id as i64),
+        [what] if is(what, "getname") => Reply::maybe(Some(&session.name).filter(|name| !name.is_empty())),
+        [what, name] if is(what, "setname") => {
+            session.name = name.to_vec();
+            Reply::OK
+        }
+        [what, _, _] if is(what, "setinfo") => Reply::OK,
+        [what, _] if is(what, "no-evict") || is(what, "no-touch") => Reply::OK,
+        _ => return None,
+    })
+}
+
+fn cluster(session: &Session, args: Args<'_, '_>) -> Option<Reply> {
+    Some(match args {
+        [what, key] if is(what, "keyslot") => Reply::Whole(slot_of(key).into()),
+        [what] if is(what, "myid") => Reply::text(&node_id(session.cluster.handle.node())),
+        [what] if is(what, "info") => {
+            let led: usize = session.cluster.topology.nodes().iter().map(|node| node.leads.len()).sum();
+            session.view().info(session.cluster.is_open() && led as u64 >= session.cluster.groups())
+        }
+        [what] if is(what, "slots") => session.view().slots(),
+        [what] if is(what, "shards") => session.view().shards(),
+        [what] if is(what, "nodes") => session.view().nodes(),
+        _ => return None,
+    })
+}
+
+async fn script(session: &Session, args: Args<'_, '_>) -> Answer {
+    let scripts = &session.service.scripts;
+    match args {
+        [what, text] if is(what, "load") => {
+            runner::check_syntax(&session.cluster, text.to_vec()).await?;
+            Ok(Reply::text(&scripts.add(text)))
+        }
+        [what, names @ ..] if is(what, "exists") && !names.is_empty() => {
+            Ok(Reply::List(names.iter().map(|name| Reply::is(scripts.has(name))).collect()))
+        }
+        [what] if is(what, "kill") => {
+            session.authorize("script|kill", Access::Admin)?;
+            session.cluster.running.kill().map(|()| Reply::OK)
+        }
+        [what, ..] if is(what, "flush") && args.len() <= 2 => {
+            session.authorize("script|flush", Access::Admin)?;
+            scripts.clear();
+            Ok(Reply::OK)
+        }
+        _ => Err(unknown_part("script", args)),
+    }
+}
+
+async fn backup(session: &mut Session, what: &[u8]) -> Answer {
+    if is(what, "begin") {
+        let backup = session.backup.insert(Backup::begin(&session.cluster).await?);
+        return Ok(Reply::List(
+            [session.cluster.clock.now_ms(), backup.keys].map(|number| Reply::Whole(number as i64)).into(),
+        ));
+    }
+    // After an error or the end, there is nothing to go on with.
+    let mut backup = session.backup.take().filter(|_| is(what, "next")).ok_or(Error::new("ERR no backup has begun"))?;
+    let Some(chunk) = backup.next_chunk().await? else { return Ok(Reply::Nothing) };
+    session.backup = Some(backup);
+    Ok(Reply::Bytes(chunk))
+}

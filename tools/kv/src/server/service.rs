@@ -1,0 +1,192 @@
+//! What all connections of a server share, and the thread that watches its files and reports its numbers.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustls::ServerConfig;
+use synod::monitoring::Report;
+
+use super::Settings;
+use super::files::Watched;
+use super::users::{Login, Users};
+use crate::cluster::Cluster;
+use crate::script::cache::Scripts;
+
+const WATCH_PERIOD: Duration = Duration::from_millis(500);
+/// The delay of the reply to a wrong password, which limits guessing.
+const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
+
+/// How many there are of something.
+#[derive(Default)]
+pub(super) struct Gauge(Arc<AtomicUsize>);
+
+/// One of them, until this is dropped.
+pub(super) struct Counted(Arc<AtomicUsize>);
+
+impl Gauge {
+    pub(super) fn count(&self) -> Counted {
+        self.0.fetch_add(1, Ordering::SeqCst);
+        Counted(Arc::clone(&self.0))
+    }
+
+    pub(super) fn get(&self) -> usize {
+        self.0.load(Ordering::SeqCst)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Stats {
+    pub(super) clients: Gauge,
+    pub(super) blocked: Gauge,
+    pub(super) subscribers: Gauge,
+    /// Connections with commands in progress.
+    pub(super) busy: Gauge,
+    pub(super) connections: AtomicU64,
+    pub(super) commands: AtomicU64,
+    pub(super) refused_logins: AtomicU64,
+    /// Clients that were disconnected because they did not read.
+    pub(super) overflows: AtomicU64,
+}
+
+pub(super) struct Service {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) settings: Settings,
+    pub(super) since: Instant,
+    pub(super) stats: Stats,
+    pub(super) scripts: Scripts,
+    /// Of the replies that clients have not taken.
+    pub(super) unsent_bytes: AtomicUsize,
+    pub(super) tls: Option<Watched<ServerConfig>>,
+    users: Option<Watched<Users>>,
+    /// Counts the changes of the users.
+    users_version: AtomicU64,
+    /// Slow hashes take turns, so that a flood of guesses occupies one core at most.
+    hashing: tokio::sync::Mutex<()>,
+}
+
+impl Service {
+    pub(super) fn new(
+        cluster: Arc<Cluster>,
+        settings: Settings,
+        users: Option<Watched<Users>>,
+        tls: Option<Watched<ServerConfig>>,
+    ) -> Self {
+        Self {
+            cluster,
+            settings,
+            since: Instant::now(),
+            stats: Stats::default(),
+            scripts: Scripts::default(),
+            unsent_bytes: 0.into(),
+            tls,
+            users,
+            users_version: 0.into(),
+            hashing: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    /// `None` if the server stops: no further command may begin then.
+    pub(super) fn busy(&self) -> Option<Counted> {
+        Some(self.stats.busy.count()).filter(|_| !self.cluster.is_stopping())
+    }
+
+    pub(super) fn has_users(&self) -> bool {
+        self.users.is_some()
+    }
+
+    pub(super) fn users_version(&self) -> u64 {
+        self.users_version.load(Ordering::Acquire)
+    }
+
+    /// The same login after a change of the users, unless it was removed.
+    pub(super) fn renew(&self, login: &Login) -> Option<Arc<Login>> {
+        self.users.as_ref()?.get().successor(login)
+    }
+
+    pub(super) async fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<Login>> {
+        let mut logins = self.users.as_ref()?.get().logins(name).to_vec();
+        logins.sort_by_key(|login| login.is_slow());
+        for login in logins {
+            let _turn = if login.is_slow() { Some(self.hashing.lock().await) } else { None };
+            let is_right = if login.is_slow() {
+                let (login, password) = (Arc::clone(&login), password.to_vec());
+                self.cluster.waits.blocking(move || login.accepts(&password)).await
+            } else {
+                login.accepts(password)
+            };
+            if is_right {
+                return Some(login);
+            }
+        }
+        self.stats.refused_logins.fetch_add(1, Ordering::Relaxed);
+        self.cluster.waits.sleep(WRONG_PASSWORD_DELAY).await;
+        None
+    }
+
+    /// Returns when the server stops.
+    pub(super) fn watch(&self) {
+        let mut logged = Vec::new();
+        while !self.cluster.is_stopping() {
+            let users = self.users.as_ref().map(Watched::reload);
+            if matches!(users, Some(Ok(true))) {
+                self.users_version.fetch_add(1, Ordering::Release);
+            }
+            let errors = users.into_iter().chain(self.tls.as_ref().map(Watched::reload)).filter_map(Result::err);
+            let explain =
+                |error| format!("{error}. The store still uses the file's earlier contents, but would fail to restart");
+            let problems: Vec<String> = errors.map(explain).collect();
+            problems
+                .iter()
+                .filter(|problem| !logged.contains(*problem))
+                .for_each(|problem| tracing::warn!("{problem}"));
+            self.cluster
+                .handle
+                .report("synod-kv", problems.iter().fold(self.report(problems.is_empty()), Report::problem));
+            logged = problems;
+            thread::park_timeout(WATCH_PERIOD);
+        }
+    }
+
+    fn report(&self, are_files_ok: bool) -> Report {
+        let (usage, stats) = (self.cluster.topology.usage(), &self.stats);
+        let gauges = [
+            ("synod_kv_keys", "Keys in this node's replicas.", usage.keys),
+            ("synod_kv_expiring_keys", "Those of them with a deadline.", usage.expiring),
+            ("synod_kv_memory_bytes", "The memory that they take.", usage.bytes),
+            ("synod_kv_memory_limit_bytes", "At this, commands that need more memory are refused.", usage.bytes_max),
+            ("synod_kv_clients", "Connected clients.", stats.clients.get()),
+            ("synod_kv_blocked_clients", "Clients that wait in a blocking pop.", stats.blocked.get()),
+            ("synod_kv_subscribers", "Clients that have subscribed to channels.", stats.subscribers.get()),
+            ("synod_kv_unsent_bytes", "Replies that clients have not read.", self.unsent_bytes.load(Ordering::Relaxed)),
+            ("synod_kv_files_ok", "Whether the files of users and certificates can be used.", are_files_ok.into()),
+        ];
+        let counters = [
+            ("synod_kv_commands", "Commands of clients.", &stats.commands),
+            ("synod_kv_refused_logins", "Wrong names or passwords.", &stats.refused_logins),
+            (
+                "synod_kv_overflowed_clients",
+                "Clients that were disconnected because they did not read.",
+                &stats.overflows,
+            ),
+        ];
+        let report = gauges
+            .into_iter()
+            .fold(Report::default(), |report, (name, help, value)| report.gauge(name, help, value as f64));
+        let report = counters
+            .into_iter()
+            .fold(report, |report, (name, help, value)| report.counter(name, help, value.load(Ordering::Relaxed)));
+        match usage.is_full {
+            true => report
+                .problem("the store's memory is full, so it refuses new data: delete keys, or raise `--memory-mib`"),
+            false => report,
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! What the server knows about a client, and what it lets the client do.
+
+use std::sync::Arc;
+
+use synod::GroupId;
+use synod::tls::Access;
+
+use super::service::{Counted, Service};
+use super::users::Login;
+use super::view::View;
+use crate::cluster::Cluster;
+use crate::cluster::backup::Backup;
+use crate::cluster::channels::Subscriber;
+use crate::resp::Error;
+use crate::resp::reply::Protocol;
+use crate::resp::words::Words;
+use crate::store::slots::slot_of;
+
+/// The user of `AUTH password`.
+pub(super) const DEFAULT_USER: &[u8] = b"default";
+
+/// Commands between `MULTI` and `EXEC`.
+#[derive(Default)]
+pub(super) struct Transaction {
+    pub(super) commands: Vec<Words>,
+    pub(super) bytes: usize,
+    /// One of them was refused.
+    pub(super) is_broken: bool,
+}
+
+pub(super) struct Session {
+    pub(super) service: Arc<Service>,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) id: u64,
+    pub(super) protocol: Protocol,
+    pub(super) name: Vec<u8>,
+    /// It takes what this node has, which may be old.
+    pub(super) takes_stale: bool,
+    /// It is served every key, and never redirected.
+    pub(super) forwards: bool,
+    pub(super) ends: bool,
+    pub(super) transaction: Option<Transaction>,
+    /// Keys, and their versions when the client said `WATCH`.
+    pub(super) watched: Vec<(Vec<u8>, u64)>,
+    /// There only while it has subscriptions.
+    pub(super) subscriber: Option<(Subscriber, Counted)>,
+    pub(super) backup: Option<Backup>,
+    /// With the version of the users that it is from.
+    login: Option<(Arc<Login>, u64)>,
+}
+
+impl Session {
+    pub(super) fn new(service: Arc<Service>, id: u64) -> Self {
+        Self {
+            cluster: Arc::clone(&service.cluster),
+            id,
+            protocol: Protocol::Two,
+            name: Vec::new(),
+            takes_stale: false,
+            forwards: service.settings.forwards,
+            ends: false,
+            transaction: None,
+            watched: Vec::new(),
+            subscriber: None,
+            backup: None,
+            login: None,
+            service,
+        }
+    }
+
+    /// Follows a change of the users. A client whose password was removed is disconnected, as in Redis.
+    pub(super) fn renew_login(&mut self) {
+        let version = self.service.users_version();
+        if let Some((login, _)) = self.login.take_if(|(_, known)| *known != version) {
+            self.login = self.service.renew(&login).map(|login| (login, version));
+            self.ends |= self.login.is_none();
+        }
+    }
+
+    pub(super) fn is_authenticated(&self) -> bool {
+        self.login.is_some() || !self.service.has_users()
+    }
+
+    pub(super) fn user(&self) -> &[u8] {
+        self.login.as_ref().map_or(DEFAULT_USER, |(login, _)| login.name.as_bytes())
+    }
+
+    /// Without users, `default` takes any password, as in Redis.
+    pub(super) async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), Error> {
+        if self.service.has_users() || name != DEFAULT_USER {
+            let version = self.service.users_version();
+            let login = self.service.log_in(name, password).await;
+            let login = login.ok_or(Error::new("WRONGPASS invalid username-password pair or user is disabled."))?;
+            self.login = Some((login, version));
+        }
+        Ok(())
+    }
+
+    pub(super) fn authorize(&self, command: &str, needed: Access) -> Result<(), Error> {
+        match &self.login {
+            Some((login, _)) if login.role < needed => Err(Error::coded(
+                "NOPERM",
+                format_args!("User {} has no permissions to run the '{command}' command", login.name),
+            )),
+            None if self.service.has_users() => Err(Error::new("NOAUTH Authentication required.")),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn view(&self) -> View {
+        View::new(self.cluster.topology.nodes(), self.cluster.handle.node(), self.cluster.groups(), self.forwards)
+    }
+
+    /// The group that has this slot and all these keys.
+    pub(super) fn common_group<'k>(
+        &self,
+        slot: u16,
+        mut keys: impl Iterator<Item = &'k [u8]>,
+    ) -> Result<GroupId, Error> {
+        let group = self.cluster.group_of(slot);
+        if keys.all(|key| self.cluster.group_of_key(key) == group) { Ok(group) } else { Err(Error::CROSS_SLOT) }
+    }
+
+    /// Refuses keys that a client of Redis Cluster must write at another node, or not together.
+    pub(super) async fn check_leader(&self, keys: &[&[u8]]) -> Result<(), Error> {
+        let Some(first) = keys.first().filter(|_| !self.forwards) else { return Ok(()) };
+        self.common_group(slot_of(first), keys.iter().copied())?;
+        self.cluster.redirect(slot_of(first)).await
+    }
+}

@@ -1,0 +1,67 @@
+//! A client's socket: on one of the server's threads, or on a shard's.
+
+use std::future::pending;
+use std::io;
+use std::pin::pin;
+
+use futures_util::future::{Either, select};
+use synod::ShardStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+/// How many bytes have moved.
+pub(super) enum Moved {
+    /// 0 at the end of the stream.
+    Received(usize),
+    Sent(usize),
+}
+
+pub(super) trait Socket {
+    /// Sends what the socket takes without waiting.
+    fn try_send(&mut self, output: &[u8]) -> io::Result<usize>;
+
+    /// Waits until bytes have moved in either direction. An empty buffer rules its direction out. Dropping the future moves none.
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved>;
+}
+
+async fn either(
+    receive: Option<impl Future<Output = io::Result<usize>>>,
+    send: Option<impl Future<Output = io::Result<usize>>>,
+) -> io::Result<Moved> {
+    match (receive, send) {
+        (Some(receive), None) => receive.await.map(Moved::Received),
+        (None, Some(send)) => send.await.map(Moved::Sent),
+        (None, None) => pending().await,
+        (Some(receive), Some(send)) => match select(pin!(send), pin!(receive)).await {
+            Either::Left((sent, _)) => sent.map(Moved::Sent),
+            Either::Right((received, _)) => received.map(Moved::Received),
+        },
+    }
+}
+
+impl Socket for TcpStream {
+    fn try_send(&mut self, output: &[u8]) -> io::Result<usize> {
+        match self.try_write(output) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            sent => sent,
+        }
+    }
+
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved> {
+        let (mut reader, mut writer) = self.split();
+        let receive = if input.is_empty() { None } else { Some(reader.read(input)) };
+        either(receive, if output.is_empty() { None } else { Some(writer.write(output)) }).await
+    }
+}
+
+impl Socket for ShardStream {
+    fn try_send(&mut self, output: &[u8]) -> io::Result<usize> {
+        self.try_write(output)
+    }
+
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved> {
+        let (mut reader, mut writer) = self.split();
+        let receive = if input.is_empty() { None } else { Some(reader.read(input)) };
+        either(receive, if output.is_empty() { None } else { Some(writer.write(output)) }).await
+    }
+}

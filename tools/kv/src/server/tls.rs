@@ -1,0 +1,99 @@
+//! TLS on the port for clients.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig, ServerConnection};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::files::{Watched, wrong};
+
+/// The first byte of a handshake.
+const HANDSHAKE: u8 = 22;
+const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
+
+/// The files for TLS on the port for clients, as PEM. They are read again within a second when they change.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TlsFiles {
+    /// The server's certificate, then any intermediate ones. Clients check it against the address that they dial.
+    pub certificate: PathBuf,
+    /// Its private key, without a password.
+    pub key: PathBuf,
+    /// With this, every client must show a certificate that one of these CAs has signed.
+    pub client_ca: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    /// These files, and no certificates of clients.
+    pub fn new(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self { certificate: certificate.into(), key: key.into(), client_ca: None }
+    }
+
+    pub(super) fn load(self) -> io::Result<Watched<ServerConfig>> {
+        Watched::new([self.certificate, self.key].into_iter().chain(self.client_ca).collect(), parse)
+    }
+}
+
+fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
+    let certificates =
+        |at: usize| match CertificateDer::pem_slice_iter(texts[at].as_bytes()).collect::<Result<Vec<_>, _>>() {
+            Ok(found) if found.is_empty() => {
+                Err(wrong(&files[at], "there is no certificate in it: no line says BEGIN CERTIFICATE"))
+            }
+            found => found.map_err(|_| wrong(&files[at], "a certificate in it is cut short or damaged")),
+        };
+    #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
+    let verifier = match files.get(2) {
+        None => WebPkiClientVerifier::no_client_auth(),
+        Some(file) => {
+            let mut roots = RootCertStore::empty();
+            certificates(2)?.into_iter().try_for_each(|ca| roots.add(ca)).map_err(|error| wrong(file, error))?;
+            WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
+                .build()
+                .map_err(|error| wrong(file, error))?
+        }
+    };
+    let (chain, key) = (certificates(0)?, PrivateKeyDer::from_pem_slice(texts[1].as_bytes()));
+    let key = key.map_err(|_| wrong(&files[1], "there is no private key in it: it must be PEM, without a password"))?;
+    let config = builder.map_err(io::Error::other)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
+    config
+        .map_err(|error| wrong(&files[1], format_args!("this key does not work with {}: {error}", files[0].display())))
+}
+
+/// Shakes hands. A client that speaks plain text is told so in plain text.
+pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) -> io::Result<Box<ServerConnection>> {
+    let mut tls = Box::new(ServerConnection::new(config).map_err(io::Error::other)?);
+    // Replies have their own limit.
+    tls.set_buffer_limit(None);
+    let (mut buffer, mut received) = (vec![0; 4096], 0);
+    while tls.is_handshaking() {
+        let len = stream.read(&mut buffer).await?;
+        if len == 0 || received > HANDSHAKE_BYTES_MAX {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if received == 0 && buffer[0] != HANDSHAKE {
+            stream.write_all(b"-ERR this port takes only TLS: connect with rediss://, or redis-cli --tls\r\n").await?;
+            return Err(io::Error::other("it speaks plain text"));
+        }
+        received += len;
+        let (mut input, mut processed, mut output) = (&buffer[..len], Ok(()), Vec::new());
+        while processed.is_ok() && !input.is_empty() && tls.read_tls(&mut input)? > 0 {
+            processed = tls.process_new_packets().map(drop);
+        }
+        // After a failure too: the alert says why.
+        while tls.wants_write() {
+            tls.write_tls(&mut output)?;
+        }
+        stream.write_all(&output).await?;
+        processed.map_err(io::Error::other)?;
+    }
+    Ok(tls)
+}

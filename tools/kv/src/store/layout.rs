@@ -1,0 +1,42 @@
+//! How many groups share the hash slots.
+
+use serde::{Deserialize, Serialize};
+
+use super::Store;
+use super::slots::{SLOTS, slots_of};
+use crate::resp::reply::Reply;
+
+/// What the first group's log says.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Layout {
+    /// 0 until it is decided.
+    pub(crate) groups: u16,
+    /// All of them were made.
+    pub(crate) is_whole: bool,
+}
+
+impl Layout {
+    pub(crate) fn encode(self) -> [u8; 3] {
+        let [low, high] = self.groups.to_le_bytes();
+        [low, high, self.is_whole.into()]
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let &[low, high, is_whole @ (0 | 1)] = bytes else { return None };
+        let groups = u16::from_le_bytes([low, high]);
+        (groups <= SLOTS).then_some(Self { groups, is_whole: is_whole == 1 })
+    }
+
+    /// Executes an entry with this layout. The first number counts.
+    pub(crate) fn record(self, store: &mut Store) -> Reply {
+        if store.layout.groups == 0 && self.groups > 0 {
+            // Keys can be older than the record.
+            if store.has_keys_from(slots_of(1, self.groups.into()).end) {
+                return Reply::Error(format!("ERR it has keys already, in fewer than {} groups", self.groups));
+            }
+            store.layout.groups = self.groups;
+        }
+        store.layout.is_whole |= self.is_whole && self.groups > 0 && self.groups == store.layout.groups;
+        Reply::OK
+    }
+}

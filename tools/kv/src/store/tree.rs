@@ -1,0 +1,453 @@
+//! The ordered collection behind all others: a B+ tree of [packed leaves](super::leaf) that knows the rank of each record.
+//!
+//! A copy costs one pointer. Whoever changes a shared tree copies only the path to one leaf, so checkpoints, backups and scripts
+//! take their snapshots without a pause.
+//!
+//! Invariants: all leaves have the same depth, no node is empty, and a record of more than [`LONG_BYTES`] has a leaf to itself.
+
+use std::hint::black_box;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::leaf::{Leaf, Record, Run};
+
+/// Every change copies a leaf, and every leaf costs about 80 bytes more than its records.
+const LEAF_BYTES: usize = 2048;
+const LONG_BYTES: usize = LEAF_BYTES / 2;
+const CHILDREN_MAX: usize = if cfg!(test) { 8 } else { 64 };
+
+/// Records whose orders have `W` bytes. One tree is changed either by key or by rank.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tree<const W: usize>(Option<Node<W>>);
+
+#[derive(Clone, Debug)]
+struct Node<const W: usize> {
+    /// The lower bound of its keys. That of a branch's first child is not used.
+    order: u64,
+    name: Box<[u8]>,
+    len: usize,
+    bytes: usize,
+    body: Body<W>,
+}
+
+#[derive(Clone, Debug)]
+enum Body<const W: usize> {
+    Leaf(Leaf<W>),
+    Branch(Arc<Vec<Node<W>>>),
+}
+
+/// Where a record is put.
+#[derive(Clone, Copy)]
+enum Position {
+    /// By its key, in place of a record with the same key.
+    Key,
+    Before(usize),
+    InPlaceOf(usize),
+}
+
+fn child_by_key<const W: usize>(children: &[Node<W>], order: u64, name: &[u8]) -> usize {
+    children[1..].partition_point(|child| child.order < order || child.order == order && *child.name <= *name)
+}
+
+/// The child that has a rank, and the rank within it. The end belongs to the last child.
+fn child_by_rank<const W: usize>(children: &[Node<W>], mut rank: usize) -> (usize, usize) {
+    for (index, child) in children[..children.len() - 1].iter().enumerate() {
+        let Some(rest) = rank.checked_sub(child.len) else { return (index, rank) };
+        rank = rest;
+    }
+    (children.len() - 1, rank)
+}
+
+impl<const W: usize> Node<W> {
+    fn leaf(leaf: Leaf<W>) -> Self {
+        Self { order: 0, name: Box::default(), len: leaf.len(), bytes: leaf.bytes(), body: Body::Leaf(leaf) }
+    }
+
+    /// The leaf after `before`, with the shortest bound that separates them.
+    fn leaf_after(before: &Leaf<W>, leaf: Leaf<W>) -> Self {
+        let (last, first) = (before.get(before.len() - 1), leaf.get(0));
+        let common = last.name.iter().zip(first.name).take_while(|(last, first)| last == first).count();
+        let len = if last.order == first.order { first.name.len().min(common + 1) } else { 0 };
+        Self { order: first.order, name: first.name[..len].into(), ..Self::leaf(leaf.clone()) }
+    }
+
+    fn branch(children: Vec<Self>) -> Self {
+        let (len, bytes) = children.iter().fold((0, 0), |sum, child| (sum.0 + child.len, sum.1 + child.bytes));
+        let (order, name) = (children[0].order, children[0].name.clone());
+        Self { order, name, len, bytes, body: Body::Branch(Arc::new(children)) }
+    }
+
+    fn set_leaf(&mut self, leaf: Leaf<W>) {
+        (self.len, self.bytes, self.body) = (leaf.len(), leaf.bytes(), Body::Leaf(leaf));
+    }
+
+    /// Returns the nodes that were split off, which come after this one.
+    fn put(&mut self, position: Position, record: Record<'_>, on_old: &mut dyn FnMut(Record<'_>)) -> Vec<Self> {
+        let children = match &mut self.body {
+            Body::Branch(children) => Arc::make_mut(children),
+            Body::Leaf(leaf) => {
+                let replaced = match position {
+                    Position::Key => leaf.find(record.order, record.name).map_or_else(|at| at..at, |at| at..at + 1),
+                    Position::Before(at) => at..at,
+                    Position::InPlaceOf(at) => at..at + 1,
+                };
+                if !replaced.is_empty() {
+                    on_old(leaf.get(replaced.start));
+                    if leaf.overwrite(replaced.start, record) {
+                        return Vec::new();
+                    }
+                }
+                let leaves = splice(leaf, replaced, record);
+                let later = leaves.windows(2).map(|pair| Self::leaf_after(&pair[0], pair[1].clone())).collect();
+                self.set_leaf(leaves.into_iter().next().expect("the record is in one"));
+                return later;
+            }
+        };
+        let (index, position) = match position {
+            Position::Key => (child_by_key(children, record.order, record.name), position),
+            Position::Before(rank) | Position::InPlaceOf(rank) => {
+                let (index, rank) = child_by_rank(children, rank);
+                let is_new = matches!(position, Position::Before(_));
+                (index, if is_new { Position::Before(rank) } else { Position::InPlaceOf(rank) })
+            }
+        };
+        (self.len, self.bytes) = (self.len - children[index].len, self.bytes - children[index].bytes);
+        let later = children[index].put(position, record, on_old);
+        for child in [&children[index]].into_iter().chain(&later) {
+            (self.len, self.bytes) = (self.len + child.len, self.bytes + child.bytes);
+        }
+        if later.is_empty() {
+            return later;
+        }
+        children.reserve_exact(later.len());
+        children.splice(index + 1..index + 1, later);
+        if children.len() <= CHILDREN_MAX {
+            return Vec::new();
+        }
+        let upper = Self::branch(children.split_off(children.len() / 2));
+        children.shrink_to_fit();
+        (self.len, self.bytes) = (self.len - upper.len, self.bytes - upper.bytes);
+        vec![upper]
+    }
+
+    /// Removes some of its records, but not all.
+    fn remove(&mut self, ranks: Range<usize>) {
+        let children = match &mut self.body {
+            Body::Branch(children) => Arc::make_mut(children),
+            Body::Leaf(leaf) => {
+                let rest = Leaf::join(&[Run::Of(leaf, 0..ranks.start), Run::Of(leaf, ranks.end..self.len)]);
+                return self.set_leaf(rest);
+            }
+        };
+        let (first, mut start) = child_by_rank(children, ranks.start);
+        let (mut index, mut left) = (first, ranks.len());
+        while left > 0 {
+            let count = left.min(children[index].len - start);
+            self.bytes -= children[index].bytes;
+            if count == children[index].len {
+                children.remove(index);
+            } else {
+                children[index].remove(start..start + count);
+                self.bytes += children[index].bytes;
+                index += 1;
+            }
+            (start, left) = (0, left - count);
+        }
+        self.len -= ranks.len();
+        for index in [first, first.saturating_sub(1)] {
+            if let Some([node, next]) = children.get_mut(index..index + 2)
+                && node.absorb(next)
+            {
+                children.remove(index + 1);
+            }
+        }
+    }
+
+    /// Takes over the records of the next node, if both together would still have room to grow.
+    fn absorb(&mut self, next: &Self) -> bool {
+        match (&mut self.body, &next.body) {
+            (Body::Leaf(leaf), Body::Leaf(other)) if self.bytes + next.bytes <= LONG_BYTES => {
+                *leaf = Leaf::join(&[Run::Of(leaf, 0..self.len), Run::Of(other, 0..next.len)]);
+            }
+            (Body::Branch(children), Body::Branch(others)) if children.len() + others.len() <= CHILDREN_MAX / 2 => {
+                let first = Self { order: next.order, name: next.name.clone(), ..others[0].clone() };
+                Arc::make_mut(children).extend([first].into_iter().chain(others[1..].iter().cloned()));
+            }
+            _ => return false,
+        }
+        (self.len, self.bytes) = (self.len + next.len, self.bytes + next.bytes);
+        true
+    }
+}
+
+/// The leaves that hold a leaf's records once some of them are replaced by another.
+fn splice<const W: usize>(
+    leaf: &Leaf<W>,
+    replaced: Range<usize>,
+    record: Record<'_>,
+) -> smallvec::SmallVec<[Leaf<W>; 3]> {
+    let (before, after) = (0..replaced.start, replaced.end..leaf.len());
+    if record.bytes() > LONG_BYTES || leaf.len() == 1 && leaf.offset(1) > LONG_BYTES {
+        let side = |indexes: Range<usize>| (!indexes.is_empty()).then(|| leaf.slice(indexes));
+        return [side(before), Some(Leaf::join(&[Run::One(record)])), side(after)].into_iter().flatten().collect();
+    }
+    let whole = Leaf::join(&[Run::Of(leaf, before), Run::One(record), Run::Of(leaf, after)]);
+    if whole.bytes() <= LEAF_BYTES {
+        return smallvec::smallvec![whole];
+    }
+    let half = whole.offset(whole.len()) / 2;
+    let middle = (1..whole.len()).find(|index| whole.offset(*index) >= half).unwrap_or(whole.len() - 1);
+    smallvec::smallvec![whole.slice(0..middle), whole.slice(middle..whole.len())]
+}
+
+impl<const W: usize> Tree<W> {
+    pub(crate) fn len(&self) -> usize {
+        self.0.as_ref().map_or(0, |root| root.len)
+    }
+
+    /// The size of its records. Unlike the tree's shape, it is the same on all replicas.
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |root| root.bytes)
+    }
+
+    /// The whole tree as bytes, if it has only one leaf.
+    pub(crate) fn packed(&self) -> Option<&[u8]> {
+        if let Body::Leaf(leaf) = &self.0.as_ref()?.body { Some(leaf.packed()) } else { None }
+    }
+
+    pub(crate) fn from_packed(packed: &[u8]) -> Self {
+        Self(Some(Node::leaf(Leaf::from_packed(packed))))
+    }
+
+    /// The leaf for a key. `on_passed` gets the nodes before it.
+    fn leaf_by_key(&self, order: u64, name: &[u8], mut on_passed: impl FnMut(&[Node<W>])) -> Option<&Leaf<W>> {
+        let mut node = self.0.as_ref()?;
+        loop {
+            match &node.body {
+                Body::Leaf(leaf) => return Some(leaf),
+                Body::Branch(children) => {
+                    let index = child_by_key(children, order, name);
+                    on_passed(&children[..index]);
+                    node = &children[index];
+                }
+            }
+        }
+    }
+
+    pub(crate) fn get(&self, order: u64, name: &[u8]) -> Option<&[u8]> {
+        let leaf = self.leaf_by_key(order, name, |_| ())?;
+        leaf.find(order, name).ok().map(|index| leaf.get(index).value)
+    }
+
+    /// The rank of a record, or the rank that it would get.
+    pub(crate) fn rank(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
+        let mut before = 0;
+        let leaf = self.leaf_by_key(order, name, |passed| before += passed.iter().map(|node| node.len).sum::<usize>());
+        leaf.map_or(Err(0), |leaf| leaf.find(order, name)).map(|index| before + index).map_err(|index| before + index)
+    }
+
+    /// How many records have a lower order.
+    pub(crate) fn count_below(&self, order: u64) -> usize {
+        self.rank(order, &[]).unwrap_or_else(|rank| rank)
+    }
+
+    /// Brings the records with these orders into the CPU's cache. A search mostly waits for memory; the waits overlap if each
+    /// step is taken for all keys before the next.
+    pub(crate) fn prefetch(&self, orders: impl Iterator<Item = u64>) {
+        let leaves: Vec<_> = orders.filter_map(|order| Some((self.leaf_by_key(order, &[], |_| ())?, order))).collect();
+        let head = |leaf: &Leaf<W>| leaf.packed().iter().step_by(64).take(3).fold(0, |sum, byte| sum ^ byte);
+        black_box(leaves.iter().fold(0, |sum, (leaf, _)| sum ^ head(leaf)));
+        black_box(leaves.iter().fold(0, |sum, (leaf, order)| sum ^ leaf.touch(*order)));
+    }
+
+    /// The leaf that has a rank, and the rank of its first record.
+    fn leaf_by_rank(&self, rank: usize) -> (&Leaf<W>, usize) {
+        let (mut node, mut within) = (self.0.as_ref().expect("the rank is in the tree"), rank);
+        loop {
+            match &node.body {
+                Body::Leaf(leaf) => return (leaf, rank - within),
+                Body::Branch(children) => {
+                    let (index, rank) = child_by_rank(children, within);
+                    (node, within) = (&children[index], rank);
+                }
+            }
+        }
+    }
+
+    /// The rank must be in the tree.
+    pub(crate) fn at(&self, rank: usize) -> Record<'_> {
+        let (leaf, first) = self.leaf_by_rank(rank);
+        leaf.get(rank - first)
+    }
+
+    /// The ranks must be in the tree.
+    pub(crate) fn range(&self, ranks: Range<usize>) -> impl DoubleEndedIterator<Item = Record<'_>> + ExactSizeIterator {
+        let mut current: Option<(&Leaf<W>, usize)> = None;
+        ranks.map(move |rank| {
+            let has_rank = |(leaf, first): &(&Leaf<W>, usize)| (*first..first + leaf.len()).contains(&rank);
+            let (leaf, first) = *current.insert(current.filter(has_rank).unwrap_or_else(|| self.leaf_by_rank(rank)));
+            leaf.get(rank - first)
+        })
+    }
+
+    /// At least `count` records from an order on, and all others with the last one's order. Also the order at which to
+    /// continue, or 0 at the end. A scan sees each record that is there all the time, and none twice.
+    pub(crate) fn scan(&self, from: u64, count: usize) -> (u64, Vec<Record<'_>>) {
+        let mut found: Vec<Record<'_>> = Vec::new();
+        for record in self.range(self.count_below(from)..self.len()) {
+            if found.len() >= count && found.last().is_some_and(|last| last.order != record.order) {
+                return (record.order, found);
+            }
+            found.push(record);
+        }
+        (0, found)
+    }
+
+    fn put(&mut self, position: Position, record: Record<'_>, on_old: &mut dyn FnMut(Record<'_>)) {
+        let Some(root) = &mut self.0 else { return self.0 = Some(Node::leaf(Leaf::join(&[Run::One(record)]))) };
+        let later = root.put(position, record, on_old);
+        if !later.is_empty() {
+            self.0 = Some(Node::branch(self.0.take().into_iter().chain(later).collect()));
+        }
+    }
+
+    /// Adds a record by its key. If it replaces one, returns what `read_old` makes of that one's value.
+    pub(crate) fn insert<T>(&mut self, record: Record<'_>, read_old: impl Fn(&[u8]) -> T) -> Option<T> {
+        let mut old = None;
+        self.put(Position::Key, record, &mut |record| old = Some(read_old(record.value)));
+        old
+    }
+
+    pub(crate) fn insert_at(&mut self, rank: usize, record: Record<'_>) {
+        self.put(Position::Before(rank), record, &mut |_| ());
+    }
+
+    pub(crate) fn replace_at(&mut self, rank: usize, record: Record<'_>) {
+        self.put(Position::InPlaceOf(rank), record, &mut |_| ());
+    }
+
+    /// Returns whether the record was there.
+    pub(crate) fn remove(&mut self, order: u64, name: &[u8]) -> bool {
+        self.rank(order, name).map(|rank| self.remove_range(rank..rank + 1)).is_ok()
+    }
+
+    /// Leaves within the range are dropped whole.
+    pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
+        match &mut self.0 {
+            _ if ranks.is_empty() => {}
+            Some(root) if ranks.len() < root.len => {
+                root.remove(ranks);
+                while let Body::Branch(children) = &root.body
+                    && let [only] = &children[..]
+                {
+                    *root = only.clone();
+                }
+            }
+            root => *root = None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::store::Store;
+
+    fn check<const W: usize>(node: &Node<W>) -> usize {
+        match &node.body {
+            Body::Leaf(leaf) => {
+                assert_eq!((node.len, node.bytes), (leaf.len(), leaf.bytes()));
+                assert!(node.len == 1 || node.len > 1 && node.bytes < 2 * LEAF_BYTES, "{} bytes", node.bytes);
+                0
+            }
+            Body::Branch(children) => {
+                let sums = Node::branch(children.to_vec());
+                assert_eq!((node.len, node.bytes), (sums.len, sums.bytes));
+                let depth = check(&children[0]);
+                assert!(children.len() <= CHILDREN_MAX && children[1..].iter().all(|child| check(child) == depth));
+                depth + 1
+            }
+        }
+    }
+
+    fn some_bytes(dice: &Store) -> Vec<u8> {
+        let len = [0, 3, 30, 130, 130, 1000, 1030, 70_000][dice.below(8) % (1 + dice.below(8))];
+        vec![dice.below(256) as u8; len]
+    }
+
+    #[test]
+    fn by_key_it_is_an_ordered_map_and_its_copies_never_change() {
+        let (dice, mut tree, mut model, mut copies) = (Store::default(), Tree::<4>::default(), BTreeMap::new(), vec![]);
+        for step in 0..20_000 {
+            // Few orders, so that names decide too.
+            let (order, name) = (dice.below(40) as u64, dice.below(100).to_string().repeat(dice.below(3)).into_bytes());
+            let (key, grows) = ((order, name.clone()), step % 10_000 < 6_000);
+            let rank = model.range(..&key).count();
+            assert_eq!(tree.rank(order, &name), if model.contains_key(&key) { Ok(rank) } else { Err(rank) });
+            match dice.below(400) {
+                0 => copies.push((tree.clone(), model.clone())),
+                1..10 if !grows => {
+                    let ranks = rank..model.len().min(rank + dice.below(200));
+                    let gone: Vec<_> = model.keys().skip(rank).take(ranks.len()).cloned().collect();
+                    gone.iter().for_each(|key| drop(model.remove(key)));
+                    tree.remove_range(ranks);
+                }
+                roll if (roll < 320) == grows => {
+                    let value = some_bytes(&dice);
+                    let old = tree.insert(Record { order, name: &name, value: &value }, <[u8]>::to_vec);
+                    assert_eq!(old, model.insert(key, value));
+                }
+                _ => assert_eq!(tree.remove(order, &name), model.remove(&key).is_some()),
+            }
+        }
+        assert!(copies.iter().filter_map(|(tree, _)| tree.0.as_ref().map(check)).max() >= Some(3));
+        for (tree, model) in copies {
+            let expected = model.iter().map(|((order, name), value)| Record { order: *order, name, value });
+            assert!(tree.range(0..tree.len()).rev().eq(expected.clone().rev()));
+            assert!(expected.clone().all(|record| tree.get(record.order, record.name) == Some(record.value)));
+            assert_eq!(tree.bytes(), expected.map(|record| 6 + record.bytes()).sum::<usize>());
+        }
+    }
+
+    #[test]
+    fn by_rank_it_is_a_list() {
+        let (dice, mut tree, mut model) = (Store::default(), Tree::<0>::default(), Vec::<Vec<u8>>::new());
+        for _ in 0..10_000 {
+            let (value, rank) = (some_bytes(&dice), [0, model.len(), dice.below(model.len() + 1)][dice.below(3)]);
+            let record = Record { order: 0, name: &[], value: &value };
+            match dice.below(100) {
+                0..2 => {
+                    let ranks = rank..model.len().min(rank + dice.below(100));
+                    tree.remove_range(ranks.clone());
+                    model.drain(ranks);
+                }
+                2..20 if rank < model.len() => {
+                    tree.replace_at(rank, record);
+                    model[rank] = value;
+                }
+                _ => {
+                    tree.insert_at(rank, record);
+                    model.insert(rank, value);
+                }
+            }
+        }
+        assert!(check(tree.0.as_ref().unwrap()) >= 2);
+        assert!(tree.range(0..tree.len()).map(|record| record.value).eq(&model));
+    }
+
+    #[test]
+    fn leaves_are_merged_as_they_empty() {
+        fn leaves(node: &Node<0>) -> usize {
+            if let Body::Branch(children) = &node.body { children.iter().map(leaves).sum() } else { 1 }
+        }
+        let (dice, mut tree) = (Store::default(), Tree::<0>::default());
+        (0..20_000).for_each(|rank| tree.insert_at(rank, Record { order: 0, name: &[], value: &[7; 30] }));
+        while tree.len() > 1000 {
+            let rank = dice.below(tree.len());
+            tree.remove_range(rank..rank + 1);
+        }
+        assert!(tree.bytes() / leaves(tree.0.as_ref().unwrap()) > LEAF_BYTES / 4);
+    }
+}

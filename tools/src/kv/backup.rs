@@ -1,0 +1,156 @@
+//! `synod kv backup`, `restore` and `copy`.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use synod::time_text;
+use synod_kv::client::{self, CopyOptions, Endpoint};
+
+use super::access::{self, Access};
+use crate::error::ToolError;
+use crate::terminal::{Progress, complain, say};
+
+const BACKUP_HELP: &str = "\
+Examples:
+  synod kv backup store.backup
+  synod kv backup store.backup --store rediss://root@db-1.example:6379
+
+The file has all keys as they were at one moment, with their deadlines, and with no transaction in part. The store goes on \
+meanwhile. An existing file is replaced only once the new one is whole. Locks are not in it.";
+
+const RESTORE_HELP: &str = "\
+Examples:
+  synod kv restore store.backup --store 10.0.0.1:6379
+  synod kv restore store.backup --check    # only reads the file
+
+The store must run, and have no keys. It may have another number of groups than the one that was backed up. Nothing is written \
+before the whole file is checked. After an interruption, the same command continues.";
+
+const COPY_HELP: &str = "\
+Examples:
+  synod kv copy --from 10.0.0.9:6379 --store 10.0.0.1:6379
+  synod kv copy --from rediss://reader@old.example:6380/2
+
+It copies one database of a Redis, or all of a Redis Cluster, with types and deadlines. The store must run, and have no keys. \
+The source is only read, and its password is taken from SYNOD_KV_FROM_PASSWORD. Stop the source's writers first: later changes \
+may be missed. After an interruption, run the same command again.";
+
+/// How often progress is logged where no terminal shows it.
+const LOG_PERIOD: Duration = Duration::from_secs(5);
+
+#[derive(clap::Args)]
+struct Store {
+    /// Any node of the store. Its user needs the role admin
+    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
+    store: String,
+    #[command(flatten)]
+    access: Access,
+}
+
+impl Store {
+    fn endpoint(&self) -> Result<Endpoint, ToolError> {
+        self.access.to(&self.store)
+    }
+}
+
+/// Write all keys of a running store into one file
+#[derive(clap::Args)]
+#[command(after_help = format!("{BACKUP_HELP}\n\n{}", access::HELP))]
+pub(super) struct BackupArgs {
+    /// The file to write
+    file: PathBuf,
+    #[command(flatten)]
+    store: Store,
+}
+
+/// Fill an empty store from a backup
+#[derive(clap::Args)]
+#[command(after_help = format!("{RESTORE_HELP}\n\n{}", access::HELP))]
+pub(super) struct RestoreArgs {
+    /// The file of `synod kv backup`
+    file: PathBuf,
+    /// Only check that the file is whole
+    #[arg(long)]
+    check: bool,
+    #[command(flatten)]
+    store: Store,
+}
+
+/// Fill an empty store from a running Redis
+#[derive(clap::Args)]
+#[command(after_help = format!("{COPY_HELP}\n\n{}", access::HELP))]
+pub(super) struct CopyArgs {
+    /// The Redis; /N after a redis:// address names its database
+    #[arg(long, value_name = "ADDRESS")]
+    from: String,
+    /// With rediss://, trust these CAs for the Redis instead of the system's
+    #[arg(long, value_name = "FILE")]
+    from_ca: Option<PathBuf>,
+    /// Leave out keys that the store cannot hold, such as streams, instead of copying nothing
+    #[arg(long)]
+    skip_unsupported: bool,
+    #[command(flatten)]
+    store: Store,
+}
+
+fn keys(count: u64) -> String {
+    format!("{count} key{}", if count == 1 { "" } else { "s" })
+}
+
+type OnProgress<'a> = &'a mut dyn FnMut(client::Progress);
+
+fn with_progress(
+    done: &str,
+    job: impl FnOnce(OnProgress<'_>) -> Result<client::Progress, client::Error>,
+) -> Result<client::Progress, ToolError> {
+    let (mut line, mut logged, is_logged) = (Progress::new(), Instant::now(), !std::io::stderr().is_terminal());
+    let result = job(&mut |progress| {
+        let text = || match progress.is_checking {
+            true => format!("checked {} keys", progress.keys),
+            false => format!("{done} {} of {} keys", progress.keys, progress.keys_total.max(progress.keys)),
+        };
+        line.update(text);
+        if is_logged && logged.elapsed() > LOG_PERIOD {
+            logged = Instant::now();
+            complain(text());
+        }
+    });
+    result.map_err(|error| ToolError::Failed(error.to_string()))
+}
+
+pub(super) fn backup(args: &BackupArgs) -> Result<(), ToolError> {
+    let store = args.store.endpoint()?;
+    let done = with_progress("saved", |on_progress| client::backup(&store, &args.file, on_progress))?;
+    say(format_args!("saved {} in {}\n", keys(done.keys), args.file.display()));
+    Ok(())
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
+    let store = args.store.endpoint()?;
+    let done = with_progress("restored", |on_progress| match args.check {
+        true => client::verify(&args.file, on_progress),
+        false => client::restore(&store, &args.file, on_progress),
+    })?;
+    let age = (UNIX_EPOCH + Duration::from_millis(done.time_ms)).elapsed().unwrap_or_default();
+    let (verb, age) =
+        (if args.check { "the backup is whole:" } else { "restored" }, time_text(Duration::from_secs(age.as_secs())));
+    say(format_args!("{verb} {}, as of {age} ago\n", keys(done.keys)));
+    Ok(())
+}
+
+pub(super) fn copy(args: &CopyArgs) -> Result<(), ToolError> {
+    let source =
+        args.from_ca.iter().fold(access::endpoint("--from", &args.from, "SYNOD_KV_FROM_PASSWORD")?, Endpoint::ca);
+    let (store, options) = (args.store.endpoint()?, CopyOptions { skip_unsupported: args.skip_unsupported });
+    let copy = |on_progress: OnProgress<'_>| match client::copy(&source, &store, &options, on_progress) {
+        Err(error @ client::Error::Unsupported { .. }) => {
+            Err(client::Error::Refused(format!("{error}. Nothing was copied; --skip-unsupported copies the rest")))
+        }
+        result => result,
+    };
+    let done = with_progress("copied", copy)?;
+    let skipped = if done.skipped > 0 { format!(", and left out {}", done.skipped) } else { String::new() };
+    say(format_args!("copied {}{skipped}\n", keys(done.keys)));
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! `synod kv serve` and `synod kv local`.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use synod::limits::GROUPS_MADE_MAX;
+use synod::{Cluster, Config, NodeId, Options, hosts};
+use synod_kv::{Machine, MemoryLimit, Server, Settings, TlsFiles};
+
+use crate::error::ToolError;
+use crate::terminal::say;
+use crate::{local, serve};
+
+const LOCAL_EXAMPLES: &str = "\
+Examples:
+  synod kv local --nodes 3 --dir demo      # creates a cluster and runs it
+  synod kv local --dir demo                # later: runs the same cluster again
+  redis-cli -c -p 6379 set greeting hello  # in another shell";
+
+const SERVE_EXAMPLES: &str = "\
+Examples:
+  synod kv serve --config node-1.toml --client 1=10.0.0.1:6379
+  synod kv serve --config node-1.toml --client 1=db-1.example:6379 \\
+    --listen 0.0.0.0:6379 --users users \\
+    --tls-certificate db-1.pem --tls-key db-1.key
+
+The nodes tell each other where clients reach them. Only while nodes of release 3b0b169 are in the cluster, those need a \
+--client too.
+
+Changed files of users and certificates are in use within a second.";
+
+const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How each node serves its clients.
+#[derive(clap::Args)]
+struct Serving {
+    /// Serve every key on every node, for clients that know no cluster
+    #[arg(long)]
+    forward: bool,
+    /// Memory for all keys on the node, in MiB: beyond it, commands that need more are refused
+    #[arg(long, value_name = "MIB", default_value_t = 1024)]
+    memory_mib: usize,
+    /// The most clients at a time
+    #[arg(long, value_name = "NUMBER", default_value_t = 10_000)]
+    clients_max: usize,
+    /// Clients must log in as one of these users: see `synod kv user`
+    #[arg(long, value_name = "FILE")]
+    users: Option<PathBuf>,
+    /// Clients must use TLS, and are shown this certificate
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_certificate: Option<PathBuf>,
+    /// The certificate's private key
+    #[arg(long, value_name = "FILE", requires = "tls_certificate")]
+    tls_key: Option<PathBuf>,
+    /// Clients must show a certificate from one of these CAs
+    #[arg(long, value_name = "FILE", requires = "tls_certificate")]
+    tls_client_ca: Option<PathBuf>,
+}
+
+impl Serving {
+    fn flags(&self) -> Vec<String> {
+        let files = [
+            ("users", &self.users),
+            ("tls-certificate", &self.tls_certificate),
+            ("tls-key", &self.tls_key),
+            ("tls-client-ca", &self.tls_client_ca),
+        ];
+        let file = |(flag, file): (&str, &Option<PathBuf>)| {
+            Some(format!("--{flag}={}", std::path::absolute(file.as_ref()?).ok()?.display()))
+        };
+        let limits = [format!("--memory-mib={}", self.memory_mib), format!("--clients-max={}", self.clients_max)];
+        files.into_iter().filter_map(file).chain(limits).chain(self.forward.then(|| "--forward".into())).collect()
+    }
+
+    fn tls(&self) -> Option<TlsFiles> {
+        let mut files = TlsFiles::new(self.tls_certificate.as_ref()?, self.tls_key.as_ref()?);
+        files.client_ca.clone_from(&self.tls_client_ca);
+        Some(files)
+    }
+}
+
+/// Run a cluster on this machine, in the foreground
+#[derive(clap::Args)]
+#[command(after_help = LOCAL_EXAMPLES)]
+pub(super) struct LocalArgs {
+    #[command(flatten)]
+    cluster: local::Args,
+    /// The first node's port for clients; the others have the next ones
+    // There are 15 nodes at most.
+    #[arg(long, default_value_t = 6379, value_parser = clap::value_parser!(u16).range(1..=65521))]
+    port: u16,
+    #[command(flatten)]
+    serving: Serving,
+}
+
+/// Run one node in the foreground
+#[derive(clap::Args)]
+#[command(after_help = SERVE_EXAMPLES)]
+pub(super) struct ServeArgs {
+    #[command(flatten)]
+    node: serve::Args,
+    /// Where clients reach a node; this node must be among them. The host may be a name
+    #[arg(long = "client", value_name = "NODE=HOST:PORT", required = true, value_parser = node_address)]
+    clients: Vec<(NodeId, SocketAddr)>,
+    /// Where this node listens for clients [default: its --client]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
+    /// How many groups share the keys of a new store; those that the config lacks are made. A store keeps its first
+    /// number [default: `groups` of the config]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=16_384))]
+    groups: Option<u64>,
+    #[command(flatten)]
+    serving: Serving,
+    /// Threads that serve clients; with 0, the shards' own threads do [default: 0, unless the shards leave two cores or
+    /// more]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(0..=1024))]
+    threads: Option<u16>,
+    /// How long a script may run, in milliseconds: one that takes longer fails and has no effect
+    #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..=60_000))]
+    script_timeout_ms: u64,
+}
+
+fn node_address(text: &str) -> Result<(NodeId, SocketAddr), String> {
+    let (node, address) = text.split_once('=').ok_or("it has the form 1=127.0.0.1:6379")?;
+    let node = node.parse().map_err(|error| format!("{node:?} is no number of a node: {error}"))?;
+    Ok((node, hosts::parse(address)?))
+}
+
+pub(super) fn local(args: &LocalArgs) -> Result<(), ToolError> {
+    let LocalArgs { cluster, port, serving } = args;
+    let command = |cluster: &Cluster| {
+        let clients = cluster
+            .members
+            .iter()
+            .zip(*port..)
+            .map(|(member, port)| format!("--client={}=127.0.0.1:{port}", member.node));
+        ["kv".into(), "serve".into()].into_iter().chain(clients).chain(serving.flags()).collect()
+    };
+    let flags = [
+        // Without forwarding, this client has to follow where the key is.
+        (!serving.forward, "-c "),
+        (serving.tls_certificate.is_some(), "--tls --cacert CA "),
+        (serving.users.is_some(), "--user NAME --askpass "),
+    ];
+    let flags: String = flags.into_iter().filter_map(|(is_needed, flag)| is_needed.then_some(flag)).collect();
+    local::run_with(cluster, command, |_, file: &Path| {
+        format!(
+            "the store is ready; try, in another shell:\n  \
+             redis-cli {flags}-p {port} set greeting hello\n  \
+             redis-cli {flags}-p {port} get greeting\n  \
+             synod status --cluster {}\n\
+             Ctrl-C stops all nodes.\n",
+            file.display()
+        )
+    })
+}
+
+/// The address to listen on for an announced one.
+fn look_up(address: SocketAddr) -> Result<SocketAddr, ToolError> {
+    let failed = |error| ToolError::Io { what: format!("{}: give --listen", hosts::show(address)), error };
+    let found = hosts::resolve(address, LOOK_UP_TIMEOUT).map_err(failed)?;
+    found.iter().min_by_key(|found| found.is_ipv6()).copied().ok_or_else(|| failed(std::io::ErrorKind::NotFound.into()))
+}
+
+pub(super) fn serve(args: ServeArgs) -> Result<(), ToolError> {
+    let ServeArgs { node, clients, listen, groups, serving, threads, script_timeout_ms } = args;
+    let limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20));
+    let machines = Arc::new(move |_| Ok(Some(Box::new(Machine::with_limit(&limit)) as Box<dyn synod::StateMachine>)));
+    serve::run_with(&node, Options { machines: Some(machines), ..Options::default() }, |node, config: &Config| {
+        let mut nodes: BTreeMap<NodeId, SocketAddr> = clients.into_iter().collect();
+        let announced = *nodes.get(&config.node).ok_or_else(|| {
+            ToolError::Usage(format!("no `--client {}=HOST:PORT` says where clients reach this node", config.node))
+        })?;
+        // Nodes with names say them by themselves.
+        nodes.retain(|_, address| !hosts::is_name(*address));
+        let (listen, tls) = (listen.map_or_else(|| look_up(announced), Ok)?, serving.tls());
+        if config.tls.is_some() && tls.is_none() && !config.allow_plaintext && !listen.ip().is_loopback() {
+            return Err(ToolError::Failed(format!(
+                "[tls] does not cover the store's port: give --tls-certificate and --tls-key, or set `allow_plaintext = true` \
+                 for plain text at {listen}"
+            )));
+        }
+        if serving.users.is_none() && serving.tls_client_ca.is_none() && !listen.ip().is_loopback() {
+            tracing::warn!(%listen, "whoever reaches the store's port may read and change everything: give --users");
+        }
+        let groups = groups.unwrap_or(config.groups);
+        // With fewer, an older store would lose sight of the keys in the others.
+        if !(config.groups..=config.groups + GROUPS_MADE_MAX as u64).contains(&groups) {
+            return Err(ToolError::Usage(format!(
+                "`--groups {groups}`: a store has the {} groups of the config, and at most {GROUPS_MADE_MAX} more",
+                config.groups
+            )));
+        }
+        let (forwards, clients_max, threads) = (serving.forward, serving.clients_max, threads.map(usize::from));
+        let settings =
+            Settings { listen, nodes, groups, forwards, clients_max: within_file_limit(clients_max), threads };
+        let options = synod_kv::Options { announce: Some(hosts::show(announced)), users: serving.users.clone(), tls };
+        let server = Server::start_with(node.handle(), settings, options)
+            .map_err(|error| ToolError::Failed(error.to_string()))?;
+        server.set_script_time_limit(Duration::from_millis(script_timeout_ms));
+        say(format_args!("clients are served at {}\n", server.address()));
+        Ok(server)
+    })
+}
+
+/// Raises the limit of open files as far as allowed, and returns how many clients fit: they must not take the log's files away.
+fn within_file_limit(clients_max: usize) -> usize {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If that fails, the lower limit counts.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
+    let room = files - (files / 4).min(1024);
+    if room < clients_max {
+        tracing::warn!(files, clients_max = room, "the limit of open files (ulimit -n) lowers --clients-max");
+    }
+    room.min(clients_max)
+}

@@ -1,0 +1,145 @@
+//! `synod kv user`: edits a file of users.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use clap::{Subcommand, ValueEnum};
+use synod::tls::Access;
+use synod_kv::NewUser;
+
+use crate::error::{ToolError, at};
+use crate::terminal::{complain, say};
+
+const EXAMPLES: &str = "\
+Examples:
+  synod kv user add app --role write --users users   # prints a new password
+  synod kv user add root --role admin --users users --password-stdin < secret
+  synod kv user remove app --users users
+  synod kv serve --users users ...
+
+The file has only hashes of the passwords. Give each node a copy: a running node uses a changed file within a second, and \
+disconnects clients whose password is no longer in it.
+
+A client that gives a password without a name is the user `default`.
+
+To change a password without a gap: add the new one with --another, move the clients over, then `remove --older`.";
+
+/// Add, remove or list the users of a store
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Args {
+    #[command(subcommand)]
+    what: What,
+    /// The file of users
+    #[arg(long, value_name = "FILE", global = true, default_value = "users")]
+    users: PathBuf,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Role {
+    /// Read keys, and subscribe
+    Read,
+    /// Also write, publish, run scripts, and take locks
+    Write,
+    /// Also flush, kill scripts, back up, and restore
+    Admin,
+}
+
+#[derive(Subcommand)]
+enum What {
+    /// Add a user, and print its random password
+    Add {
+        /// The user's name
+        name: String,
+        /// What the user may do
+        #[arg(long)]
+        role: Role,
+        /// Take the password from the first line of standard input instead
+        #[arg(long)]
+        password_stdin: bool,
+        /// Give an existing user one more password
+        #[arg(long)]
+        another: bool,
+    },
+    /// Remove a user
+    Remove {
+        /// The user's name
+        name: String,
+        /// Only remove all its passwords but the newest
+        #[arg(long)]
+        older: bool,
+    },
+    /// Print each password's user and role
+    List,
+}
+
+fn fields(line: &str) -> Vec<&str> {
+    line.trim_start_matches('\u{feff}').split_whitespace().collect()
+}
+
+fn is_of(line: &str, name: &str) -> bool {
+    fields(line).first() == Some(&name)
+}
+
+/// Replaces the file at once, so that no node reads a part of it. Its owner and permissions stay.
+fn replace(file: &Path, lines: &[String]) -> io::Result<()> {
+    let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
+    let mut new = file.clone();
+    new.as_mut_os_string().push(".new");
+    let mut out = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    if let Ok(old) = file.metadata() {
+        fchown(&out, Some(old.uid()), Some(old.gid()))?;
+        out.set_permissions(old.permissions())?;
+    }
+    lines.iter().try_for_each(|line| writeln!(out, "{line}"))?;
+    out.sync_all().and_then(|()| fs::rename(new, file))
+}
+
+pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
+    let mut lines: Vec<String> = match fs::read_to_string(&users) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(what, What::Add { .. }) => Vec::new(),
+        text => text.map_err(at(&users))?.lines().map(String::from).collect(),
+    };
+    let failed = |why: String| ToolError::Failed(format!("{}: {why}", users.display()));
+    match what {
+        What::Add { name, role, password_stdin, another } => {
+            if !another && lines.iter().any(|line| is_of(line, &name)) {
+                return Err(failed(format!("{name} is there already: remove it first, or give it --another password")));
+            }
+            let chosen = password_stdin.then(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
+            let chosen = chosen.transpose().map_err(|error| ToolError::Io { what: "standard input".into(), error })?;
+            let role = [Access::Read, Access::Write, Access::Admin][role as usize];
+            let user =
+                NewUser::new(&name, role, chosen.as_deref()).map_err(|error| ToolError::Usage(error.to_string()))?;
+            lines.push(user.line);
+            replace(&users, &lines).map_err(at(&users))?;
+            if chosen.is_none() {
+                complain(format_args!("this is the password of {name}; it is shown only now"));
+                say(format_args!("{}\n", user.password));
+            }
+        }
+        What::Remove { name, older } => {
+            let newest = lines.iter().rfind(|line| is_of(line, &name)).cloned();
+            let newest = newest.ok_or_else(|| failed(format!("there is no user {name}")))?;
+            lines.retain(|line| !is_of(line, &name) || older && *line == newest);
+            if lines.iter().all(|line| fields(line).first().is_none_or(|first| first.starts_with('#'))) {
+                return Err(failed(format!(
+                    "{name} is the last user, and nodes take no empty file: add another one first"
+                )));
+            }
+            replace(&users, &lines).map_err(at(&users))?;
+        }
+        What::List => {
+            for line in &lines {
+                if let [name, role, _] = fields(line)[..]
+                    && !name.starts_with('#')
+                {
+                    say(format_args!("{name} {role}\n"));
+                }
+            }
+        }
+    }
+    Ok(())
+}
