@@ -56,6 +56,9 @@ pub(crate) struct Calls {
     links: Mutex<Links>,
 }
 
+// Keeps `Handle` unwind safe. The network is set once, and all other state is behind locks or atomic.
+impl std::panic::RefUnwindSafe for Calls {}
+
 #[derive(Default)]
 struct Links {
     is_stopped: bool,
