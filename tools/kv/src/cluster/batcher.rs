@@ -4,6 +4,7 @@
 //! answers.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
 
 use synod::{Entries, GroupId};
 use tokio::sync::oneshot::{Sender, channel};
@@ -19,8 +20,10 @@ use crate::store::slots::SLOTS;
 
 /// So many commands wait for no others: the shard can work on them while more are read.
 pub(super) const ENOUGH: usize = 64;
-/// How many turns other clients get to add theirs.
-const TURNS_MAX: usize = 8;
+/// A batch waits for clients that are expected while each comes within the gap, and no longer than the maximum in all.
+const GAP: Duration = Duration::from_micros(100);
+const DELAY_MAX: Duration = Duration::from_micros(500);
+const PEAK_KEPT: f32 = 0.98;
 const BATCH_ENTRIES_MAX: usize = 1024;
 
 /// By the number of the group, for as many as a store can have.
@@ -34,6 +37,27 @@ struct Waiting {
     bytes: usize,
     /// Whose the entries are, and how many.
     writers: Vec<(Sender<Vec<Answer>>, usize)>,
+    /// Clients whose writes are submitted and not yet answered.
+    writers_in_flight: usize,
+    /// The most clients that were writing at once. The peak fades with each batch.
+    writers_peak: f32,
+}
+
+impl Waiting {
+    fn read_count(&self) -> Count {
+        Count { commands: self.reads.iter().map(|(reads, _)| reads.len()).sum(), expects_more: false }
+    }
+
+    /// Half of the busy clients make a batch, so that one half is on the disk while the other sends. Otherwise a fast disk
+    /// syncs for every few writes, which takes CPU from the clients.
+    fn write_count(&self) -> Count {
+        Count { commands: self.entries.len(), expects_more: (self.writers.len() as f32) < self.writers_peak / 2.0 }
+    }
+}
+
+struct Count {
+    commands: usize,
+    expects_more: bool,
 }
 
 impl Batcher {
@@ -45,15 +69,19 @@ impl Batcher {
         self.0[group as usize].get_or_init(Box::default).lock().expect("nobody panics with it")
     }
 
-    /// Gives all clients that are ready their turn, and again while that brings more commands.
-    async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> usize) {
-        for _ in 0..TURNS_MAX {
-            let before = count(&self.waiting(group));
-            if before >= ENOUGH {
+    /// Gives other clients their turn while that brings more commands, or more are expected. The thread does not sleep.
+    async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> Count) {
+        let begin = Instant::now();
+        let (mut seen, mut seen_at) = (count(&self.waiting(group)).commands, begin);
+        while seen < ENOUGH {
+            yield_now().await;
+            let (Count { commands, expects_more }, now) = (count(&self.waiting(group)), Instant::now());
+            if commands > seen {
+                (seen, seen_at) = (commands, now);
+            } else if !expects_more {
                 return;
             }
-            yield_now().await;
-            if count(&self.waiting(group)) == before {
+            if now - seen_at > GAP || now - begin > DELAY_MAX {
                 return;
             }
         }
@@ -75,7 +103,7 @@ pub(super) async fn read(
         waiting.readers.len() == 1
     };
     if is_first {
-        batcher.let_others_join(group, |waiting| waiting.reads.iter().map(|(reads, _)| reads.len()).sum()).await;
+        batcher.let_others_join(group, Waiting::read_count).await;
         let (clients, readers) = {
             let mut waiting = batcher.waiting(group);
             (std::mem::take(&mut waiting.reads), std::mem::take(&mut waiting.readers))
@@ -105,13 +133,20 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
     match writers {
         None => return write::submit(cluster, group, entries).await,
         Some(1) => {
-            batcher.let_others_join(group, |waiting| waiting.entries.len()).await;
+            batcher.let_others_join(group, Waiting::write_count).await;
             let (all, writers) = {
                 let mut waiting = batcher.waiting(group);
                 waiting.bytes = 0;
+                waiting.writers_in_flight += waiting.writers.len();
                 (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
             };
             let mut answers = write::submit(cluster, group, &all).await.into_iter();
+            {
+                let mut waiting = batcher.waiting(group);
+                let busy = waiting.writers_in_flight + waiting.writers.len();
+                waiting.writers_peak = (waiting.writers_peak * PEAK_KEPT).max(busy as f32);
+                waiting.writers_in_flight -= writers.len();
+            }
             writers.into_iter().for_each(|(writer, count)| drop(writer.send(answers.by_ref().take(count).collect())));
         }
         Some(_) => {}
