@@ -25,6 +25,7 @@ use crate::api::outcome::{GroupId, NodeId, Overload, Rejection};
 use crate::api::submit::SubmitError;
 use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, Position, Verdict, unpack_answers};
+use crate::state::placements::Assignment;
 
 /// An attempt without a response is repeated after this time, and answers from other nodes are awaited as long.
 const RESPONSE_NS: u64 = 1_000_000_000;
@@ -215,7 +216,8 @@ impl Shard {
         if submitter.is_idle() {
             return;
         }
-        if !has_copy {
+        // A copy that is leaving may go before it has applied a batch.
+        if !has_copy || self.assignment_of(group).is_some_and(|assignment| !assignment.wants(self.node)) {
             self.have_watched(group, submitter);
         }
         let route = match self.route(group, submitter) {
@@ -236,10 +238,13 @@ impl Shard {
         }
     }
 
+    fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
+        self.directory_of(group).and_then(|(_, directory)| directory.assignment(group))
+    }
+
     /// The nodes that have a placed group.
     pub(super) fn holders_of(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
-        let assignment = self.directory_of(group).and_then(|(_, directory)| directory.assignment(group));
-        assignment.into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
+        self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
     }
 
     /// The peers that have a replica of a group, whether this node has one or not.
