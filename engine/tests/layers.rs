@@ -53,7 +53,11 @@ fn sources(dir: &Path, files: &mut Vec<PathBuf>) {
         if name == "tests" || name == "lib" || name.ends_with("_test") {
             continue;
         }
-        if path.is_dir() { sources(&path, files) } else { files.push(path) }
+        if path.is_dir() {
+            sources(&path, files);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
     }
 }
 

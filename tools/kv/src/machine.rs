@@ -486,7 +486,7 @@ impl StateMachine for Machine {
 }
 
 #[cfg(test)]
-mod against_redis;
+mod against_redis_test;
 
 #[cfg(test)]
 mod tests;

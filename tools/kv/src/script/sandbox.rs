@@ -57,6 +57,7 @@ pub(crate) struct Sandbox {
     bytes_at_first: usize,
     effects_bytes: usize,
     apply_time: Duration,
+    apply_time_max: Duration,
 }
 
 fn cpu_time() -> Duration {
@@ -89,12 +90,19 @@ impl Sandbox {
             has_deadlines: false,
             effects_bytes: 0,
             apply_time: Duration::ZERO,
+            apply_time_max: APPLY_TIME_MAX,
         }
     }
 
     /// Microseconds since 1970.
     pub(crate) fn time_us(&self) -> u64 {
         self.clock.0 + self.clock.1.elapsed().as_micros() as u64
+    }
+
+    /// So that a test's result does not depend on the speed of its build or machine.
+    #[cfg(test)]
+    pub(crate) fn lift_time_limit(&mut self) {
+        self.apply_time_max = Duration::MAX;
     }
 
     /// A number that looks random.
@@ -121,8 +129,8 @@ impl Sandbox {
         if self.store.bytes() > self.bytes_at_first + GROWTH_BYTES_MAX {
             return Err(format!("the script's keys grow by more than {} MiB", GROWTH_BYTES_MAX >> 20));
         }
-        if self.apply_time > APPLY_TIME_MAX {
-            return Err(format!("the script's writes would stop the group for more than {APPLY_TIME_MAX:?}"));
+        if self.apply_time > self.apply_time_max {
+            return Err(format!("the script's writes would stop the group for more than {:?}", self.apply_time_max));
         }
         Ok(())
     }

@@ -196,6 +196,7 @@ fn scripts_come_to_the_same_as_in_redis() {
         let words = [b"eval", script.as_bytes(), b"2", b"k1", b"k2", b"3", b"x"];
         let snapshot = machine.snapshot(vec![b"k1".into(), b"k2".into()]).unwrap();
         let (mut sandbox, mut ours) = (Sandbox::new(vec![snapshot], system_us(), 1), Vec::new());
+        sandbox.lift_time_limit();
         let reply = interpreter::run(&mut sandbox, Script::parse(&words[1..]).unwrap(), &Limit::new(Duration::MAX));
         reply.unwrap().write(Protocol::Two, &mut ours);
         machine.execute(index as u64 + 1, &sandbox.finish().entry()).unwrap();
