@@ -73,6 +73,8 @@ pub struct Progress {
     pub keys_total: u64,
     /// The keys that were left out.
     pub skipped: u64,
+    /// The keys in the other databases of a Redis, which a copy does not take.
+    pub in_other_databases: u64,
     /// When the backup was taken, in milliseconds since 1970; 0 for a copy.
     pub time_ms: u64,
 }

@@ -152,5 +152,11 @@ pub(super) fn copy(args: &CopyArgs) -> Result<(), ToolError> {
     let done = with_progress("copied", copy)?;
     let skipped = if done.skipped > 0 { format!(", and left out {}", done.skipped) } else { String::new() };
     say(format_args!("copied {}{skipped}\n", keys(done.keys)));
+    if done.in_other_databases > 0 {
+        let left = keys(done.in_other_databases);
+        complain(format!(
+            "not copied: {left} in other databases of the source. Each database needs a store of its own"
+        ));
+    }
     Ok(())
 }

@@ -132,13 +132,15 @@ pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
             replace(&users, &lines).map_err(at(&users))?;
         }
         What::List => {
-            for line in &lines {
-                if let [name, role, _] = fields(line)[..]
-                    && !name.starts_with('#')
-                {
-                    say(format_args!("{name} {role}\n"));
-                }
+            let user = |line: &String| match fields(line)[..] {
+                [name, role, _] if !name.starts_with('#') => Some(format!("{name} {role}\n")),
+                _ => None,
+            };
+            let list: String = lines.iter().filter_map(user).collect();
+            if list.is_empty() {
+                complain(format!("{}: no line has a user, a role and a hash", users.display()));
             }
+            say(format_args!("{list}"));
         }
     }
     Ok(())

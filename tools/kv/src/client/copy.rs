@@ -48,6 +48,13 @@ fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
     addresses.into_iter().map(|(host, port)| source.at(host, port).connect()).collect()
 }
 
+/// How many keys a server has outside this database.
+fn keys_beside(link: &mut Link, database: i64) -> Result<u64, Error> {
+    let (info, own): (String, _) = (link.query(redis::cmd("info").arg("keyspace"))?, format!("db{database}"));
+    let others = info.lines().filter_map(|line| line.split_once(":keys=")).filter(|(name, _)| *name != own);
+    Ok(others.filter_map(|(_, counts)| counts.split(',').next()?.parse::<u64>().ok()).sum())
+}
+
 fn ask_each(link: &mut Link, commands: impl Iterator<Item = Cmd>) -> Result<Vec<Value>, Error> {
     let mut all = redis::pipe();
     commands.for_each(|command| _ = all.add_command(command));
@@ -154,7 +161,8 @@ pub fn copy(
     options: &CopyOptions,
     on_progress: &mut dyn FnMut(Progress),
 ) -> Result<Progress, Error> {
-    let mut loader = Loader::connect(store, format!("{source}/{}", source.info().redis_settings().db()))?;
+    let database = source.info().redis_settings().db();
+    let mut loader = Loader::connect(store, format!("{source}/{database}"))?;
     let (mut links, mut progress) = (primaries(source)?, Progress { is_checking: true, ..Progress::default() });
     // By kind: how many, and one of them.
     let mut unsupported = BTreeMap::<String, (u64, Vec<u8>)>::new();
@@ -178,6 +186,7 @@ pub fn copy(
     loader.begin()?;
     progress = Progress { keys_total: progress.keys, ..Progress::default() };
     for link in &mut links {
+        progress.in_other_databases += keys_beside(link, database)?;
         let has_deadlines = link.query::<Vec<Value>>(redis::cmd("command").arg("info").arg("pexpiretime"));
         let has_deadlines = has_deadlines.is_ok_and(|known| known != [Value::Nil]);
         scan(link, |link, keys| {

@@ -158,6 +158,7 @@ fn a_copy_takes_the_keys_of_a_redis_or_of_a_cluster() {
     fill(from);
     let expected = contents(from);
     redis::cmd("xadd").arg(&["events", "*", "f", "v"]).query::<Value>(&mut connect(from)).unwrap();
+    redis::pipe().cmd("select").arg(3).cmd("mset").arg(&["a", "1", "b", "2"]).exec(&mut connect(from)).unwrap();
     let (cluster, last) = (Cluster::start(2, 2), Cluster::start_with(1, 1, true));
     let [to, last_address] = [&cluster, &last].map(|cluster| cluster.clients[&1]);
     let copy = |from, to, skip_unsupported| {
@@ -170,9 +171,10 @@ fn a_copy_takes_the_keys_of_a_redis_or_of_a_cluster() {
     assert!(
         copy(from, to, false).unwrap_err().to_string().ends_with("cannot hold: 1 of type stream, such as \"events\"")
     );
-    assert_eq!(copy(from, to, true).map(|done| (done.keys, done.skipped)).unwrap(), (307, 1));
+    let done = copy(from, to, true).unwrap();
+    assert_eq!((done.keys, done.skipped, done.in_other_databases), (307, 1, 2));
     last.client(1);
-    assert_eq!(copy(to, last_address, false).unwrap().keys, 307);
+    assert_eq!(copy(to, last_address, false).map(|done| (done.keys, done.in_other_databases)).unwrap(), (307, 0));
     assert!(contents(last_address) == expected);
     assert!(copy(to, from, false).unwrap_err().to_string().contains("this is a Redis"));
 }
