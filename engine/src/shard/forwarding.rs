@@ -207,7 +207,7 @@ impl Shard {
             |committed| self.recall_answers(at?, committed),
         );
         let copy = at.map(|at| &self.groups[at as usize]);
-        let has_copy = copy.is_some();
+        let (has_copy, votes) = (copy.is_some(), copy.is_some_and(|copy| copy.replica.votes()));
         submitter.end_lost(|session, sequence, since_ns| match copy {
             Some(copy) => copy.apply.sessions.has_committed(session ^ copy.kind.session_mark(), sequence, 1),
             None => since_ns + timeout_ns <= now_ns,
@@ -216,8 +216,9 @@ impl Shard {
         if submitter.is_idle() {
             return;
         }
-        // A copy that is leaving may go before it has applied a batch.
-        if !has_copy || self.assignment_of(group).is_some_and(|assignment| !assignment.wants(self.node)) {
+        // A copy that is leaving may go before it has applied a batch, and one that is arriving may skip it by a checkpoint.
+        let is_moving = self.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.node)));
+        if !has_copy || is_moving {
             self.have_watched(group, submitter);
         }
         let route = match self.route(group, submitter) {
