@@ -17,9 +17,9 @@ impl Handle {
     /// [answer](crate::CommittedBatch::answer). It takes effect at most once, however often leaders change.
     ///
     /// The node forwards the entry to the leader, together with others that wait, and repeats it at the next leader or after an
-    /// overload, until `timeout` has passed. If this node has a copy of the group that is not moving,
-    /// `Ok` also means that the entry is applied
-    /// here. A witness, and a node without a replica of a [placed](crate::placement) group, get the answer from the replicas.
+    /// overload, until `timeout` has passed. If this node has a copy of the group that is not moving, `Ok` also means that the
+    /// entry is applied here. A witness, and a node without such a copy of a [placed](crate::placement) group, get the answer
+    /// from the replicas.
     ///
     /// Dropping the future cancels nothing. Entries that must take effect in order go into one [batch](Handle::submit_batch), or
     /// one after the other's outcome.
