@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use synod::Keep;
+use synod::{Keep, LoneWrite};
 use synod_sim::small_disk::SmallDisk;
 
 use crate::cluster::{TestCluster, input};
@@ -214,7 +214,10 @@ fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() 
     }
     let dir = temporary();
     let Some(disk) = SmallDisk::overlay_or_skip(dir.path().join("disk")) else { return };
-    let mut cluster = TestCluster::start_with(1, 1, 1, |config| config.dir = disk.path().join("data"));
+    // By default, writes take the ring while the disk is slow, and there they are not seen.
+    let mut cluster = TestCluster::start_with(1, 1, 1, |config| {
+        (config.dir, config.lone_write) = (disk.path().join("data"), LoneWrite::Blocking);
+    });
     cluster.kill(1);
     let file = dir.path().join("calls");
     let mut traced = Command::new("strace");
@@ -222,7 +225,6 @@ fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() 
     traced.args([SYNOD, "serve", "--config", arg(&cluster.config_file(1))]);
     let mut node = Running::spawn(traced, |_| {});
     node.wait_stdout("is ready");
-    // While the disk is slow, writes take the ring, where they are not seen.
     let calls = wait_for("five writes by blocking calls, each with its sync", || {
         cluster.append_all(1, b"line\n").success();
         let calls = fs::read_to_string(&file).unwrap();
