@@ -163,19 +163,26 @@ fn nine_nodes_share_three_copies_and_are_balanced_and_drained_under_load() {
     let seeds = redis::cluster::ClusterClient::new([format!("redis://{}", addresses[1])]).unwrap();
     let mut aware = wait_for("the slots", || seeds.get_connection().ok());
     let stops = AtomicBool::new(false);
-    let count = |connection: &mut (dyn redis::ConnectionLike + Send), name: &str| {
-        for round in (1..).take_while(|round| *round == 1 || !stops.load(Ordering::SeqCst)) {
-            for key in (0..KEYS / 2).map(|key| format!("{name}-{key}")) {
-                assert_eq!(redis::cmd("incr").arg(&key).query(connection), Ok(round), "{key}");
-                assert_eq!(redis::cmd("get").arg(&key).query(connection), Ok(round), "{key}");
-                std::thread::sleep(Duration::from_millis(10));
-            }
-        }
-    };
+    let rounds = || (1..).take_while(|round| *round == 1 || !stops.load(Ordering::SeqCst));
+    let keys = |name: &'static str| (0..KEYS / 2).map(move |key| format!("{name}-{key}"));
     std::thread::scope(|scope| {
         let _stop = Stop(&stops);
-        scope.spawn(|| count(&mut plain, "plain"));
-        scope.spawn(|| count(&mut aware, "aware"));
+        // Without a pause, so that writes are in flight whenever a replica arrives at this node or leaves it.
+        scope.spawn(|| {
+            let mut all = redis::pipe();
+            keys("plain").for_each(|key| _ = all.cmd("incr").arg(key));
+            for round in rounds() {
+                assert_eq!(all.query(&mut plain), Ok(vec![round; KEYS / 2]));
+                assert_eq!(redis::cmd("get").arg(format!("plain-{}", round % (KEYS / 2))).query(&mut plain), Ok(round));
+            }
+        });
+        scope.spawn(|| {
+            for (round, key) in rounds().flat_map(|round| keys("aware").map(move |key| (round, key))) {
+                assert_eq!(redis::cmd("incr").arg(&key).query(&mut aware), Ok(round), "{key}");
+                assert_eq!(redis::cmd("get").arg(&key).query(&mut aware), Ok(round), "{key}");
+                std::thread::sleep(Duration::from_millis(10));
+            }
+        });
         cluster.run("balance --copies 3").success();
         cluster.run("balance --drain 9").success();
     });
