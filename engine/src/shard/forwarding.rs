@@ -239,7 +239,8 @@ impl Shard {
         }
     }
 
-    fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
+    /// Where a placed group should be, as far as this node knows.
+    pub(super) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
         self.directory_of(group).and_then(|(_, directory)| directory.assignment(group))
     }
 

@@ -657,7 +657,7 @@ impl Shard {
             return Err(GroupError::BadNumber(id));
         }
         let configured = id <= self.made.maker.config.groups;
-        let assignment = self.directory_of(id).and_then(|(_, directory)| directory.assignment(id));
+        let assignment = self.assignment_of(id);
         match change {
             GroupChange::Create(..) if configured => return Err(GroupError::Configured(id)),
             GroupChange::Drop(..) if configured && assignment.is_none() => return Err(GroupError::Configured(id)),

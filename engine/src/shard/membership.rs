@@ -184,7 +184,7 @@ impl Shard {
 
     /// The outcome of a change that the directory was asked for: it is done when the move is.
     fn outcome_of_wish(&self, at: u32, wish: &Move) -> Option<MembershipOutcome> {
-        let assignment = self.directory_of(wish.group)?.1.assignment(wish.group)?;
+        let assignment = self.assignment_of(wish.group)?;
         if assignment.version == wish.version {
             return None;
         }

@@ -82,7 +82,7 @@ impl Shard {
 
     /// Where to go with a placed group that is not here: to a node that has it, and that leads it if all is well.
     pub(in crate::shard) fn elsewhere(&self, id: GroupId) -> Option<Rejection> {
-        let assignment = self.directory_of(id)?.1.assignment(id).filter(|of| !of.wanted.is_empty())?;
+        let assignment = self.assignment_of(id).filter(|of| !of.wanted.is_empty())?;
         let others = assignment.holders().filter(|of| of.node != self.node && self.is_up(of.node));
         // A node that the group is still moving to may know nothing yet.
         let mut others: Vec<_> = others.collect();
