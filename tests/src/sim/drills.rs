@@ -67,11 +67,12 @@ impl World {
         if is_promised && unknown > 0 {
             return Err(format!("{unknown} outcomes are unknown after the drill"));
         }
-        self.load_on = false;
         if std::mem::take(&mut self.drills.keeps_nodes_down) {
             (0..self.plan.nodes).for_each(|node| self.after(S, Event::Start { node }));
-            self.run_for(2 * S)?;
+            // Clients keep proposing through recovery and the first elections, which may leave outcomes unknown.
+            self.run_for(3 * S)?;
         }
+        self.load_on = false;
         Ok(())
     }
 
