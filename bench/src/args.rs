@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use synod::limits::ENTRY_BYTES_MAX;
 
-use crate::conditions::{Client, Conditions, Disk, Leaders, Load, Machine, SyncMode};
+use crate::conditions::{Client, Conditions, Disk, Io, Leaders, Load, Machine, SyncMode};
 use crate::verify::PAYLOAD_BYTES_MIN;
 
 /// The largest entry that the engine takes, in bytes.
@@ -143,6 +143,9 @@ pub struct LocalArgs {
     /// How the replicas write their logs
     #[arg(long, value_enum, default_value_t = Disk::Uring)]
     pub disk: Disk,
+    /// The replicas' I/O driver
+    #[arg(long, value_enum, default_value_t = Io::Auto)]
+    pub io: Io,
     /// MiB of log that each shard keeps (64 to 1048576)
     #[arg(long, value_name = "N", default_value_t = 256, allow_negative_numbers = true)]
     pub retain_mib: i64,
@@ -214,6 +217,7 @@ impl LocalArgs {
             leaders: self.leaders,
             kill_leader_after: self.kill_leader_after,
             disk: self.disk,
+            io: self.io,
             retain_mib: in_range("retain-mib", self.retain_mib, 64, 1 << 20)?,
             spin_us: in_range("spin-us", self.spin_us, 0, 100_000)?,
             tls: self.tls,
@@ -427,7 +431,7 @@ mod tests {
     #[test]
     fn defaults_are_those_of_the_read_me() {
         let plan = plan("").unwrap();
-        assert_eq!(plan.conditions, crate::conditions::sample());
+        assert_eq!(plan.conditions, Conditions { io: Io::Auto, ..crate::conditions::sample() });
         assert_eq!(plan.dir, run_dir(Path::new("")));
         assert_eq!(plan.outputs.html, plan.dir.join("report.html"));
     }

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use synod::IoDriver;
 
 /// What is run, for how long and on what. Serialises to flat JSON keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,6 +41,9 @@ pub struct Conditions {
     pub kill_leader_after: Option<f64>,
     /// Which write-ahead log backend the replicas use.
     pub disk: Disk,
+    /// The replicas' I/O driver; never `auto` in a report.
+    #[serde(default)]
+    pub io: Io,
     /// MiB of log that each shard keeps behind its trim point.
     pub retain_mib: u64,
     /// Microseconds for which a shard spins before it sleeps.
@@ -219,10 +223,34 @@ keyword_enum! {
 keyword_enum! {
     /// Which write-ahead log backend the replicas use.
     Disk {
-        /// Direct writes through io_uring.
+        /// In the background, by the I/O driver.
         Uring => "uring",
         /// Plain blocking system calls.
         Blocking => "blocking",
+    }
+}
+
+keyword_enum! {
+    /// The replicas' I/O driver. Reports without one are from releases that had only io_uring.
+    #[derive(Default)]
+    Io {
+        /// io_uring where it works, otherwise the portable driver.
+        Auto => "auto",
+        /// io_uring.
+        #[default]
+        Uring => "uring",
+        /// epoll or kqueue, and a writer thread.
+        Portable => "portable",
+    }
+}
+
+impl From<Io> for IoDriver {
+    fn from(io: Io) -> Self {
+        match io {
+            Io::Auto => Self::Auto,
+            Io::Uring => Self::Uring,
+            Io::Portable => Self::Portable,
+        }
     }
 }
 
@@ -242,6 +270,7 @@ pub(crate) fn sample() -> Conditions {
         leaders: Leaders::One,
         kill_leader_after: None,
         disk: Disk::Uring,
+        io: Io::Uring,
         retain_mib: 256,
         spin_us: 0,
         copies: None,

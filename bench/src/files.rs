@@ -23,10 +23,6 @@ synod-bench run directory, version 1
 All that is in here belongs to synod-bench, which removes it before its next run.
 ";
 
-/// File systems that live in memory, by their number in statfs(2).
-const TMPFS_MAGIC: u32 = 0x0102_1994;
-const RAMFS_MAGIC: u32 = 0x8584_58f6;
-
 /// A run directory, empty but for the marker, locked until dropped.
 #[derive(Debug)]
 pub struct RunDir {
@@ -139,10 +135,7 @@ fn remove(path: &Path) -> Result<(), FilesError> {
 }
 
 fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
-    let stat = rustix::fs::statfs(path).map_err(|error| failed("examine the file system of", path)(error.into()))?;
-    // The kernel's type is signed on some machines and wider on others; the magic numbers have 32 bits.
-    let magic = stat.f_type as u32;
-    Ok(magic == TMPFS_MAGIC || magic == RAMFS_MAGIC)
+    synod_wal::disk::is_in_memory(path).map_err(failed("examine the file system of", path))
 }
 
 /// Makes sure, before the run, that the report can be written after it: each file is created if it does not exist.
@@ -177,7 +170,7 @@ impl Machine {
     #[must_use]
     pub fn here() -> Self {
         let cpus = std::thread::available_parallelism().ok().and_then(|cpus| cpus.get().try_into().ok());
-        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").ok().map(|text| text.trim().to_owned());
+        let kernel = rustix::system::uname().release().to_str().ok().map(str::to_owned);
         Self { cpus, kernel }
     }
 }

@@ -7,6 +7,7 @@ mod plot;
 
 use std::fmt::Write as _;
 
+use crate::conditions::Disk;
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
 use crate::histogram::LatencyHistogram;
 use crate::report::{Phase, Report, judgement, setting, stalls};
@@ -166,7 +167,8 @@ fn conditions(report: &Report) -> String {
         ("state machines on", run.state_machine.to_string()),
         ("leaders", run.leaders.to_string()),
         ("leader killed after", run.kill_leader_after.map_or_else(|| ABSENT.to_owned(), seconds)),
-        ("disk backend", run.disk.to_string()),
+        ("I/O driver", run.io.to_string()),
+        ("log writes", if run.disk == Disk::Blocking { "blocking" } else { "by the driver" }.into()),
         ("connections", if run.tls { "mutual TLS" } else { "plain text" }.into()),
         ("log kept per shard", format!("{} MiB", count(run.retain_mib))),
         ("commits measured", count(report.commits)),

@@ -11,7 +11,10 @@ pub use process::ProcessError;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use synod::{ConfigError, IoDriver};
+
 use crate::args::Plan;
+use crate::conditions::{Conditions, Io};
 use crate::files::{FilesError, RunDir, prepare_reports, write_reports};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
@@ -29,6 +32,9 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A run that came to no verdict.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
+    /// The I/O driver cannot be used.
+    #[error("--io: {0}")]
+    Io(#[from] ConfigError),
     /// A directory or file.
     #[error(transparent)]
     Files(#[from] FilesError),
@@ -42,9 +48,9 @@ pub enum LocalError {
 /// # Errors
 /// When the run could not be carried out.
 pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
+    let conditions = &Conditions { io: resolve_io(&plan.conditions)?, ..plan.conditions.clone() };
     let dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
-    let conditions = &plan.conditions;
     let durability = dir.durability(conditions.sync);
     let report = Report::unmeasured(conditions.clone(), durability, Machine::here(), command);
     let mut run = Run { plan, report, live: Live::stderr(), latencies: LatencyHistogram::new(), errors: 0 };
@@ -70,6 +76,14 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
     let files = plan.outputs.named().map(|(_, path)| path);
     print!("{}", report.text(&files));
     Ok(verdict.is_clean())
+}
+
+/// Chooses one driver for all replicas, so that the report can name it. The reason for a fallback goes to stderr.
+fn resolve_io(conditions: &Conditions) -> Result<Io, ConfigError> {
+    let shards = usize::from(conditions.replicas) * usize::from(conditions.shards);
+    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).without_time().with_target(false);
+    let driver = tracing::subscriber::with_default(log.finish(), || IoDriver::from(conditions.io).resolve(shards))?;
+    Ok(if driver == IoDriver::Uring { Io::Uring } else { Io::Portable })
 }
 
 struct Run<'a> {

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::platform::{BOOT_CLOCK, COARSE_CLOCK};
+
 static START: OnceLock<u64> = OnceLock::new();
 
 /// Nanoseconds since the first call in this process; never 0, and never going back. All instants in this crate use this
@@ -19,11 +21,16 @@ pub fn now_ns() -> u64 {
 
 /// A monotonic time in nanoseconds that costs almost nothing to read, and advances only every few milliseconds.
 pub(crate) fn coarse_ns() -> u64 {
-    nanoseconds(ClockId::MonotonicCoarse)
+    nanoseconds(COARSE_CLOCK)
+}
+
+/// The time since the host was started. Unlike `Instant`, it keeps running while the host is suspended, as leases do.
+pub fn uptime() -> Duration {
+    Duration::from_nanos(boot_time_ns())
 }
 
 fn boot_time_ns() -> u64 {
-    nanoseconds(ClockId::Boottime)
+    nanoseconds(BOOT_CLOCK)
 }
 
 fn nanoseconds(clock: ClockId) -> u64 {

@@ -16,13 +16,16 @@ use crate::api::placement::choice::check_zone;
 use crate::api::shard_map::ShardMap;
 
 mod cluster_file;
+mod environment;
 pub mod hosts;
 pub(crate) mod introductions;
+mod io;
 mod metrics;
 mod tls;
 pub(crate) mod typed_file;
 
 pub use cluster_file::ClusterConfig;
+pub use io::IoDriver;
 pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
 
@@ -51,10 +54,10 @@ pub enum Sync {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskBackend {
-    /// An io_uring of its own per shard.
+    /// In the background, by the node's [`IoDriver`]: an io_uring or a writer thread for each shard.
     #[default]
     Uring,
-    /// Blocking system calls on the shard's thread: for fault injection. The executor still needs io_uring.
+    /// Blocking system calls on the shard's thread: for fault injection.
     Blocking,
 }
 
@@ -68,7 +71,7 @@ pub enum LoneWrite {
     Auto,
     /// By a blocking call, which saves two wake-ups.
     Blocking,
-    /// Through the ring, like every other write: the shard serves reads meanwhile.
+    /// Through the ring or the writer thread, like every other write: the shard serves reads meanwhile.
     Ring,
 }
 
@@ -199,6 +202,9 @@ pub struct Config {
     /// When a vote counts as durable.
     #[serde(default)]
     pub sync: Sync,
+    /// The driver for sockets and logs.
+    #[serde(default, skip_serializing_if = "IoDriver::is_auto")]
+    pub io: IoDriver,
     /// How the log reaches the disk.
     #[serde(default)]
     pub disk: DiskBackend,
@@ -441,6 +447,7 @@ impl Config {
             balance_seconds: 0,
             groups_everywhere: false,
             sync: Sync::default(),
+            io: IoDriver::default(),
             disk: DiskBackend::default(),
             lone_write: LoneWrite::default(),
             spin_us: 0,
@@ -565,7 +572,11 @@ impl Config {
             "`leader_timeout_ms` must be between 600 and 60000",
         )?;
         check(self.spare_segments <= 1024, "`spare_segments` must be at most 1024")?;
+        if self.metrics.as_ref().is_some_and(|metrics| metrics.enabled) {
+            check_feature("metrics", cfg!(feature = "metrics"))?;
+        }
         if let Some(tls) = &self.tls {
+            check_feature("tls", cfg!(feature = "tls"))?;
             tls.principals()?;
             check(!self.udp_lane, "`udp_lane` is not encrypted: leave it out with [tls]")?;
         }
@@ -738,6 +749,14 @@ fn check_differ<T: Ord + fmt::Display>(key: &str, mut values: Vec<T>) -> Result<
     twice.map_or(Ok(()), |pair| Err(ConfigError::Invalid(format!("two members have the same `{key}`, {}", pair[0]))))
 }
 
+/// Refuses a table whose Cargo feature, of the same name, is off.
+fn check_feature(name: &str, is_built: bool) -> Result<(), ConfigError> {
+    check(
+        is_built,
+        &format!("[{name}] needs the Cargo feature `{name}` of synod, which this program was built without"),
+    )
+}
+
 fn check(holds: bool, text: &str) -> Result<(), ConfigError> {
     if holds { Ok(()) } else { Err(ConfigError::Invalid(text.into())) }
 }
@@ -820,12 +839,6 @@ mod tests {
         assert!(Config::read(&path).unwrap_err().to_string().contains("colour"));
     }
 
-    /// The keys of a file, in the order of the code: the error for an unknown key lists them.
-    fn keys_of<T: serde::de::DeserializeOwned>() -> Vec<String> {
-        let error = toml::from_str::<T>("unknown = 1").err().expect("there is no such key");
-        error.message().split('`').skip(1).step_by(2).skip(1).map(str::to_owned).collect()
-    }
-
     /// Compares the tables in a section of docs/configuration.md with the keys of a file and their defaults.
     fn check_page<T: Serialize + serde::de::DeserializeOwned>(page: &str, heading: &str, least: &T) {
         let section = page.split("\n## ").find(|section| section.starts_with(heading)).expect(heading);
@@ -854,7 +867,7 @@ mod tests {
             None => unwritten(key).unwrap_or("none".into()),
         };
         let mut known: Vec<(String, String)> =
-            keys_of::<T>().into_iter().map(|key| (key.clone(), default(&key))).collect();
+            environment::keys_of::<T>().iter().map(|key| ((*key).to_owned(), default(key))).collect();
         told.sort_unstable();
         known.sort_unstable();
         let known: Vec<(String, &str)> = known.iter().map(|(key, default)| (key.clone(), default.as_str())).collect();

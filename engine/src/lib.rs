@@ -25,6 +25,7 @@
 //! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
 //! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
 //!
+//! The Cargo features `uring`, `tls` and `metrics` are on by default. Without io_uring, nodes use a [portable driver](IoDriver).
 //! With the feature `testing`, the module `testing` has a cluster and a simulator for your own tests.
 //!
 //! # What an outcome means
@@ -52,6 +53,7 @@ mod marks;
 mod metrics;
 pub mod monitoring;
 mod node;
+mod platform;
 mod random;
 mod shard;
 #[cfg(feature = "simulation")]
@@ -72,7 +74,9 @@ pub use synod_transport::net::transport;
 
 /// Whom certificates name, and certificates for trials. [`TlsConfig`] turns TLS on.
 pub mod tls {
-    pub use synod_transport::tls::{Access, DevAuthority, Principal, TlsError};
+    #[cfg(feature = "tls")]
+    pub use synod_transport::tls::DevAuthority;
+    pub use synod_transport::tls::{Access, Principal, TlsError};
 }
 
 pub use crate::api::reads::{CommittedEntries, ReadError};
@@ -91,13 +95,16 @@ pub use api::outcome::{
 pub use api::reads::{Consistency, ReadPoint};
 pub use api::router::Router;
 pub use api::submit::{RequestId, SubmitError};
-pub use clock::{now_ns, time_text};
+pub use clock::{now_ns, time_text, uptime};
 pub use config::introductions::{IntroduceError, IntroduceOutcome, Introduction};
 pub use config::{
-    Cluster, ClusterConfig, Config, ConfigError, DiskBackend, LoneWrite, Member, MetricsConfig, Sync, TlsConfig,
+    Cluster, ClusterConfig, Config, ConfigError, DiskBackend, IoDriver, LoneWrite, Member, MetricsConfig, Sync,
+    TlsConfig,
 };
+pub use data_dir::bootstrap::Origin;
 pub use data_dir::error::DirectoryError;
 pub use metrics::{Datagrams, Phases};
+pub use node::bootstrap::Bootstrap;
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};
 pub use node::shard_stream::{ShardReader, ShardStream, ShardWriter};
 pub use node::{Node, OnFatal, Options, StartError, new_cluster_id};

@@ -2,7 +2,7 @@
 //!
 //! For each shard's log, a node asks its [`LogStore`] for two things: the log's segments, which recovery reads, and a
 //! [`Disk`] that carries out the log's operations. The system's own store is [`DiskBackend`]: files in the node's directory,
-//! accessed through io_uring or blocking calls. Pass another one as [`Options::log_store`](crate::Options::log_store); it may
+//! accessed through the node's driver or blocking calls. Pass another one as [`Options::log_store`](crate::Options::log_store); it may
 //! wrap the system's.
 //!
 //! The store holds only the logs. What the node stores about itself and its peers, and the checkpoints of its state machines,
@@ -38,7 +38,7 @@
 //!   [`QuotaExceeded`](std::io::ErrorKind::QuotaExceeded)): then the node waits, and submits the `Prepare` again.
 //! - **A read error** (an EIO) is logged, and the reader or peer gets nothing; votes are not affected. During recovery it
 //!   keeps the node from starting, and nothing is changed.
-//! - [`Disk::event_fd`] is a *blocking* eventfd whose counter is raised whenever an operation completes after
+//! - [`Disk::event_fd`] is a [`Signal`], or on Linux any *blocking* eventfd. It is raised whenever an operation completes after
 //!   [`Disk::submit`] has returned. Operations that complete within `submit` need not raise it. It remains the same, and
 //!   open, for as long as the disk lives.
 //! - **Threads**: [`LogStore`] may be called from several shards at once. A `Disk` stays on its shard's thread and must not
@@ -60,16 +60,17 @@ pub(crate) mod failing;
 use std::io;
 use std::path::PathBuf;
 
-use synod_wal::disk::{BlockingDisk, DiskConfig, FileSource, UringDisk, flush_tail};
+use synod_wal::disk::{BlockingDisk, DiskConfig, FileSource, PortableDisk, flush_tail};
 
 pub use synod_wal::PAGE_BYTES;
-pub use synod_wal::disk::{Disk, SyncMode};
+pub use synod_wal::disk::{Disk, Signal, SyncMode};
 pub use synod_wal::ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData};
 pub use synod_wal::recover::SegmentSource;
 
 pub(crate) use checked::CheckedStore;
 
-use crate::config::{DiskBackend, LoneWrite, Sync};
+use crate::config::{DiskBackend, IoDriver, LoneWrite, Sync};
+use crate::platform::uring;
 
 /// Which log, and how to store it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -88,6 +89,8 @@ pub struct LogPlace {
     pub sync: SyncMode,
     /// How to carry out a write that nothing else waits beside.
     pub lone_write: LoneWrite,
+    /// The node's driver.
+    pub io: IoDriver,
 }
 
 impl LogPlace {
@@ -139,14 +142,12 @@ impl LogStore for DiskBackend {
         if let Some(tail) = tail {
             flush_tail(&place.directory, tail)?;
         }
+        let blocks_alone = (place.lone_write != LoneWrite::Auto).then_some(place.lone_write == LoneWrite::Blocking);
         Ok(match self {
-            Self::Uring => {
-                let disk = UringDisk::new(place.config())?;
-                Box::new(match place.lone_write {
-                    LoneWrite::Auto => disk,
-                    set => disk.blocking_alone(set == LoneWrite::Blocking),
-                })
-            }
+            Self::Uring if place.io == IoDriver::Uring => uring::open_disk(place.config(), blocks_alone)?,
+            Self::Uring => Box::new(
+                blocks_alone.into_iter().fold(PortableDisk::new(place.config())?, PortableDisk::blocking_alone),
+            ),
             Self::Blocking => Box::new(BlockingDisk::new(place.config())?),
         })
     }

@@ -2,13 +2,19 @@
 //!
 //! Shards only count, and hand out copies. Everything else happens on other threads, and goes on when a shard is stuck.
 
+#[cfg(feature = "metrics")]
 mod chart;
+#[cfg(feature = "metrics")]
 mod exposition;
 mod families;
+#[cfg(feature = "metrics")]
 mod history;
+#[cfg(feature = "metrics")]
 mod page;
+#[cfg(feature = "metrics")]
 mod process;
 pub(crate) mod reports;
+#[cfg_attr(not(feature = "metrics"), path = "monitoring/no_server.rs")]
 pub(crate) mod server;
 mod tolerance;
 
@@ -22,6 +28,7 @@ pub use reports::Report;
 pub use tolerance::FaultTolerance;
 
 use crate::api::outcome::{GroupId, NodeId, Overload};
+use crate::config::IoDriver;
 use crate::metrics::Phases;
 
 /// A node at one moment.
@@ -36,6 +43,8 @@ pub struct Metrics {
     pub dir: std::path::PathBuf,
     /// Whether it is a witness, which keeps no entries and so serves no clients.
     pub witness: bool,
+    /// The driver in use.
+    pub io: IoDriver,
     /// Whether it has started.
     pub stage: Stage,
     /// The shards that have answered; none unless it is running.

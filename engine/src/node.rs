@@ -20,7 +20,8 @@ use crate::api::outcome::NodeId;
 use crate::api::shard_map::{Names, Placement};
 use crate::clock::{Standstill, now_ns, time_text};
 use crate::config::hosts;
-use crate::config::{Config, ConfigError, DiskBackend, Member};
+use crate::config::{Config, ConfigError, DiskBackend, IoDriver, Member};
+use crate::data_dir::bootstrap::Origin;
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::introductions::IntroductionsFile;
 use crate::data_dir::meta::{self, Directory, DirectoryLock, MetaV8};
@@ -45,6 +46,7 @@ use crate::state::large::LargeBudget;
 
 mod apply_threads;
 mod balancer;
+pub(crate) mod bootstrap;
 mod calls;
 mod certificates;
 mod checkpoint_thread;
@@ -57,7 +59,6 @@ pub(crate) mod handle;
 pub(crate) mod handover;
 pub(crate) mod introductions;
 mod leads;
-mod machine_restored;
 pub(crate) mod mailbox;
 mod monitor;
 mod pairs;
@@ -197,17 +198,6 @@ struct Shared {
     metrics_address: Arc<OnceLock<SocketAddr>>,
 }
 
-/// Why a directory is created.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Made {
-    /// For a new cluster.
-    First,
-    /// To join an existing cluster.
-    Joining,
-    /// To replace a lost one.
-    Replacement,
-}
-
 impl Node {
     /// Creates the directory of a new node. Only a directory created in this way can be started, and each node of a cluster
     /// may be created only once: a node that has voted and then lost its directory must not come back empty, see
@@ -220,7 +210,7 @@ impl Node {
     /// # Errors
     /// When the config cannot work or the directory is not new.
     pub fn init(config: &Config) -> Result<(), StartError> {
-        Self::make_directory(config, Made::First)
+        Self::make_directory(config, Origin::Founder)
     }
 
     /// Creates the directory of a node that joins an existing cluster, under a number that the cluster has never had. It has
@@ -239,7 +229,7 @@ impl Node {
             )
             .into());
         }
-        Self::make_directory(config, Made::Joining)
+        Self::make_directory(config, Origin::Joiner)
     }
 
     /// Creates a directory to replace one that a node has lost for good. From their first contact on, the other nodes accept
@@ -256,15 +246,15 @@ impl Node {
             )
             .into());
         }
-        Self::make_directory(config, Made::Replacement)
+        Self::make_directory(config, Origin::Replacement)
     }
 
-    fn make_directory(config: &Config, made: Made) -> Result<(), StartError> {
+    fn make_directory(config: &Config, origin: Origin) -> Result<(), StartError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
         let (shards, groups) = ((config.shards, config.first_shards()), (config.groups, config.phase_2));
         let witness = config.is_witness(config.node);
-        if made == Made::First {
+        if origin == Origin::Founder {
             config.check_founders(&config.nodes())?;
             if config.members.len() > 1 && config.first_shards() != config.shards {
                 let text = "the first nodes of a cluster begin with the same number of `shards`: leave `first_shards` out, \
@@ -272,9 +262,9 @@ impl Node {
                 return Err(ConfigError::Invalid(text.into()).into());
             }
         }
-        let meta = MetaV8::draw(cluster, config.node, shards, groups, (witness, made == Made::Replacement));
+        let meta = MetaV8::draw(cluster, config.node, shards, groups, (witness, origin == Origin::Replacement));
         reshard::check_rules(&meta, config.shards)?;
-        let founding = if made == Made::First { config.nodes() } else { Vec::new() };
+        let founding = if origin == Origin::Founder { config.nodes() } else { Vec::new() };
         Ok(Directory::init(&config.dir, &meta, founding)?)
     }
 
@@ -301,6 +291,7 @@ impl Node {
             return Err(ConfigError::Invalid(text.into()).into());
         }
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
+        config.io = config.io.resolve(config.shards)?;
         // The directory's lock comes first: two processes with the same config should fail on that.
         let (directory, lock) = Directory::open(
             &config.dir,
@@ -434,7 +425,7 @@ impl Node {
         large: &LargeBudget,
         listening: SocketAddr,
     ) -> Result<(), StartError> {
-        let cpus = self.cpus();
+        let (io, cpus) = (self.shared.config.io, self.cpus());
         let mut ready = Vec::new();
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
             let (tell, told) = mpsc::channel();
@@ -472,7 +463,7 @@ impl Node {
                 ready: tell,
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
-            let run = move |setup| run_shard(shard, cpu, setup, on_fatal.as_ref());
+            let run = move |setup| run_shard(shard, io, cpu, setup, on_fatal.as_ref());
             self.shards.push(handover::start(&name, setup, handover::BEGIN_MAX, run));
             ready.push(told);
         }
@@ -513,11 +504,18 @@ impl Node {
     /// The cores to pin the shards to; if empty, the system places them.
     fn cpus(&self) -> Vec<usize> {
         let config = &self.shared.config;
-        let allowed = rustix::thread::sched_getaffinity(None).ok();
-        let cpus: Vec<usize> =
-            allowed.map(|set| (0..1024).filter(|cpu| set.is_set(*cpu)).collect()).unwrap_or_default();
+        let cpus = crate::platform::allowed_cpus();
+        // Unlike the affinity mask, this takes a container's CPU limit into account.
+        let quota = std::thread::available_parallelism().map_or(usize::MAX, usize::from);
+        if quota < config.shards {
+            tracing::warn!(
+                "`shards = {}`, but this process has a CPU quota of {quota}: under load the shards will be throttled, which \
+                 delays commits and heartbeats. Raise the CPU limit, or set `shards = {quota}`",
+                config.shards
+            );
+        }
         // Several nodes on one machine would pin to the same cores, so only pin when asked, or when all cores are used.
-        let pin = config.pin.unwrap_or(config.shards > 1 && config.shards == cpus.len());
+        let pin = config.pin.unwrap_or(config.shards > 1 && config.shards == cpus.len() && config.shards <= quota);
         if pin && config.shards <= cpus.len() { cpus } else { Vec::new() }
     }
 
@@ -658,7 +656,7 @@ impl Shared {
             Err(refusal) => {
                 // This is how a dialer finds out the number of shards.
                 let is_question = refusal.status == HelloStatus::ShardCountDiffers && target.is_some();
-                if !is_question && self.note_refusal(&refusal.text) {
+                if !is_question && !hello.is_inquiry() && self.note_refusal(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
                 // Best effort: the connection is closed in any case.
@@ -812,9 +810,9 @@ struct PeerSaid<'a> {
 }
 
 /// Runs a shard on this thread to its end.
-fn run_shard(shard: usize, cpu: Option<usize>, setup: Handover<Setup>, on_fatal: Option<&OnFatal>) {
+fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>, on_fatal: Option<&OnFatal>) {
     let ended = |reason: String| format!("shard {shard} cannot go on: {reason}");
-    let fatal = match catch_unwind(AssertUnwindSafe(|| runtime::run(cpu, setup))) {
+    let fatal = match catch_unwind(AssertUnwindSafe(|| runtime::run(io, cpu, setup))) {
         Ok(Ok(())) => return,
         Ok(Err(reason)) => Fatal::Reason(ended(reason)),
         Err(panic) => Fatal::Bug(ended(format!("a bug: {}", panic_text(&*panic)))),

@@ -8,6 +8,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "src",
         &[
+            "platform",
             "clock",
             "random",
             "marks",
@@ -40,8 +41,8 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "../wal/src",
         &[
-            "marks", "planted", "codec", "checksum", "buf", "segment", "record", "frame", "ops", "index", "recover",
-            "writer", "disk",
+            "platform", "marks", "planted", "codec", "checksum", "buf", "segment", "record", "frame", "ops", "index",
+            "recover", "writer", "disk",
         ],
     ),
 ];

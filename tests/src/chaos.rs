@@ -35,6 +35,7 @@ use crate::disk::Dice;
 use cluster::{Ground, default_configs};
 pub use fault::Faults;
 pub use judge::Judged;
+pub use netns::Namespaces;
 pub use record::Told;
 use world::World;
 

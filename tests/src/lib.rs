@@ -192,6 +192,7 @@ impl Cluster {
         let config = |node: u64| {
             let mut config = Config::new(cluster, node, dir.path().join(format!("node-{node}")), members.clone());
             (config.spare_segments, config.segment_mib) = (1, SEGMENT_MIB);
+            config.io = mixed_driver(node);
             change(&mut config);
             Node::init(&config).expect("a new directory is initialised");
             config
@@ -310,4 +311,9 @@ impl Cluster {
         }
         log
     }
+}
+
+/// Even nodes get the portable driver, so that every test of a cluster covers both drivers together.
+pub fn mixed_driver(node: u64) -> synod::IoDriver {
+    if node.is_multiple_of(2) { synod::IoDriver::Portable } else { synod::IoDriver::Auto }
 }

@@ -36,6 +36,7 @@ pub(crate) struct Args {
 enum What {
     Local(serve::LocalArgs),
     Serve(serve::ServeArgs),
+    Start(serve::StartArgs),
     User(user::Args),
     Backup(backup::BackupArgs),
     Restore(backup::RestoreArgs),
@@ -46,6 +47,7 @@ pub(crate) fn run(args: Args) -> Result<(), ToolError> {
     match args.what {
         What::Local(args) => serve::local(&args),
         What::Serve(args) => serve::serve(args),
+        What::Start(args) => serve::start(args),
         What::User(args) => user::run(args),
         What::Backup(args) => backup::backup(&args),
         What::Restore(args) => backup::restore(&args),

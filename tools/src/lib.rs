@@ -25,10 +25,12 @@ mod member;
 mod meta;
 mod orders;
 mod placement;
+mod platform;
 mod read;
 mod reader;
 mod repair;
 mod serve;
+mod start;
 mod status;
 mod survey;
 mod tail;
@@ -74,6 +76,7 @@ struct Cli {
 enum Command {
     Init(init::Args),
     Serve(serve::Args),
+    Start(start::Args),
     Local(local::Args),
     Kv(kv::Args),
     Lock(lock::Args),
@@ -101,6 +104,7 @@ pub fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Init(args) => init::run(&args),
         Command::Serve(args) => serve::run(&args),
+        Command::Start(args) => start::run(&args),
         Command::Local(args) => local::run(&args),
         Command::Kv(args) => kv::run(args),
         Command::Lock(args) => lock::run(&args),

@@ -5,15 +5,14 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-use rustix::process::{
-    Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group, set_parent_process_death_signal,
-};
+use rustix::process::{Pid, Signal, getpgrp, getpid, getppid, kill_process, kill_process_group};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use synod_kv::{HeldLock, LockClient};
 
 use crate::error::ToolError;
 use crate::kv::access::{self, Access};
+use crate::platform::signal_on_parent_exit;
 use crate::terminal::complain;
 
 /// Tells the command's process who holds the lock.
@@ -68,7 +67,7 @@ fn code(status: ExitStatus) -> i32 {
 /// Runs the command beside the process that holds the lock, and ends it if that is gone, however it ended.
 fn only_run(command: &[String]) -> std::io::Result<i32> {
     let mut signals = Signals::new([SIGCHLD, SIGUSR1, SIGTERM, SIGINT, SIGHUP])?;
-    set_parent_process_death_signal(Some(Signal::USR1))?;
+    signal_on_parent_exit(Signal::USR1)?;
     // It may have ended before that.
     if std::env::var(HOLDER).ok() != getppid().map(|holder| holder.to_string()) {
         return Err(std::io::Error::other("nobody holds the lock any more"));

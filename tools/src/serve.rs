@@ -6,7 +6,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, getppid};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
 use synod::hosts::show;
@@ -14,6 +14,7 @@ use synod::{Config, MetricsConfig, Node, Options};
 use tracing_subscriber::EnvFilter;
 
 use crate::error::ToolError;
+use crate::platform::signal_on_parent_exit;
 use crate::terminal::say;
 
 const EXAMPLES: &str = "\
@@ -45,21 +46,22 @@ pub(crate) struct Args {
     parent: Option<u32>,
 }
 
-pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    run_with(args, Options::default(), |_, _| Ok(()))
+impl Args {
+    /// Sets up the process, and reads the config.
+    pub(crate) fn config(&self) -> Result<Config, ToolError> {
+        if let Some(parent) = self.parent {
+            die_with(parent)?;
+        }
+        log_to_stderr()?;
+        Config::read(&self.config).map(with_default_metrics).map_err(|error| ToolError::in_file(&self.config, error))
+    }
 }
 
-/// Runs a node with these options, and what is started beside it.
-pub(crate) fn run_with<T>(
-    args: &Args,
-    options: Options,
-    beside: impl FnOnce(&Node, &Config) -> Result<T, ToolError>,
-) -> Result<(), ToolError> {
-    if let Some(parent) = args.parent {
-        die_with(parent)?;
-    }
-    log_to_stderr()?;
-    let mut config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
+pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    run_node(&args.config()?, stop_signals()?, Options::default(), |_| Ok(()))
+}
+
+pub(crate) fn with_default_metrics(mut config: Config) -> Config {
     if config.metrics.is_none() {
         // Nobody has asked for this port, so it is no fault if another node of this machine has it.
         let metrics = MetricsConfig::default();
@@ -68,9 +70,21 @@ pub(crate) fn run_with<T>(
             Err(error) => tracing::info!(address = %metrics.listen, %error, "no metrics: set `listen` in [metrics]"),
         }
     }
-    // Before the node starts, so that a signal during recovery is not lost: it stops the node as soon as it runs.
-    let mut signals = Signals::new([SIGINT, SIGTERM])
-        .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
+    config
+}
+
+/// Taken before the node starts, so that a signal during recovery is not lost: it stops the node as soon as it runs.
+pub(crate) fn stop_signals() -> Result<Signals, ToolError> {
+    Signals::new([SIGINT, SIGTERM]).map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
+}
+
+/// Runs a node, and a server beside it, until a signal arrives.
+pub(crate) fn run_node<T>(
+    config: &Config,
+    mut signals: Signals,
+    options: Options,
+    beside: impl FnOnce(&Node) -> Result<T, ToolError>,
+) -> Result<(), ToolError> {
     // With this, a file beyond the process's size limit is an error, and does not kill the process silently.
     signal_hook::flag::register(SIGXFSZ, Arc::default())
         .map_err(|error| ToolError::Io { what: "cannot take a signal".into(), error })?;
@@ -78,7 +92,7 @@ pub(crate) fn run_with<T>(
     let address = config.members.iter().find(|member| member.node == number).map(|member| member.address);
     let address = config.listen.or(address).expect("a configuration that was read has its node among the members");
     let node = Node::start(config.clone(), options)?;
-    let beside = beside(&node, &config)?;
+    let beside = beside(&node)?;
     say(format_args!("node {number} is ready: it listens on {}, its log is in {}\n", show(address), dir.display()));
     signals.forever().next();
     say(format_args!("node {number} stops\n"));
@@ -89,7 +103,7 @@ pub(crate) fn run_with<T>(
     Ok(())
 }
 
-fn log_to_stderr() -> Result<(), ToolError> {
+pub(crate) fn log_to_stderr() -> Result<(), ToolError> {
     let wanted = std::env::var("RUST_LOG").ok().filter(|text| !text.is_empty());
     let filter = EnvFilter::try_new(wanted.as_deref().unwrap_or("info"))
         .map_err(|error| ToolError::Usage(format!("the environment variable RUST_LOG is malformed: {error}")))?;
@@ -102,8 +116,8 @@ fn log_to_stderr() -> Result<(), ToolError> {
 
 /// Makes the system kill this process as soon as its parent ends, however that happens.
 fn die_with(parent: u32) -> Result<(), ToolError> {
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(|error| ToolError::Io { what: "cannot be bound to the parent".into(), error: error.into() })?;
+    signal_on_parent_exit(Signal::KILL)
+        .map_err(|error| ToolError::Io { what: "cannot be bound to the parent".into(), error })?;
     // The parent may already have ended before that; then no signal will come.
     if getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent)) {
         Ok(())

@@ -13,9 +13,9 @@ use crate::waiting::{Waiting, Whom};
 /// The flags that all clients share.
 #[derive(clap::Args)]
 pub(crate) struct ClusterFile {
-    /// The cluster file, as `synod local` writes it
-    #[arg(long, value_name = "FILE")]
-    cluster: PathBuf,
+    /// The cluster file, as `synod local` writes it [default: the variables of `synod start`]
+    #[arg(long, value_name = "FILE", required = std::env::var_os("SYNOD_MEMBERS").is_none())]
+    cluster: Option<PathBuf>,
     /// The certificate to show, instead of the cluster file's
     #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "TLS")]
     tls_certificate: Option<PathBuf>,
@@ -29,8 +29,12 @@ pub(crate) struct ClusterFile {
 
 impl ClusterFile {
     pub(crate) fn read(&self) -> Result<Connector, ToolError> {
-        let in_file = |error| ToolError::in_file(&self.cluster, error);
-        let mut config = ClusterConfig::read(&self.cluster).map_err(in_file)?;
+        let in_file = |error| match &self.cluster {
+            Some(file) => ToolError::in_file(file, error),
+            None => ToolError::Config(error),
+        };
+        let mut config =
+            self.cluster.as_deref().map_or_else(ClusterConfig::from_env, ClusterConfig::read).map_err(in_file)?;
         match (&mut config.tls, [&self.tls_certificate, &self.tls_key, &self.tls_ca]) {
             (Some(tls), flags) => {
                 for (path, flag) in [&mut tls.certificate, &mut tls.key, &mut tls.ca].into_iter().zip(flags) {

@@ -196,6 +196,13 @@ pub struct Extension<'a> {
 }
 
 impl Hello {
+    /// Whether a node without a data directory asks what the listener knows of it. No cluster has 0 groups, so every release
+    /// refuses such a hello and records nothing; the status of the refusal is the answer.
+    #[must_use]
+    pub fn is_inquiry(&self) -> bool {
+        self.role == Role::Peer && self.groups == 0
+    }
+
     /// The body of a frame of kind [`KIND_HELLO`](crate::KIND_HELLO).
     ///
     /// # Panics
@@ -346,6 +353,8 @@ pub enum HelloStatus {
     FirstShardsDiffer = 15,
     /// The two do not agree on how many groups the cluster began with.
     GroupsDiffer = 16,
+    /// The listener has no data directory yet, and would found the same cluster. Only an [inquiry](Hello::is_inquiry) gets this.
+    Empty = 17,
 }
 
 impl HelloStatus {
@@ -368,6 +377,7 @@ impl HelloStatus {
             14 => Self::QuorumDiffers,
             15 => Self::FirstShardsDiffer,
             16 => Self::GroupsDiffer,
+            17 => Self::Empty,
             other => return Err(HelloError::Status(other)),
         })
     }
@@ -409,6 +419,28 @@ pub struct HelloReply {
 }
 
 impl HelloReply {
+    /// A reply that says nothing about a data directory.
+    #[must_use]
+    pub fn bare(status: HelloStatus, node: u64, text: &str) -> Self {
+        Self {
+            status,
+            node,
+            incarnation: 0,
+            boot: 0,
+            shard_count: 0,
+            first_shards: 0,
+            replacement: false,
+            founder: false,
+            founding: 0,
+            replica: 0,
+            rules: Vec::new(),
+            target_replica: 0,
+            seen_replica: 0,
+            wal_sequence_seen: 0,
+            text: text.into(),
+        }
+    }
+
     /// The body of a frame of kind [`KIND_HELLO_REPLY`](crate::KIND_HELLO_REPLY).
     ///
     /// # Panics

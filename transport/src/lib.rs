@@ -12,7 +12,7 @@
 //! - [`tls::Session`]: encrypts one connection. The rest of [`tls`] reads certificates, and says who is who.
 //!
 //! # Drivers: thin, with all the I/O
-//! - [`net::reactor`]: how a shard's thread waits; [`net::glommio`]: a connected socket that waits so; [`net::datagrams`]: one
+//! - [`net::reactor`]: how a shard's thread waits; [`net::connection`]: a connected socket that waits so; [`net::datagrams`]: one
 //!   for datagrams.
 //! - [`net::listen`]: a node's port, and both ends of the handshake, on plain threads.
 //! - [`net::transport`]: the seam for connections that are not the system's TCP; [`net::socket`] can be of either kind.
@@ -46,6 +46,7 @@ pub mod lane;
 pub mod net;
 pub mod outbox;
 pub mod peer;
+#[cfg_attr(not(feature = "tls"), path = "tls/disabled.rs")]
 pub mod tls;
 
 mod bytes;
@@ -60,8 +61,8 @@ pub use hello::{
     Refusal, ReplicaRule, Role, judge, judge_answer,
 };
 pub use lane::{LANE_OFFER_BYTES, Lane, LaneOffer, UNANSWERED_MAX};
+pub use net::connection::Connection;
 pub use net::datagrams::DatagramSocket;
-pub use net::glommio::Connection;
 pub use net::listen::{DialError, HandshakeLimits, Listener, ServingListener, dial, dial_over, reply};
 pub use net::socket::Socket;
 pub use net::transport::{Acceptor, ByteStream, Transport};

@@ -1,5 +1,5 @@
 //! The seam to a disk: operations in, completions out, one event fd to sleep on. Behind it are io_uring
-//! ([`uring`]), plain blocking calls ([`blocking`]), and a simulated disk elsewhere.
+//! (`UringDisk`), a writer thread ([`portable`]), plain blocking calls ([`blocking`]), and a simulated disk elsewhere.
 //!
 //! Invariants: a driver belongs to one thread; it holds the data of a write until the write's completion; it never
 //! reports a write as durable that is not.
@@ -11,15 +11,20 @@ use crate::ops::{DiskDone, DiskOp};
 pub mod blocking;
 pub mod files;
 mod helper;
+pub mod portable;
 mod signal;
 mod smooth;
-pub mod uring;
+#[cfg(all(feature = "uring", target_os = "linux"))]
+mod uring;
+mod writing;
 
 pub use blocking::BlockingDisk;
-pub use files::{FileSource, flush_tail};
+pub use files::{FileSource, flush_tail, is_in_memory};
 pub use helper::yield_to_shards;
+pub use portable::PortableDisk;
 pub use signal::Signal;
 pub use smooth::{PIECE_BYTES, write_smoothly};
+#[cfg(all(feature = "uring", target_os = "linux"))]
 pub use uring::UringDisk;
 
 /// A disk that carries out the log's operations.
@@ -32,7 +37,7 @@ pub trait Disk {
     fn poll(&mut self, done: &mut Vec<DiskDone>);
 
     /// Becomes readable (8 bytes) when [`poll`](Self::poll) may return something. Whoever sleeps on it reads it, then
-    /// polls. It is a blocking eventfd: io_uring completes a read of a non-blocking one at once.
+    /// polls. It is a [`Signal`], or on Linux any blocking eventfd.
     fn event_fd(&self) -> BorrowedFd<'_>;
 
     /// Waits until there is at least one completion, and adds all there are; returns at once if nothing is in flight.
@@ -66,4 +71,16 @@ pub struct DiskConfig {
     pub segment_bytes: u64,
     /// When a write counts as done.
     pub sync: SyncMode,
+}
+
+/// [`Disk::wait`] for a disk that raises `signal`.
+fn wait_on(signal: Signal, disk: &mut impl Disk, done: &mut Vec<DiskDone>) {
+    let before = done.len();
+    while 0 < disk.in_flight() {
+        disk.poll(done);
+        if before < done.len() {
+            return;
+        }
+        signal.wait();
+    }
 }

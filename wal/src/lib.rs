@@ -11,7 +11,7 @@
 //! - [`recover`](mod@recover): reads all segments back and tells a torn tail from damage;
 //! - [`index`]: per group, where each slot lies.
 //!
-//! Thin drivers behind the trait [`Disk`]: [`disk::uring`], [`disk::blocking`].
+//! Thin drivers behind the trait [`Disk`]: `UringDisk` (feature `uring`), [`disk::portable`], [`disk::blocking`].
 //!
 //! # One commit
 //! ```text
@@ -27,7 +27,7 @@
 //! - Recovery never guesses: acknowledged data that cannot be read is an error, not a shorter log.
 //!
 //! # Absent on purpose
-//! No clock, no timer that delays a commit, no thread except one helper per driver, no compaction, no repair in place.
+//! No clock, no timer that delays a commit, no thread outside the drivers, no compaction, no repair in place.
 //! If the last two frames are lost after they were acknowledged, that looks like a torn tail here; peers detect it (see
 //! `docs/internals/wal_format.md`).
 
@@ -44,6 +44,7 @@ pub mod index;
 pub mod marks;
 pub mod ops;
 pub mod planted;
+mod platform;
 pub mod record;
 pub mod recover;
 pub mod segment;
@@ -51,7 +52,9 @@ pub mod writer;
 
 pub use buf::{AlignedBuf, BufPool};
 pub use checksum::crc32c_append;
-pub use disk::{BlockingDisk, Disk, DiskConfig, FileSource, SyncMode, UringDisk, flush_tail};
+#[cfg(all(feature = "uring", target_os = "linux"))]
+pub use disk::UringDisk;
+pub use disk::{BlockingDisk, Disk, DiskConfig, FileSource, PortableDisk, SyncMode, flush_tail};
 pub use frame::{
     FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameMeta, RecordSpan, SharedFrame,
     check_frame,

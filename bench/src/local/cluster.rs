@@ -449,6 +449,7 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
             SyncMode::Durable => Sync::Durable,
             SyncMode::Os => Sync::Os,
         };
+        config.io = conditions.io.into();
         config.disk = match conditions.disk {
             Disk::Uring => DiskBackend::Uring,
             Disk::Blocking => DiskBackend::Blocking,

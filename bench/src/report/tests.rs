@@ -9,7 +9,7 @@ fn keys(value: &serde_json::Value) -> Vec<&str> {
 #[test]
 fn keys_are_golden_and_do_not_depend_on_what_was_measured() {
     let golden = "acked acked_twice alien clean client command commits commits_per_second copies cpu_seconds \
-        disk duplicated durability elections events groups kill_leader_after latency_us leaders lost machine \
+        disk duplicated durability elections events groups io kill_leader_after latency_us leaders lost machine \
         measured_seconds megabytes_per_second memory payload phases_us rate refused reordered replicas replicas_agree \
         retain_mib seconds shards spin_us stalls state_machine sync timeline tls unknown unknown_applied untracked version violations warmup window \
         written_bytes";

@@ -16,6 +16,7 @@ use super::protocol::SHARDS;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::api::placement::{Layout, Order};
+use crate::config::IoDriver;
 use crate::monitoring::ReplicaHealth;
 use crate::state::compact;
 pub use admin::{AdminReply, AdminRequest};
@@ -341,6 +342,8 @@ pub struct NodeHealth {
     pub version: String,
     /// How it writes a page that nothing else waits beside: see [`Config::lone_write`](crate::Config::lone_write).
     pub lone_write: String,
+    /// The driver in use.
+    pub io: IoDriver,
     /// When its certificate ends, in seconds since 1970; `None` without TLS.
     pub certificate_not_after: Option<u64>,
     /// Where it serves its metrics, if it does.
@@ -432,7 +435,8 @@ impl LogReply {
             Self::Health { health } => {
                 let [ready, reads] = [health.ready, health.ready_for_reads].map(|is| optional(is.map(u64::from)));
                 let not_after = health.certificate_not_after.unwrap_or(0);
-                put_list(&mut out, &[not_after, ready, reads, optional(health.disk_free_bytes)]);
+                let portable = u64::from(health.io == IoDriver::Portable);
+                put_list(&mut out, &[not_after, ready, reads, optional(health.disk_free_bytes), portable]);
                 put_text(&mut out, &health.version);
                 put_text(&mut out, &health.lone_write);
                 put_text(&mut out, health.metrics.as_deref().unwrap_or_default());
@@ -468,12 +472,13 @@ impl LogReply {
                 })?,
             },
             OF_HEALTH => {
-                let [not_after, ready, ready_for_reads, disk_free] = take_list(&mut rest)?;
+                let [not_after, ready, ready_for_reads, disk_free, portable] = take_list(&mut rest)?;
                 let health = NodeHealth {
                     certificate_not_after: (not_after > 0).then_some(not_after),
                     ready: optional_flag(ready),
                     ready_for_reads: optional_flag(ready_for_reads),
                     disk_free_bytes: disk_free.checked_sub(1),
+                    io: if portable == 0 { IoDriver::Uring } else { IoDriver::Portable },
                     version: take_counted(&mut rest)?,
                     lone_write: take_counted(&mut rest)?,
                     metrics: Some(take_counted(&mut rest)?).filter(|address| !address.is_empty()),
@@ -618,6 +623,7 @@ mod tests {
                 health: NodeHealth {
                     version: "1".into(),
                     lone_write: "ring".into(),
+                    io: IoDriver::Portable,
                     certificate_not_after: Some(9),
                     metrics: None,
                     ready: Some(false),

@@ -52,10 +52,15 @@ impl ClusterConfig {
     /// # Errors
     /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let Self { cluster, mut tls } = typed_file::read(path)?;
+        let mut config: Self = typed_file::read(path)?;
+        config.tls.iter_mut().for_each(|tls| tls.beside(path));
+        config.validated()
+    }
+
+    pub(super) fn validated(self) -> Result<Self, ConfigError> {
+        let cluster = &self.cluster;
         check(cluster.id().is_some(), "`cluster` must be 32 hexadecimal digits, not all zero")?;
         check_cluster(cluster.groups, cluster.shards, &cluster.members)?;
-        tls.iter_mut().for_each(|tls| tls.beside(path));
-        Ok(Self { cluster, tls })
+        Ok(self)
     }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use synod_transport::tls::{DevAuthority, Principal, Settings, Tls};
+#[cfg(feature = "tls")]
+use synod_transport::tls::DevAuthority;
+use synod_transport::tls::{Principal, Settings, Tls};
 
 use super::ConfigError;
 use crate::api::outcome::NodeId;
@@ -40,6 +42,7 @@ impl TlsConfig {
     }
 
     /// Somebody's files in the directory of a [`DevAuthority`].
+    #[cfg(feature = "tls")]
     pub fn dev(dir: &Path, principal: Principal) -> Self {
         let certificate = DevAuthority::file(dir, principal);
         Self::new(&certificate, certificate.with_extension("key"), dir.join("ca.pem"))

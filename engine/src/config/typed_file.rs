@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 use crate::config::ConfigError;
 
 /// Keys whose values are text, even if they look like numbers.
-const TEXT_KEYS: [&str; 7] = ["cluster", "dir", "certificate", "key", "ca", "revoked", "names"];
+pub(super) const TEXT_KEYS: [&str; 7] = ["cluster", "dir", "certificate", "key", "ca", "revoked", "names"];
 
 /// Reads a file. It understands quotes changed by an editor, numbers in quotes, and times and sizes with units. Whatever it
 /// does not understand is reported with its line and, where there is one, a remedy.
@@ -133,7 +133,7 @@ const SIZES: &[(&str, u128)] = &[
 
 /// The number or truth value that a text stands for, in the unit that the key names. A value in another unit is accepted if
 /// it is a whole number in this one. `None`: it is neither a number nor a truth value.
-fn number(key: &str, text: &str) -> Result<Option<String>, String> {
+pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     let words = text.trim().replace('_', "").to_ascii_lowercase();
     if words == "true" || words == "false" {
         return Ok(Some(words));
@@ -173,12 +173,17 @@ fn explain(error: toml::de::Error, text: &str) -> toml::de::Error {
     let mut names = error.message().split('`').skip(1).step_by(2);
     let Some(unknown) = names.next() else { return error };
     let known: Vec<&str> = names.collect();
-    let nearest = known.iter().map(|known| (distance(unknown, known), *known)).min();
-    let cure = match nearest.filter(|(distance, _)| *distance <= 1 + unknown.len() / 4) {
-        Some((_, meant)) => format!("did you mean `{meant}`?"),
+    let cure = match nearest(unknown, known.iter().copied()) {
+        Some(meant) => format!("did you mean `{meant}`?"),
         None => format!("the keys are {}", known.join(", ")),
     };
     error_at(text, place, &format!("unknown key `{unknown}`: {cure}"))
+}
+
+/// The key of which `unknown` is probably a misspelling.
+pub(super) fn nearest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let (distance, key) = known.map(|known| (distance(unknown, known), known)).min()?;
+    (distance <= 1 + unknown.len() / 4).then_some(key)
 }
 
 /// How many letters must be inserted, removed or changed to turn one word into the other.

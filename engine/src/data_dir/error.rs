@@ -131,6 +131,7 @@ fn hint(error: &io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::PermissionDenied => " (make the directory writable for this user)",
         ErrorKind::StorageFull => " (free some space or choose another `dir`)",
+        ErrorKind::ReadOnlyFilesystem => " (mount the volume read-write, or see the kernel log for why it is not)",
         _ => "",
     }
 }

@@ -41,7 +41,7 @@ const MAGIC: [u8; 8] = *b"SYNODMET";
 pub(crate) const FORMAT: u32 = 8;
 /// [`FORMAT`] followed by [`FormatsInUse`]. Only written once a format is in use.
 pub(crate) const FORMAT_MARKED: u32 = 9;
-const META: &str = "meta";
+pub(super) const META: &str = "meta";
 const LOCK: &str = "lock";
 const REPAIRED: &str = "repaired";
 const ERA: &str = "era-";

@@ -30,7 +30,7 @@ use crate::data_dir::sealed::{self, Broken};
 
 const MAGIC: [u8; 8] = *b"SYNODPRS";
 const FORMAT: u32 = 2;
-const PEERS: &str = "peers";
+pub(super) const PEERS: &str = "peers";
 /// How many replaced directories are remembered per peer; beyond that the oldest is forgotten.
 const RETIRED_MAX: usize = 64;
 
@@ -38,7 +38,7 @@ const RETIRED_MAX: usize = 64;
 pub(crate) type Genesis = Vec<(NodeId, u128)>;
 
 /// Everything that a node knows about its peers.
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 struct PeersV2 {
     /// The incarnation of the directory that this belongs to.
     owner: u128,
@@ -47,7 +47,7 @@ struct PeersV2 {
     peers: Vec<PeerV1>,
 }
 
-#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 struct PeerV1 {
     node: NodeId,
     incarnation: u128,
@@ -60,7 +60,7 @@ struct PeerV1 {
 }
 
 /// What is known about a peer's founder in one shard.
-#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct FounderV1 {
     /// 0 until the first contact.
     replica: u128,
@@ -194,7 +194,7 @@ impl PeersV2 {
 }
 
 /// The node that a [`Peers`] belongs to.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Owner {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u128,
@@ -219,7 +219,7 @@ pub(crate) fn init(dir: &Path, incarnation: u128, founding: Vec<NodeId>) -> Resu
 }
 
 /// A number that two different lists of founding members share only with a probability of 2^-32; 0 for an empty list.
-fn digest(founding: &[NodeId]) -> u32 {
+pub(super) fn digest(founding: &[NodeId]) -> u32 {
     let bytes: Vec<u8> = founding.iter().flat_map(|node| node.to_le_bytes()).collect();
     if founding.is_empty() { 0 } else { crc32c::crc32c(&bytes).max(1) }
 }

@@ -3,6 +3,7 @@
 use hdrhistogram::Histogram;
 
 use super::{GroupMetrics, GroupState, Metrics, ShardMetrics};
+use crate::config::IoDriver;
 
 /// The upper end of the first bucket, in nanoseconds. Each next one is twice as high, up to 10 s.
 const FIRST_NS: u64 = 10_000;
@@ -69,7 +70,11 @@ impl Buckets {
     pub fn sum(&self) -> f64 {
         self.sum
     }
+}
 
+/// For the status page.
+#[cfg(any(test, feature = "metrics"))]
+impl Buckets {
     /// What was added after `earlier`.
     pub(super) fn since(&self, earlier: &Self) -> Self {
         let counts = std::array::from_fn(|at| self.counts[at].saturating_sub(earlier.counts[at]));
@@ -132,6 +137,11 @@ impl Metrics {
         let (peers, certificate) = (|| self.peers.iter(), self.certificate.as_ref());
         let mut all = vec![
             family("synod_build_info", "Which release and node this is.", [(info, gauge(true))]),
+            family(
+                "synod_io_driver_info",
+                "The I/O driver in use.",
+                (self.io != IoDriver::Auto).then(|| by("driver", self.io, gauge(true))),
+            ),
             family(
                 "synod_ready",
                 "Whether clients can read and write here.",

@@ -8,8 +8,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use super::fatal::{self, Fatal};
-use super::{OnFatal, machine_restored, spawn};
+use super::{OnFatal, spawn};
 use crate::node::mailbox::{Mail, Post};
+use crate::platform::machine_restored;
 
 /// How often to check.
 const LOOK: Duration = Duration::from_secs(1);

@@ -71,6 +71,7 @@ impl Shared {
             node: self.config.node,
             dir: self.config.dir.clone(),
             witness: self.config.is_witness(self.config.node),
+            io: self.config.io,
             stage: if asked.is_empty() && stage == Stage::Running { Stage::Starting } else { stage },
             peers: self.peers_away().into_iter().map(peer).collect(),
             shards,
@@ -123,6 +124,7 @@ impl Shared {
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),
+            io: self.config.io,
             certificate_not_after: self.tls.as_ref().map(|tls| tls.expiry().not_after()),
             metrics: self.metrics_address.get().map(ToString::to_string),
             ready: Some(metrics.unready().is_empty()),

@@ -1,8 +1,8 @@
 //! The thin driver of a shard: a thread that moves bytes between sockets, disk, mailbox and the shard.
 //!
 //! Socket and disk tasks only feed the shard and request a turn. The turn task, woken locally, runs after all ready tasks and
-//! flushes once. No borrow of the shard is held across an await. [`tasks`] has the loop that runs them; glommio hosts it, and
-//! apart from the transport's drivers, only this file and [`tasks`] use glommio directly.
+//! flushes once. No borrow of the shard is held across an await. [`tasks`] has the loop that runs them. With io_uring,
+//! glommio hosts that loop; with the portable driver it has the thread to itself.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
@@ -14,21 +14,21 @@ use std::sync::{Arc, mpsc};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use futures_util::FutureExt;
 use rustc_hash::FxHashMap;
-use rustix::thread::{CpuSet, sched_setaffinity};
 use synod_transport::Socket;
 use synod_transport::frame::Decoder;
-use synod_transport::net::glommio::Connection;
+use synod_transport::net::connection::Connection;
 use synod_transport::net::reactor::{Event, Reactor};
 use synod_transport::tls::{Access, Proof, Tls};
-use synod_wal::disk::{Disk, UringDisk};
+use synod_wal::disk::Disk;
 use synod_wal::ops::{DiskDone, DiskOp};
 
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::checkpoint::store::Store;
 use crate::clock::{coarse_ns, now_ns};
+use crate::config::IoDriver;
 use crate::data_dir::pins::{Pins, Placing};
 use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::Helper;
@@ -39,6 +39,8 @@ use crate::node::mailbox::{Mail, Mailbox, Post, ProposalsWake};
 use crate::node::pairs::Pair;
 use crate::node::shard_stream;
 use crate::node::yielding::yield_now;
+use crate::platform::pin_thread;
+use crate::platform::uring::Executor;
 use crate::random::random_u128;
 use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
 use crate::shard::feeding::Feeding;
@@ -57,8 +59,6 @@ use lane::LaneSocket;
 use tasks::{Guests, Spawner, Tasks};
 use ticks::Ticks;
 
-/// glommio does not start an executor with less.
-const LOCKED_BYTES_MIN: u64 = 512 << 10;
 /// How much mail is handled before the turn gets its chance.
 const MAIL_PER_TURN: usize = 4096;
 
@@ -109,154 +109,126 @@ fn on_disk(shard: &mut Shard, done: DiskDone) -> Result<(), String> {
     shard.on_disk(done).map_err(|error| error.to_string())
 }
 
-/// Keeps this thread on a core. glommio would first ask for the machine's topology, which is often not available in
-/// containers.
-fn pin(cpu: usize) {
-    let mut only = CpuSet::new();
-    only.set(cpu);
-    if let Err(error) = sched_setaffinity(None, &only) {
+/// Runs a shard until it is stopped, on this core if one is given. An error says why it cannot go on.
+pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), String> {
+    if let Some(Err(error)) = cpu.map(pin_thread) {
         tracing::warn!(cpu, %error, "a shard cannot be kept on its core: the system places it");
     }
-}
-
-/// Runs a shard until it is stopped, on this core if one is given. An error says why it cannot go on.
-pub(crate) fn run(cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), String> {
-    let executor = match make_executor(cpu) {
-        Ok(executor) => executor,
+    if io == IoDriver::Portable {
+        return serve(setup, Reactor::install_portable, None).now_or_never().expect("the loop yields only to guests");
+    }
+    match Executor::new() {
+        Ok(executor) => executor.run(serve(setup, Reactor::install, Some(Guests::default()))),
         Err(reason) => {
             if let Some(setup) = setup.take() {
                 let _ = setup.ready.send(Err(reason));
             }
+            Ok(())
+        }
+    }
+}
+
+async fn serve(
+    setup: Handover<Setup>,
+    install_reactor: fn() -> std::io::Result<Rc<Reactor>>,
+    mut guests: Option<Guests>,
+) -> Result<(), String> {
+    let Some(setup) = setup.take() else { return Ok(()) };
+    let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, jobs, ready } = setup;
+    let (mut shard, disk, spares, store) = match build() {
+        Ok(built) => built,
+        Err(error) => {
+            let _ = ready.send(Err(error));
             return Ok(());
         }
     };
-    executor.run(async move {
-        let Some(setup) = setup.take() else { return Ok(()) };
-        let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, jobs, ready } =
-            setup;
-        let (mut shard, disk, spares, store) = match build() {
-            Ok(built) => built,
-            Err(error) => {
-                let _ = ready.send(Err(error));
-                return Ok(());
-            }
-        };
-        let reactor = match Reactor::install() {
-            Ok(reactor) => reactor,
-            Err(error) => {
-                let _ = ready.send(Err(format!("the shard's io_uring cannot start: {error}")));
-                return Ok(());
-            }
-        };
-        let lane = match lane.map(LaneSocket::open).transpose() {
-            Ok(lane) => lane.map(Rc::new),
-            Err(reason) => {
-                let _ = ready.send(Err(reason));
-                return Ok(());
-            }
-        };
-        if let Some(lane) = &lane {
-            shard.lanes.open(lane.port(), Box::new(random_u128));
+    let reactor = match install_reactor() {
+        Ok(reactor) => reactor,
+        Err(error) => {
+            let _ = ready.send(Err(format!("the shard's reactor cannot start: {error}")));
+            return Ok(());
         }
-        shard.feeding =
-            if jobs.is_some() { Feeding::on_threads() } else { Feeding::on_shard(Stalls::measured_by(coarse_ns)) };
-        let number = shard.shard_number();
-        posts[number].shard().claim_this_thread();
-        let helper = Helper::start(number, store, posts[number].clone());
-        let driver = Rc::new(Driver {
-            shard: RefCell::new(shard),
-            disk: RefCell::new(Some(disk)),
-            helper,
-            jobs: RefCell::new(jobs),
-            opened: Cell::new(Some(opened)),
-            suspect,
-            turn: Signal::default(),
-            spawner: Spawner::default(),
-            ticks: RefCell::new(Ticks::new()),
-            proposals_wake: Cell::new(ProposalsWake::AtOnce),
-            may_have_guests: Cell::new(false),
-            streams: Cell::new(0),
-            end: RefCell::new(None),
-            links: RefCell::new(FxHashMap::default()),
-            next_link: Cell::new(1),
-            stop_by_ns: Cell::new(0),
-            posts,
-            lane: RefCell::new(lane.clone()),
-            tls,
-            peers,
-            introducer,
-            pins,
-            ready: Cell::new(Some(ready)),
-            passes: RefCell::new(VecDeque::new()),
-        });
-        driver.event(|shard| shard.start(spares));
-        driver.spawner.spawn(Rc::clone(&driver).turns());
-        driver.spawner.spawn(Rc::clone(&driver).reap_disk(Rc::clone(&reactor)));
-        if let Some(lane) = lane {
-            driver.spawner.spawn(Rc::clone(&driver).take_datagrams(lane));
+    };
+    let lane = match lane.map(LaneSocket::open).transpose() {
+        Ok(lane) => lane.map(Rc::new),
+        Err(reason) => {
+            let _ = ready.send(Err(reason));
+            return Ok(());
         }
-        let mut tasks = Tasks::new(Rc::clone(&reactor), driver.posts[number].clone(), spin);
-        poll_fn(|context| {
-            mailbox.set_waker(context.waker().clone());
-            Poll::Ready(())
-        })
-        .await;
-        let mail = Event::new(&reactor, mailbox.signal());
-        let mut guests = Guests::default();
-        while driver.end.borrow().is_none() {
-            driver.take_mail(&mailbox);
-            tasks.run(&driver.spawner);
-            guests.run(&mailbox, driver.may_have_guests.take()).await;
-            let until_ns = driver.tick().min(guests.due_ns());
-            let time = Duration::from_nanos(until_ns.saturating_sub(now_ns()));
-            if driver.end.borrow().is_none()
-                && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.proposals_wake.get())
-            {
-                driver.finish(Err(format!("the shard's io_uring: {error}")));
-            }
-        }
-        drop(mail);
-        // No other thread may wake a task of an executor that is gone.
-        mailbox.close();
-        driver.close();
-        driver.helper.stop();
-        driver.jobs.take();
-        drop(tasks);
-        driver.spawner.clear();
-        Reactor::uninstall();
-        driver.shard.borrow_mut().abandon();
-        let end = driver.end.borrow_mut().take();
-        end.unwrap_or(Ok(()))
+    };
+    if let Some(lane) = &lane {
+        shard.lanes.open(lane.port(), Box::new(random_u128));
+    }
+    shard.feeding =
+        if jobs.is_some() { Feeding::on_threads() } else { Feeding::on_shard(Stalls::measured_by(coarse_ns)) };
+    let number = shard.shard_number();
+    posts[number].shard().claim_this_thread();
+    let helper = Helper::start(number, store, posts[number].clone());
+    let driver = Rc::new(Driver {
+        shard: RefCell::new(shard),
+        disk: RefCell::new(Some(disk)),
+        helper,
+        jobs: RefCell::new(jobs),
+        opened: Cell::new(Some(opened)),
+        suspect,
+        turn: Signal::default(),
+        spawner: Spawner::default(),
+        ticks: RefCell::new(Ticks::new()),
+        proposals_wake: Cell::new(ProposalsWake::AtOnce),
+        may_have_guests: Cell::new(false),
+        streams: Cell::new(0),
+        end: RefCell::new(None),
+        links: RefCell::new(FxHashMap::default()),
+        next_link: Cell::new(1),
+        stop_by_ns: Cell::new(0),
+        posts,
+        lane: RefCell::new(lane.clone()),
+        tls,
+        peers,
+        introducer,
+        pins,
+        ready: Cell::new(Some(ready)),
+        passes: RefCell::new(VecDeque::new()),
+    });
+    driver.event(|shard| shard.start(spares));
+    driver.spawner.spawn(Rc::clone(&driver).turns());
+    driver.spawner.spawn(Rc::clone(&driver).reap_disk(Rc::clone(&reactor)));
+    if let Some(lane) = lane {
+        driver.spawner.spawn(Rc::clone(&driver).take_datagrams(lane));
+    }
+    let mut tasks = Tasks::new(Rc::clone(&reactor), driver.posts[number].clone(), spin);
+    poll_fn(|context| {
+        mailbox.set_waker(context.waker().clone());
+        Poll::Ready(())
     })
-}
-
-fn make_executor(cpu: Option<usize>) -> Result<LocalExecutor, String> {
-    // If these are missing, the executor panics or says little.
-    check_system()?;
-    if let Some(cpu) = cpu {
-        pin(cpu);
+    .await;
+    let mail = Event::new(&reactor, mailbox.signal());
+    while driver.end.borrow().is_none() {
+        driver.take_mail(&mailbox);
+        tasks.run(&driver.spawner);
+        if let Some(guests) = &mut guests {
+            guests.run(&mailbox, driver.may_have_guests.take()).await;
+        }
+        let until_ns = driver.tick().min(guests.as_ref().map_or(u64::MAX, Guests::due_ns));
+        let time = Duration::from_nanos(until_ns.saturating_sub(now_ns()));
+        if driver.end.borrow().is_none()
+            && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.proposals_wake.get())
+        {
+            driver.finish(Err(format!("the shard's reactor: {error}")));
+        }
     }
-    LocalExecutorBuilder::new(Placement::Unbound)
-        // The log has its own ring, so glommio's needs little memory.
-        .io_memory(64 << 10)
-        .ring_depth(128)
-        .preempt_timer(Duration::from_millis(10))
-        .make()
-        .map_err(|error| format!("the shard's executor cannot start: {error}"))
-}
-
-/// Checks that the system lets the executor work, whatever the disk is; the error says what to do.
-fn check_system() -> Result<(), String> {
-    UringDisk::probe()?;
-    match rustix::process::getrlimit(rustix::process::Resource::Memlock).current {
-        Some(bytes) if bytes < LOCKED_BYTES_MIN => Err(format!(
-            "only {} KiB of memory may be locked, {} KiB are needed: raise the limit (`ulimit -l {1}`, or LimitMEMLOCK= of \
-             a service)",
-            bytes >> 10,
-            LOCKED_BYTES_MIN >> 10
-        )),
-        _ => Ok(()),
-    }
+    drop(mail);
+    // No other thread may wake a task of an executor that is gone.
+    mailbox.close();
+    driver.close();
+    driver.helper.stop();
+    driver.jobs.take();
+    drop(tasks);
+    driver.spawner.clear();
+    Reactor::uninstall();
+    driver.shard.borrow_mut().abandon();
+    let end = driver.end.borrow_mut().take();
+    end.unwrap_or(Ok(()))
 }
 
 /// Whether it writes a frame that takes longer to encrypt for the peers than to hand to the disk.

@@ -8,14 +8,14 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::Poll;
 
-use synod_transport::net::glommio::Connection;
+use synod_transport::net::connection::Connection;
 
 use super::yielding::yield_now;
 
 /// Makes the task that serves a connection. It is called on the shard's thread.
 pub(crate) type Serve = Box<dyn FnOnce(ShardStream) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// A TCP connection that waits on a shard's ring, together with the shard's disk and peers: see
+/// A TCP connection that waits on a shard's reactor, together with the shard's disk and peers: see
 /// [`Handle::serve_on_shard`](crate::Handle::serve_on_shard). Small writes are sent at once. Dropping it ends the connection.
 pub struct ShardStream {
     connection: Rc<Connection>,

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use rustix::event::{EventfdFlags, eventfd};
+use synod_wal::disk::Signal;
 
 use crate::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, RecordPlace, SegmentSource};
 
@@ -52,8 +52,7 @@ impl LogStore for MemoryLogs {
     }
 
     fn open(&self, place: &LogPlace, _: Option<u64>) -> Result<Box<dyn Disk>, DiskError> {
-        let event =
-            eventfd(0, EventfdFlags::CLOEXEC).map_err(|error| DiskError::from_io("open", NAME, &error.into()))?;
+        let event = Signal::new().map_err(|error| DiskError::from_io("open", NAME, &error))?;
         Ok(Box::new(MemoryDisk {
             segments: self.log(place),
             segment_bytes: place.segment_bytes as usize,
@@ -100,7 +99,7 @@ struct MemoryDisk {
     segments: Segments,
     segment_bytes: usize,
     failing: Arc<AtomicBool>,
-    event: OwnedFd,
+    event: Signal,
     /// Submitted, and not done yet.
     waiting: Vec<DiskOp>,
     done: Vec<DiskDone>,
@@ -149,7 +148,7 @@ fn read(segments: &BTreeMap<u64, Vec<u8>>, place: &RecordPlace) -> Result<Vec<u8
 impl Disk for MemoryDisk {
     fn submit(&mut self, op: DiskOp) {
         self.waiting.push(op);
-        rustix::io::write(&self.event, &1_u64.to_ne_bytes()).expect("the counter is far from full");
+        self.event.raise();
     }
 
     /// Everything submitted before the previous call is done.
@@ -158,7 +157,7 @@ impl Disk for MemoryDisk {
         let waiting = std::mem::take(&mut self.waiting);
         self.done = waiting.into_iter().filter_map(|op| self.carry_out(op)).collect();
         if !self.done.is_empty() {
-            rustix::io::write(&self.event, &1_u64.to_ne_bytes()).expect("the counter is far from full");
+            self.event.raise();
         }
     }
 

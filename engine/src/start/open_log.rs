@@ -50,6 +50,7 @@ impl Opening<'_> {
             log: self.directory.log_id(shard),
             shard,
             lone_write: self.config.lone_write,
+            io: self.config.io,
             directory: meta::log_dir(&self.directory.logs(), shard),
             segment_bytes: self.config.segment_mib * MIB,
             sync: self.config.sync.into(),

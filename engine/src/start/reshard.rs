@@ -347,7 +347,15 @@ fn damaged(what: &str, shards: usize) -> String {
 /// A log of an era, with syncs regardless of the node's setting: while it is copied, no one else has its contents.
 fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
     let (directory, segment_bytes) = (meta::log_dir(logs, shard), config.segment_mib * MIB);
-    LogPlace { log, shard, directory, segment_bytes, sync: SyncMode::Durable, lone_write: config.lone_write }
+    LogPlace {
+        log,
+        shard,
+        directory,
+        segment_bytes,
+        sync: SyncMode::Durable,
+        lone_write: config.lone_write,
+        io: config.io,
+    }
 }
 
 fn expect(place: &LogPlace) -> Expect {

@@ -6,6 +6,7 @@
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rustix::fd::AsFd;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -18,7 +19,7 @@ const PREFIX: &str = "synod-chaos-";
 const PORT: u16 = 7400;
 
 /// The namespaces of a run. The thread that made them is in the hub, and so are the threads that it starts.
-pub(super) struct Namespaces {
+pub struct Namespaces {
     names: Vec<String>,
     /// The namespace that this thread came from.
     home: File,
@@ -26,13 +27,20 @@ pub(super) struct Namespaces {
 
 impl Namespaces {
     /// Makes them, and enters the hub.
-    pub(super) fn make() -> Result<Self, Trouble> {
-        remove_stale()?;
+    ///
+    /// # Errors
+    /// Without root, or without `ip`.
+    pub fn make() -> Result<Self, Trouble> {
+        static RUNS: AtomicU32 = AtomicU32::new(0);
+        let run = RUNS.fetch_add(1, Ordering::Relaxed);
+        if run == 0 {
+            remove_stale()?;
+        }
         let home = Path::new("/proc/thread-self/ns/net");
         let home = File::open(home).map_err(|error| Trouble::Io { what: home.display().to_string(), error })?;
         let mut made = Self { names: Vec::new(), home };
         for place in 0..=NODES {
-            let name = format!("{PREFIX}{}-{place}", std::process::id());
+            let name = format!("{PREFIX}{}-{run}-{place}", std::process::id());
             call(&["ip", "netns", "add", &name], "")?;
             made.names.push(name);
         }
@@ -45,12 +53,12 @@ impl Namespaces {
     }
 
     /// Where a node listens.
-    pub(super) fn address(node: NodeId) -> SocketAddr {
+    pub fn address(node: NodeId) -> SocketAddr {
         SocketAddr::from(([10, 231, 77, node as u8], PORT))
     }
 
     /// The words that go before a command to run it in a node's namespace.
-    pub(super) fn enter_words(&self, node: NodeId) -> Vec<String> {
+    pub fn enter_words(&self, node: NodeId) -> Vec<String> {
         ["ip", "netns", "exec", &self.names[node as usize]].map(String::from).to_vec()
     }
 

@@ -340,7 +340,10 @@ fn a_batch_that_the_state_machine_refuses_does_not_stop_its_session() {
 /// The shard sleeps in a loop of its own, in which glommio is a guest.
 #[test]
 fn tasks_that_embedders_start_on_a_shard_run_there() {
-    let cluster = Cluster::start(1, |_| {});
+    if let Err(why) = synod::IoDriver::Uring.resolve(1) {
+        return eprintln!("skipped: {why}");
+    }
+    let cluster = Cluster::start(1, |config| config.io = synod::IoDriver::Uring);
     let (tell, told) = mpsc::channel();
     let began = cluster.leader(1).on_shard(1, move |_| {
         let thread = std::thread::current().id();

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use signal_hook::iterator::Signals;
 use synod::limits::GROUPS_MADE_MAX;
 use synod::{Cluster, Config, NodeId, Options, hosts};
 use synod_kv::{Machine, MemoryLimit, Server, Settings, TlsFiles};
 
 use crate::error::ToolError;
 use crate::terminal::say;
-use crate::{local, serve};
+use crate::{local, serve, start};
 
 const LOCAL_EXAMPLES: &str = "\
 Examples:
@@ -31,6 +32,10 @@ The nodes tell each other where clients reach them. Only while nodes of release 
 --client too.
 
 Changed files of users and certificates are in use within a second.";
+
+const START_EXAMPLES: &str = "\
+With the variables of `synod help start`, the same on each host:
+  synod kv start --listen 0.0.0.0:6379 --forward --users /etc/synod/users";
 
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -108,6 +113,28 @@ pub(super) struct ServeArgs {
     /// Where this node listens for clients [default: its --client]
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
+    #[command(flatten)]
+    store: StoreArgs,
+}
+
+/// Run one node from SYNOD_* variables, and create its directory if the volume is empty
+#[derive(clap::Args)]
+#[command(after_help = START_EXAMPLES)]
+pub(super) struct StartArgs {
+    #[command(flatten)]
+    node: start::Args,
+    /// Where clients reach this node [default: its host among the members, with the port of --listen or 6379]
+    #[arg(long, value_name = "HOST:PORT", value_parser = hosts::parse)]
+    announce: Option<SocketAddr>,
+    /// Where this node listens for clients [default: its --announce]
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
+    #[command(flatten)]
+    store: StoreArgs,
+}
+
+#[derive(clap::Args)]
+struct StoreArgs {
     /// How many groups share the keys of a new store; those that the config lacks are made. A store keeps its first
     /// number [default: `groups` of the config]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=16_384))]
@@ -166,10 +193,28 @@ fn look_up(address: SocketAddr) -> Result<SocketAddr, ToolError> {
 }
 
 pub(super) fn serve(args: ServeArgs) -> Result<(), ToolError> {
-    let ServeArgs { node, clients, listen, groups, serving, threads, script_timeout_ms } = args;
+    run(&args.node.config()?, serve::stop_signals()?, args.clients, args.listen, args.store)
+}
+
+pub(super) fn start(args: StartArgs) -> Result<(), ToolError> {
+    let config = args.node.config()?;
+    let mut own = config.members.iter().find(|member| member.node == config.node).expect("validated").address;
+    own.set_port(args.listen.map_or(6379, |listen| listen.port()));
+    let clients = vec![(config.node, args.announce.unwrap_or(own))];
+    run(&config, args.node.bootstrap(&config)?, clients, args.listen, args.store)
+}
+
+fn run(
+    config: &Config,
+    signals: Signals,
+    clients: Vec<(NodeId, SocketAddr)>,
+    listen: Option<SocketAddr>,
+    store: StoreArgs,
+) -> Result<(), ToolError> {
+    let StoreArgs { groups, serving, threads, script_timeout_ms } = store;
     let limit = MemoryLimit::new(serving.memory_mib.saturating_mul(1 << 20));
     let machines = Arc::new(move |_| Ok(Some(Box::new(Machine::with_limit(&limit)) as Box<dyn synod::StateMachine>)));
-    serve::run_with(&node, Options { machines: Some(machines), ..Options::default() }, |node, config: &Config| {
+    serve::run_node(config, signals, Options { machines: Some(machines), ..Options::default() }, |node| {
         let mut nodes: BTreeMap<NodeId, SocketAddr> = clients.into_iter().collect();
         let announced = *nodes.get(&config.node).ok_or_else(|| {
             ToolError::Usage(format!("no `--client {}=HOST:PORT` says where clients reach this node", config.node))

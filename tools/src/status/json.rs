@@ -21,6 +21,7 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
             "ready": health.and_then(|of| of.ready),
             "ready_for_reads": health.and_then(|of| of.ready_for_reads),
             "release": health.map(|of| &of.version),
+            "io": health.map(|of| of.io),
             "lone_write": health.map(|of| &of.lone_write),
             "metrics": health.map(|of| &of.metrics),
             "certificate_not_after": health.map(|of| of.certificate_not_after),

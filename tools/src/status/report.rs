@@ -122,20 +122,21 @@ impl Report {
 
     pub(super) fn nodes_table(&self) -> String {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let row = |[node, release, certificate, page, write]: [&str; 5]| {
-            format!("{node:>5} {release:>8} {certificate:>12}  {page:<28} {write}").trim_end().to_owned() + "\n"
+        let row = |[node, release, certificate, page, write, io]: [&str; 6]| {
+            format!("{node:>5} {release:>8} {certificate:>12}  {page:<28} {write:<20} {io}").trim_end().to_owned()
+                + "\n"
         };
         let line = |(node, answer): &(NodeId, Result<_, _>)| {
             let Some(health) = self.health.get(node) else {
-                return row([&node.to_string(), if answer.is_ok() { "?" } else { "down" }, "", "", ""]);
+                return row([&node.to_string(), if answer.is_ok() { "?" } else { "down" }, "", "", "", ""]);
             };
             let left = health
                 .certificate_not_after
                 .map_or("-".into(), |end| format!("{} days", end.saturating_sub(now) / 86_400));
             let page = health.metrics.as_ref().map_or("-".into(), |address| format!("http://{address}/"));
-            row([&node.to_string(), &health.version, &left, &page, &health.lone_write])
+            row([&node.to_string(), &health.version, &left, &page, &health.lone_write, &health.io.to_string()])
         };
-        row(["node", "release", "certificate", "status_page", "lone_write"])
+        row(["node", "release", "certificate", "status_page", "lone_write", "io"])
             + &self.survey.nodes.iter().map(line).collect::<String>()
     }
 }

@@ -1,4 +1,4 @@
-//! What a process must be allowed to use: io_uring, some locked memory, its files. Without it, a node says what is missing.
+//! A node that is denied io_uring, locked memory or its files says so, with the cure.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -8,22 +8,20 @@ use std::process::Command;
 
 use rustix::io::Errno;
 use rustix::process::geteuid;
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
-use synod::{Config, DiskBackend, Node, new_cluster_id};
+use synod::{Config, Node, new_cluster_id};
 
 use crate::cluster::members;
 use crate::process::{Running, SYNOD, arg, check_refused, run, temporary};
+use crate::seccomp::{IO_URING_CALLS, refusing};
 
-/// The same on every architecture.
-const IO_URING_SETUP: i64 = 425;
 /// A user that owns nothing.
 const NOBODY: u32 = 65534;
 
 /// A node that was never started; returns its configuration file.
-fn node(dir: &Path, disk: DiskBackend) -> PathBuf {
+fn node(dir: &Path) -> PathBuf {
     let path = dir.join("node.toml");
     let mut config = Config::new(new_cluster_id(), 1, "data", members(1));
-    (config.disk, config.spare_segments) = (disk, 1);
+    (config.segment_mib, config.spare_segments) = (4, 1);
     fs::write(&path, toml::to_string(&config).unwrap()).unwrap();
     Node::init(&Config::read(&path).unwrap()).unwrap();
     path
@@ -35,65 +33,49 @@ fn check_starts(config: &Path) {
     serve.wait_stdout("is ready");
 }
 
-/// Starts `synod` where the kernel answers every `io_uring_setup` with an error.
-fn start_without_io_uring(args: &[&str], errno: Errno) -> Running {
-    let answer = SeccompAction::Errno(errno.raw_os_error().unsigned_abs());
-    let rules = [(IO_URING_SETUP, vec![])].into();
-    let arch = std::env::consts::ARCH.try_into().expect("seccompiler knows this architecture");
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, answer, arch).unwrap();
-    let filter = BpfProgram::try_from(filter).unwrap();
-    // A filter cannot be removed, so it is applied in a thread that ends; the process started there keeps it.
-    let start = move || {
-        seccompiler::apply_filter(&filter).unwrap();
-        Running::start(args)
-    };
-    std::thread::scope(|scope| scope.spawn(start).join()).unwrap()
+/// Checks that a node falls back with one line that has these words, and that `io = "uring"` is refused with the same words.
+fn check_fallback(words: &[&str], start: impl Fn(&Path) -> Running) {
+    let dir = temporary();
+    let config = node(dir.path());
+    let mut serve = start(&config);
+    serve.wait_stdout("is ready");
+    serve.wait_stderr("the log is open");
+    let log = serve.stderr_text();
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("portable I/O driver")).collect();
+    assert!(matches!(lines[..], [line] if words.iter().all(|word| line.contains(word))), "{log}");
+    drop(serve);
+    let forced = dir.path().join("forced.toml");
+    fs::write(&forced, format!("io = 'uring'\n{}", fs::read_to_string(&config).unwrap())).unwrap();
+    start(&forced).finish_refused().check_failure(&[words, &["set `io = \"auto\"`"]].concat());
+    check_starts(&config);
 }
 
 #[test]
-fn a_node_without_io_uring_says_so() {
-    for disk in [DiskBackend::Uring, DiskBackend::Blocking] {
-        let dir = temporary();
-        let config = node(dir.path(), disk);
-        let serve = ["serve", "--config", arg(&config)];
-        for (errno, advice) in [(Errno::PERM, "kernel.io_uring_disabled"), (Errno::NOSYS, "Linux 5.15")] {
-            let finished = start_without_io_uring(&serve, errno).finish_refused();
-            finished.check_failure(&["shard 0", "io_uring cannot be used", advice, "seccomp"]);
-            // Blocking disk I/O would not help: the runtime needs io_uring in any case.
-            assert!(!finished.stderr.contains("blocking disk"), "{}", finished.stderr);
-        }
-        check_starts(&config);
+fn a_node_without_io_uring_says_why_it_takes_the_portable_driver() {
+    let causes = [(Errno::NOSYS, "Linux 5.15"), (Errno::PERM, "kernel.io_uring_disabled"), (Errno::PERM, "seccomp")];
+    for (call, (errno, advice)) in IO_URING_CALLS.into_iter().zip(causes) {
+        check_fallback(&["io_uring cannot be used", advice], |config| {
+            refusing(&[call], errno, || Running::start(&["serve", "--config", arg(config)]))
+        });
     }
 }
 
 #[test]
-fn what_needs_no_io_uring_works_without() {
-    let dir = temporary();
-    let config = dir.path().join("node.toml");
-    let text = toml::to_string(&Config::new(new_cluster_id(), 1, "data", members(1))).unwrap();
-    fs::write(&config, text).unwrap();
-    start_without_io_uring(&["init", "--config", arg(&config)], Errno::PERM).finish().success();
-    check_starts(&config);
+fn too_little_lockable_memory_leads_to_the_portable_driver() {
+    check_fallback(&["memory may be locked", "ulimit -l", "512 KiB"], |config| Running::serve_limited("-l 64", config));
 }
 
 #[test]
-fn a_local_cluster_without_io_uring_says_so() {
-    let dir = temporary();
-    let local = ["local", "--dir", arg(dir.path()), "--nodes", "1"];
-    let finished = start_without_io_uring(&local, Errno::PERM).finish();
-    assert_eq!(finished.status.code(), Some(1));
-    let stderr = finished.stderr;
-    assert!(stderr.contains("node 1 has ended (exit status: 1): shard 0: ") && stderr.contains("io_uring"), "{stderr}");
-    assert!(stderr.ends_with("synod: all nodes are gone\n"), "{stderr}");
-}
-
-#[test]
-fn too_little_lockable_memory_is_named() {
-    let dir = temporary();
-    let config = node(dir.path(), DiskBackend::Uring);
-    let finished = Running::serve_limited("-l 64", &config).finish_refused();
-    finished.check_failure(&["shard 0", "memory may be locked", "ulimit -l", "512 KiB"]);
-    check_starts(&config);
+fn an_unprivileged_node_starts_with_a_low_limit_of_locked_memory() {
+    let Some(denying) = Denying::new() else { return };
+    denying.set_mode("", 0o777);
+    let config = denying.path("node.toml");
+    let four_shards = Config { shards: 4, groups: 4, segment_mib: 4, ..Config::new(7, 1, "data", members(1)) };
+    fs::write(&config, toml::to_string(&four_shards).unwrap()).unwrap();
+    Running::start_with(&["init", "--config", arg(&config)], |command| denying.change(command)).finish().success();
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "ulimit -l 512; exec \"$0\" serve --config \"$1\"", SYNOD, arg(&config)]);
+    Running::spawn(shell, |command| denying.change(command)).wait_stdout("is ready");
 }
 
 /// A directory, and a user for whom file permissions matter.
@@ -159,7 +141,7 @@ impl Drop for Denying {
 #[test]
 fn files_without_permission_are_named() {
     let Some(denying) = Denying::new() else { return };
-    let config = node(denying.dir.path(), DiskBackend::Uring);
+    let config = node(denying.dir.path());
     check_starts(&config);
     let data = denying.path("data");
     let serve = ["serve", "--config", arg(&config)];
@@ -187,7 +169,7 @@ fn files_without_permission_are_named() {
 #[test]
 fn a_log_without_permission_is_named() {
     let Some(denying) = Denying::new() else { return };
-    let config = node(denying.dir.path(), DiskBackend::Uring);
+    let config = node(denying.dir.path());
     let mut serve = Running::start(&["serve", "--config", arg(&config)]);
     serve.wait_stderr("the log is open");
     drop(serve);
@@ -208,7 +190,7 @@ fn a_log_without_permission_is_named() {
 #[test]
 fn nothing_is_said_of_a_directory_that_is_not_there() {
     let dir = temporary();
-    let config = node(dir.path(), DiskBackend::Uring);
+    let config = node(dir.path());
     fs::remove_dir_all(dir.path().join("data")).unwrap();
     check_refused(&config, &["holds no node", "synod init"]);
     run(&["init", "--config", arg(&config)]).success();
@@ -218,7 +200,7 @@ fn nothing_is_said_of_a_directory_that_is_not_there() {
 #[test]
 fn a_node_whose_files_may_not_be_as_large_as_a_segment_says_so() {
     let dir = temporary();
-    let config = node(dir.path(), DiskBackend::Uring);
+    let config = node(dir.path());
     Running::serve_limited("-f 2000", &config).finish_refused().check_failure(&[
         "0000000000000001.seg",
         "File too large",

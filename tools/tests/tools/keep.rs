@@ -209,26 +209,32 @@ fn a_full_disk_that_copies_on_write_is_waited_out() {
 /// A file system that passes writes on to another one may not pass on that they must be durable.
 #[test]
 fn writes_are_synced_by_a_call_of_its_own_where_they_may_not_be_by_themselves() {
+    // strace does not see the writes of a ring, but it sees those of the writer thread.
+    check_syncs(synod::IoDriver::Auto, LoneWrite::Blocking);
+    check_syncs(synod::IoDriver::Portable, LoneWrite::Ring);
+}
+
+fn check_syncs(io: synod::IoDriver, lone_write: LoneWrite) {
     if Command::new("strace").arg("--version").output().is_err() {
         return eprintln!("skipped: there is no strace here");
     }
     let dir = temporary();
     let Some(disk) = SmallDisk::overlay_or_skip(dir.path().join("disk")) else { return };
-    // By default, writes take the ring while the disk is slow, and there they are not seen.
     let mut cluster = TestCluster::start_with(1, 1, 1, |config| {
-        (config.dir, config.lone_write) = (disk.path().join("data"), LoneWrite::Blocking);
+        (config.dir, config.io, config.lone_write) = (disk.path().join("data"), io, lone_write);
     });
     cluster.kill(1);
     let file = dir.path().join("calls");
     let mut traced = Command::new("strace");
-    traced.args(["-f", "-e", "trace=pwritev2,fdatasync", "-o", arg(&file)]);
+    traced.args(["-f", "-y", "-e", "trace=pwrite64,pwritev2,fdatasync", "-o", arg(&file)]);
     traced.args([SYNOD, "serve", "--config", arg(&cluster.config_file(1))]);
     let mut node = Running::spawn(traced, |_| {});
     node.wait_stdout("is ready");
     let calls = wait_for("five writes by blocking calls, each with its sync", || {
         cluster.append_all(1, b"line\n").success();
         let calls = fs::read_to_string(&file).unwrap();
-        let [writes, syncs] = ["pwritev2(", "fdatasync("].map(|call| calls.matches(call).count());
+        let [writes, syncs] = ["pwrite64(", "fdatasync("]
+            .map(|call| calls.lines().filter(|line| line.contains(call) && line.contains(".seg>")).count());
         (5 <= writes && writes <= syncs).then_some(calls)
     });
     assert!(!calls.contains("RWF_DSYNC"), "{calls}");

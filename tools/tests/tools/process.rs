@@ -100,7 +100,10 @@ impl Running {
     /// Starts a command that becomes `synod`, after a change that may replace the pipes.
     pub(crate) fn spawn(mut command: Command, change: impl FnOnce(&mut Command)) -> Self {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.env_remove("RUST_LOG");
+        // `synod start` would take the tests' own switches for misspelt keys.
+        for (name, _) in std::env::vars().filter(|(name, _)| name == "RUST_LOG" || name.starts_with("SYNOD_")) {
+            command.env_remove(name);
+        }
         change(&mut command);
         let mut child = command.spawn().unwrap();
         let name = format!("{command:?}");

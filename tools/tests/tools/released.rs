@@ -153,3 +153,15 @@ fn nodes_are_replaced_by_those_of_this_release_one_by_one() {
     cluster.append_as(&released, 4, b"placed\n").success();
     cluster.check_tails_at(&[2, 3], 4, &[&expected[..], b"placed\n"].concat());
 }
+
+#[test]
+fn older_nodes_tell_an_empty_volume_that_it_is_a_replacement() {
+    let Some(Releases { bb8ef8d, previous }) = releases() else { return };
+    let mut cluster = TestCluster::unpack_stopped("log-bb8ef8d.tar.xz");
+    cluster.serve_as(&bb8ef8d, 1);
+    cluster.serve_as(&previous, 3);
+    crate::start::empty_volume(&cluster, 2);
+    cluster.serve_with(this_release(), &["start", "--allow-root-disk"], 2);
+    cluster.wait_whole();
+    cluster.check_tails(4, &cluster.tail(1, 4, &[]));
+}

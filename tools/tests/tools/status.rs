@@ -15,7 +15,7 @@ use crate::process::{PATIENCE, Running, arg, output, temporary, wait_for};
 
 #[test]
 fn nodes_that_spin_or_write_in_another_way_commit_and_say_how_they_write() {
-    let cluster = TestCluster::start_with(2, 1, 1, |config| {
+    let cluster = TestCluster::start_with(3, 1, 1, |config| {
         config.lone_write = if config.node == 1 { LoneWrite::Blocking } else { LoneWrite::Ring };
         config.spin_us = 200;
     });
@@ -23,7 +23,14 @@ fn nodes_that_spin_or_write_in_another_way_commit_and_say_how_they_write() {
     cluster.check_tails(1, b"one\ntwo\n");
     let table = output(&["status", "--nodes", "--cluster", arg(&cluster.cluster_file())]);
     let lines: Vec<&str> = table.lines().collect();
-    assert!(lines[1].contains("blocking, ") && lines[2].contains("ring, fdatasync"), "{table}");
+    assert!(
+        lines[1].contains("blocking, ") && lines[2].contains("writer thread") && lines[2].ends_with(" portable"),
+        "{table}"
+    );
+    assert!(
+        !crate::seccomp::has_uring() || lines[3].contains("ring, fdatasync") && lines[3].ends_with(" uring"),
+        "{table}"
+    );
 }
 
 #[test]

@@ -207,7 +207,7 @@ fn all_statuses_have_their_own_code() {
     for code in 0..=16 {
         assert_eq!(HelloStatus::of_code(code).unwrap() as u16, code);
     }
-    assert_eq!(HelloStatus::of_code(17), Err(HelloError::Status(17)));
+    assert_eq!(HelloStatus::of_code(18), Err(HelloError::Status(18)));
 }
 
 proptest! {

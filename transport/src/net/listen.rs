@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -104,8 +104,17 @@ impl Door {
     /// Wakes the thread that accepts.
     fn stop(&self) {
         match self {
-            // It fails only for a socket that is no longer listening.
-            Self::Tcp(socket) => drop(SockRef::from(socket).shutdown(Shutdown::Both)),
+            Self::Tcp(socket) => {
+                // Only Linux shuts a listening socket down. Elsewhere a connection ends the `accept`.
+                if SockRef::from(socket).shutdown(Shutdown::Both).is_err()
+                    && let Ok(mut own) = socket.local_addr()
+                {
+                    if own.ip().is_unspecified() {
+                        own.set_ip(if own.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+                    }
+                    let _ = TcpStream::connect_timeout(&own, REPLY_TIMEOUT);
+                }
+            }
             Self::Own(acceptor) => acceptor.stop(),
         }
     }
@@ -399,23 +408,7 @@ impl Drop for Slot {
 
 /// Tells a stranger why it is refused and nothing else, if that is possible without waiting.
 fn refuse(stream: &Socket, node: u64, status: HelloStatus, text: &str) {
-    let reply = HelloReply {
-        status,
-        node,
-        incarnation: 0,
-        boot: 0,
-        shard_count: 0,
-        first_shards: 0,
-        replacement: false,
-        founder: false,
-        founding: 0,
-        replica: 0,
-        rules: Vec::new(),
-        target_replica: 0,
-        seen_replica: 0,
-        wal_sequence_seen: 0,
-        text: text.into(),
-    };
+    let reply = HelloReply::bare(status, node, text);
     stream.write_now(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()));
 }
 

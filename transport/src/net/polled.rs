@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, Shutdown};
 
-use super::buffers::BUFFER_BYTES;
-use super::reactor::{Reactor, Readiness};
+use super::platform::SEND_FLAGS;
+use super::reactor::{BUFFER_BYTES, Direction, Reactor, Readiness};
 
 /// After so many short reads in a row, the ring receives again.
 const SHORT_READS: u8 = 16;
@@ -18,8 +18,8 @@ const SHORT_READS: u8 = 16;
 /// A connected socket.
 pub(super) struct PolledStream {
     // Before the socket, which must stay open until nobody polls it. A receive keeps it open by itself.
-    readable: Readiness,
-    writable: Readiness,
+    readable: Box<dyn Readiness>,
+    writable: Box<dyn Readiness>,
     socket: Rc<TcpStream>,
     /// The next read asks the reactor first. Only the reactor clears this: it may have bytes that come before the socket's.
     is_empty: Cell<bool>,
@@ -30,8 +30,8 @@ pub(super) struct PolledStream {
 impl PolledStream {
     pub(super) fn new(reactor: &Rc<Reactor>, socket: TcpStream) -> Self {
         Self {
-            readable: Readiness::to_read(reactor, &socket),
-            writable: Readiness::to_write(reactor, &socket),
+            readable: reactor.readiness(&socket, Direction::Read),
+            writable: reactor.readiness(&socket, Direction::Write),
             socket: Rc::new(socket),
             is_empty: Cell::new(false),
             short_reads_due: Cell::new(0),
@@ -114,10 +114,9 @@ impl io::Write for &PolledStream {
 }
 
 /// Sends what a socket takes at once: 0 if it takes nothing.
-pub(super) fn send(socket: impl std::os::fd::AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+fn send(socket: impl std::os::fd::AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     loop {
-        match rustix::net::sendmsg(&socket, slices, &mut SendAncillaryBuffer::default(), flags) {
+        match rustix::net::sendmsg(&socket, slices, &mut SendAncillaryBuffer::default(), SEND_FLAGS) {
             Ok(sent) => return Ok(sent),
             Err(Errno::AGAIN) => return Ok(0),
             Err(Errno::INTR) => {}

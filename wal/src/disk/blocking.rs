@@ -1,15 +1,11 @@
-//! The driver of plain system calls: pwrite and fdatasync, on the caller's thread. For tests, for tools that inject
-//! faults into system calls, and where io_uring is not allowed.
+//! The driver of plain system calls: pwrite and fdatasync, on the caller's thread. For tests, offline work, and
+//! tools that inject faults into system calls.
 //!
 //! Invariant: a write is answered with success only after all its bytes were written and, if asked for, synced.
 
 use std::{
-    fs::File,
     io,
-    os::{
-        fd::{AsFd, BorrowedFd},
-        unix::fs::FileExt,
-    },
+    os::fd::{AsFd, BorrowedFd},
 };
 
 use crate::{
@@ -18,6 +14,7 @@ use crate::{
         files::SegmentFiles,
         helper::{Helper, Job},
         signal::Signal,
+        writing::{OpenSegment, WriteCall},
     },
     ops::{DiskDone, DiskError, DiskOp},
 };
@@ -27,8 +24,7 @@ use crate::{
 pub struct BlockingDisk {
     files: SegmentFiles,
     sync: SyncMode,
-    /// The newest segment that was written to.
-    open: Option<(u64, File)>,
+    open: OpenSegment,
     written: Vec<DiskDone>,
     helper: Helper,
     signal: Signal,
@@ -44,34 +40,11 @@ impl BlockingDisk {
         let failed = |error: io::Error| DiskError::from_io("start", config.directory.display().to_string(), &error);
         let signal = Signal::new().map_err(failed)?;
         let helper = Helper::start(files.clone(), signal.clone()).map_err(failed)?;
-        Ok(Self { files, sync: config.sync, open: None, written: Vec::new(), helper, signal })
-    }
-
-    /// Whether the directory is in memory, so that nothing survives the machine, whatever the sync mode.
-    pub fn durability_none(&self) -> bool {
-        self.files.is_in_memory()
+        Ok(Self { files, sync: config.sync, open: OpenSegment::default(), written: Vec::new(), helper, signal })
     }
 
     fn write(&mut self, generation: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.open.as_ref().is_none_or(|(open, _)| *open < generation) {
-            self.open = Some((generation, self.files.writer(&self.files.path(generation), false)?));
-        }
-        let (open, file) = self.open.as_ref().expect("opened above");
-        assert_eq!(*open, generation, "a segment behind the open one is never written");
-        let written = loop {
-            match file.write_at(bytes, offset) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                other => break other?,
-            }
-        };
-        if written != bytes.len() {
-            let text = format!("only {written} of {} bytes were written", bytes.len());
-            return Err(io::Error::new(io::ErrorKind::WriteZero, text));
-        }
-        match self.sync {
-            SyncMode::Durable => file.sync_data(),
-            SyncMode::Os => Ok(()),
-        }
+        WriteCall::new(self.sync, false).write(&*self.open.file(&self.files, generation)?, bytes, offset)
     }
 }
 
@@ -103,14 +76,7 @@ impl Disk for BlockingDisk {
     }
 
     fn wait(&mut self, done: &mut Vec<DiskDone>) {
-        let before = done.len();
-        while 0 < self.in_flight() {
-            self.poll(done);
-            if before < done.len() {
-                return;
-            }
-            self.signal.wait();
-        }
+        super::wait_on(self.signal.clone(), self, done);
     }
 
     fn in_flight(&self) -> usize {

@@ -10,7 +10,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FallocateFlags, IFlags, OFlags, fallocate, ioctl_getflags, ioctl_setflags};
 use rustix::io::Errno;
 
 use crate::{
@@ -18,20 +17,13 @@ use crate::{
     buf::AlignedBuf,
     disk::DiskConfig,
     ops::DiskError,
+    platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
     segment::{SEGMENT_BYTES_MIN, SegmentHeader, held_bytes, segment_generation, segment_name},
 };
 
 /// Suffix of a file that is still being created.
 const UNFINISHED: &str = ".seg.tmp";
-/// File systems that live in memory: what is synced there is lost at a reboot.
-const TMPFS_MAGIC: u64 = 0x0102_1994;
-const RAMFS_MAGIC: u64 = 0x8584_58f6;
-const EXT_MAGIC: u64 = 0xef53;
-const XFS_MAGIC: u64 = 0x5846_5342;
-const BTRFS_MAGIC: u64 = 0x9123_683e;
-const ZFS_MAGIC: u64 = 0x2fc1_2fc1;
-const BCACHEFS_MAGIC: u64 = 0xca45_1a4e;
 /// Where writes need new blocks, a segment is prepared only if there is room for this many more: the ones already
 /// prepared, and the new one.
 const UNRESERVED_SEGMENTS: u64 = 3;
@@ -50,6 +42,14 @@ pub fn flush_tail(directory: &Path, generation: u64) -> Result<(), DiskError> {
     sync_directory(directory).map_err(|error| DiskError::from_io("flush", directory.display().to_string(), &error))
 }
 
+/// Whether a path is on a file system in memory, where nothing survives a reboot. Only Linux tells.
+///
+/// # Errors
+/// If the path cannot be examined.
+pub fn is_in_memory(path: &Path) -> io::Result<bool> {
+    Ok(platform::file_system(path)?.is_in_memory)
+}
+
 pub(crate) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
@@ -60,8 +60,7 @@ pub(crate) struct SegmentFiles {
     directory: PathBuf,
     pub(crate) segment_bytes: u64,
     direct: bool,
-    /// The file system type, from `statfs`.
-    kind: u64,
+    kind: FileSystem,
     /// Whether a prepared segment can be written even when the disk is full.
     reserves: bool,
 }
@@ -77,15 +76,12 @@ impl SegmentFiles {
                 std::fs::remove_file(entry.path()).map_err(|error| failed(&error))?;
             }
         }
-        let kind = rustix::fs::statfs(&directory).map_err(|error| failed(&error.into()))?.f_type as u64 & 0xffff_ffff;
+        let kind = platform::file_system(&directory).map_err(|error| failed(&error))?;
         let segment_bytes = config.segment_bytes;
         let files = Self { directory: directory.clone(), segment_bytes, direct: false, kind, reserves: true };
         files.shorten_ended().map_err(|error| failed(&error))?;
-        let reserves = match kind {
-            ZFS_MAGIC | BCACHEFS_MAGIC => false,
-            BTRFS_MAGIC => files.probe(|path| Ok(stay_in_place(&File::create(path)?)?)).is_ok(),
-            _ => true,
-        };
+        let reserves = !kind.copies_on_write
+            || kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok();
         let direct = !files.is_in_memory() && files.takes_direct_writes().map_err(|error| failed(&error))?;
         Ok(Self { direct, reserves, ..files })
     }
@@ -132,7 +128,7 @@ impl SegmentFiles {
                 used = start;
             }
             if held_bytes(size, used) < size {
-                fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, used, size - used)?;
+                platform::punch_hole(&file, used, size - used)?;
             }
             Ok::<_, io::Error>(())
         };
@@ -182,13 +178,12 @@ impl SegmentFiles {
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {
-        matches!(self.kind, TMPFS_MAGIC | RAMFS_MAGIC)
+        self.kind.is_in_memory
     }
 
-    /// Whether a write can be durable by the time it returns. Network file systems and those in other processes may
-    /// accept the flag and ignore it.
+    /// Whether a write can be durable by the time it returns.
     pub(crate) fn writes_can_sync(&self) -> bool {
-        matches!(self.kind, EXT_MAGIC | XFS_MAGIC | BTRFS_MAGIC)
+        self.kind.syncs_writes
     }
 
     /// Refuses to prepare a segment unless that leaves room for the writes to the segments already prepared. Where
@@ -205,8 +200,8 @@ impl SegmentFiles {
     /// Creates the file of a new segment.
     pub(crate) fn create(&self, unfinished: &Path) -> io::Result<File> {
         let file = self.writer(unfinished, true)?;
-        if self.kind == BTRFS_MAGIC && self.reserves {
-            stay_in_place(&file)?;
+        if self.kind.has_nocow && self.reserves {
+            disable_copy_on_write(&file)?;
         }
         Ok(file)
     }
@@ -237,8 +232,8 @@ impl SegmentFiles {
         let mut page = AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
         let tried = self.probe(|path| {
-            let flags = direct_flag();
-            let file = OpenOptions::new().write(true).create(true).truncate(true).custom_flags(flags).open(path)?;
+            let file =
+                OpenOptions::new().write(true).create(true).truncate(true).custom_flags(DIRECT_FLAG).open(path)?;
             file.write_all_at(&page, 0)
         });
         match tried {
@@ -250,7 +245,7 @@ impl SegmentFiles {
 
     /// Opens a file for aligned writes, with direct I/O where the file system supports it.
     pub(crate) fn writer(&self, path: &Path, create: bool) -> io::Result<File> {
-        let flags = if self.direct { direct_flag() } else { 0 };
+        let flags = if self.direct { DIRECT_FLAG } else { 0 };
         OpenOptions::new().read(true).write(true).create(create).truncate(create).custom_flags(flags).open(path)
     }
 }
@@ -265,15 +260,6 @@ fn copy_frames(mut source: &File, bytes: u64, header: &SegmentHeader, target: &P
     }
     copy.set_len(header.segment_bytes)?;
     copy.sync_all()
-}
-
-fn direct_flag() -> i32 {
-    OFlags::DIRECT.bits() as i32
-}
-
-/// Makes a copy-on-write file system leave the blocks of a file where they are. The file must be empty.
-fn stay_in_place(file: &File) -> Result<(), Errno> {
-    ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)
 }
 
 /// The segment files of a directory, for recovery and for offline tools. Uses direct I/O where the file system supports
@@ -293,7 +279,7 @@ impl FileSource {
     fn file(&mut self, generation: u64) -> io::Result<&File> {
         if self.open.as_ref().is_none_or(|(open, _)| *open != generation) {
             let path = self.directory.join(segment_name(generation));
-            let direct = OpenOptions::new().read(true).custom_flags(direct_flag()).open(&path);
+            let direct = OpenOptions::new().read(true).custom_flags(DIRECT_FLAG).open(&path);
             let file = match direct {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => File::open(&path)?,
                 other => other?,

@@ -24,10 +24,6 @@ use std::{
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
 use memmap2::MmapMut;
-use rustix::{
-    fs::{FallocateFlags, fallocate},
-    io::{Errno, retry_on_intr},
-};
 
 use crate::{
     PAGE_BYTES,
@@ -37,14 +33,13 @@ use crate::{
         smooth::PIECE_BYTES,
     },
     ops::{DiskDone, DiskError, DiskOp, RecordPlace, WriteData},
+    platform,
     record::{RECORD_ALIGN, RECORD_BODY_BYTES_MAX, RECORD_HEADER_BYTES, record_bytes},
     segment::{End, SegmentHeader},
 };
 
 /// How many jobs may wait in the channel; the rest wait on the shard's side.
 const JOBS_MAX: usize = 256;
-/// How far this thread yields to a shard's: the scheduler gives that one about ten times the weight.
-const HELPER_NICE: i32 = 10;
 /// Segments kept open between reads. Groups may be read at many places at once, but all shards share the process's file
 /// descriptors.
 const OPEN_MAX: usize = 8;
@@ -53,7 +48,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Lets the shards' threads run before this one when there are too few cores for all: nobody waits for it as urgently.
 /// Where the system does not allow that, it runs at normal priority.
 pub fn yield_to_shards() {
-    let _ = rustix::process::setpriority_process(None, HELPER_NICE);
+    platform::lower_thread_priority();
 }
 
 /// The shard's side of the helper.
@@ -316,10 +311,7 @@ impl Worker {
         let file = self.files.create(unfinished)?;
         // This detects a full disk before the file is filled. Merely reserved blocks are not enough: the first write to
         // them changes metadata.
-        match retry_on_intr(|| fallocate(&file, FallocateFlags::empty(), 0, self.files.segment_bytes)) {
-            Err(Errno::NOTSUP | Errno::NOSYS) | Ok(()) => {}
-            Err(error) => return Err(error.into()),
-        }
+        platform::reserve(&file, self.files.segment_bytes)?;
         let mut memory = MmapMut::map_anon(2 * HUGE_PAGE_BYTES)?;
         let zeros = huge_page(&mut memory);
         let (mut offset, mut read) = (0, 0);
@@ -406,8 +398,7 @@ impl Worker {
 /// pages of 4 KiB one by one: with a huge page a file is filled in two thirds of the time (measured). Where there are
 /// no huge pages, ordinary ones are used.
 fn huge_page(memory: &mut MmapMut) -> &[u8] {
-    #[cfg(target_os = "linux")]
-    let _ = memory.advise(memmap2::Advice::HugePage);
+    platform::advise_huge_pages(memory);
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
     let zeros = &mut memory[start..start + PIECE_BYTES];
     // Memory that was never written to is one and the same page, mapped again and again.

@@ -1,4 +1,4 @@
-//! The event fd on which a shard's thread sleeps.
+//! The descriptor on which a shard's thread sleeps: an eventfd, or a pipe where there is none.
 
 use std::{
     io,
@@ -6,15 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use rustix::{
-    event::{EventfdFlags, PollFd, PollFlags, eventfd, poll},
-    io::{Errno, ReadWriteFlags, preadv2, write},
-};
+use rustix::io::{Errno, read, write};
 
-/// A counter that any thread or ring can raise, which makes it readable. Clones share it.
+use crate::platform::signal_ends;
+
+/// A descriptor that any thread or ring can raise, which makes it readable. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Signal {
-    fd: Arc<OwnedFd>,
+    ends: Arc<(OwnedFd, Option<OwnedFd>)>,
 }
 
 impl Signal {
@@ -23,32 +22,27 @@ impl Signal {
     /// # Errors
     /// If the process has too many open files.
     pub fn new() -> io::Result<Self> {
-        // Blocking on purpose: io_uring answers a read of a non-blocking eventfd at once with EAGAIN.
-        Ok(Self { fd: Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?) })
+        Ok(Self { ends: Arc::new(signal_ends()?) })
     }
 
     /// Makes it readable.
     pub fn raise(&self) {
-        // It could only fail or block when the counter overflows, which 2^64 completions do not reach.
-        let _ = write(&self.fd, &1u64.to_ne_bytes());
+        let (reader, writer) = &*self.ends;
+        // Only a full pipe refuses, and that is readable already.
+        let _ = write(writer.as_ref().unwrap_or(reader), &1u64.to_ne_bytes());
     }
 
-    /// Waits until the counter is raised, and resets it.
+    /// Waits until it is raised, and resets it. May return early.
     pub(crate) fn wait(&self) {
-        let mut fds = [PollFd::new(&self.fd, PollFlags::IN)];
-        match poll(&mut fds, None) {
+        match read(self, &mut [0; 512]) {
             Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => panic!("poll of an eventfd that is open failed: {error}"),
+            Err(error) => panic!("the read of an open signal failed: {error}"),
         }
-        // Does not wait: another reader on this thread's executor may have taken it.
-        let mut counter = [0; 8];
-        let mut parts = [io::IoSliceMut::new(&mut counter)];
-        let _ = preadv2(&self.fd, &mut parts, u64::MAX, ReadWriteFlags::NOWAIT);
     }
 }
 
 impl AsFd for Signal {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
+        self.ends.0.as_fd()
     }
 }

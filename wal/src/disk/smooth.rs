@@ -5,8 +5,9 @@
 use std::{
     fs::File,
     io::{self, Seek, Write},
-    os::fd::AsRawFd,
 };
+
+use crate::platform::write_back;
 
 /// Data written beside the log goes to the disk in pieces of this many bytes, one by one.
 pub const PIECE_BYTES: usize = 64 << 10;
@@ -23,22 +24,4 @@ pub fn write_smoothly(mut file: &File, bytes: &[u8]) -> io::Result<()> {
         write_back(file, end - piece.len() as u64, piece.len())?;
     }
     Ok(())
-}
-
-/// Starts writing part of a file from the page cache to the disk, and waits for it; without its metadata.
-#[allow(unsafe_code)]
-fn write_back(file: &File, offset: u64, bytes: usize) -> io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call takes numbers only, and the descriptor is open as long as `file` is borrowed.
-    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, bytes as i64, flags) };
-    if result == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    // A failed write is reported once, here or by the sync that follows. Where this call does not exist, that sync does
-    // all the work.
-    match error.raw_os_error() {
-        Some(libc::ENOSYS | libc::EINVAL | libc::ESPIPE | libc::EOPNOTSUPP) => Ok(()),
-        _ => Err(error),
-    }
 }

@@ -15,12 +15,11 @@ use std::{
     fs::File,
     io,
     os::fd::{AsFd, AsRawFd, BorrowedFd},
-    rc::Rc,
-    time::{Duration, Instant},
+    sync::Arc,
+    time::Instant,
 };
 
 use io_uring::{IoUring, opcode, squeue, types};
-use rustix::io::{Errno, ReadWriteFlags, pwritev2};
 
 use crate::{
     disk::{
@@ -28,24 +27,19 @@ use crate::{
         files::SegmentFiles,
         helper::{Helper, Job},
         signal::Signal,
+        writing::{LoneWrites, OpenSegment, WriteCall, short_write},
     },
     ops::{DiskDone, DiskError, DiskOp, WriteData},
-    writer::LONE_BYTES_MAX,
 };
 
 /// Entries of the ring: far more than the writer's two frames and a header need.
 const RING_ENTRIES: u32 = 64;
 /// Writes that may be in flight, two entries each.
 const WRITES_MAX: usize = RING_ENTRIES as usize / 2;
-/// Writes go at once on the caller's thread only while the last ones took less than this on average: what it saves is some
-/// 0.1 ms.
-const AT_ONCE_MAX: Duration = Duration::from_millis(2);
 /// Marks the ticket of a write's sync.
 const SYNC: u64 = 1 << 63;
 /// Has the kernel wait for completions (`IORING_ENTER_GETEVENTS`).
 const ENTER_GETEVENTS: u32 = 1;
-/// Weight of the newest write in that average: one of so many.
-const AVERAGE_OVER: u32 = 16;
 
 /// A disk on io_uring.
 pub struct UringDisk {
@@ -55,12 +49,8 @@ pub struct UringDisk {
     pending: Vec<Pending>,
     /// Writes that were carried out within `submit`, or failed before the ring took them.
     answered: Vec<DiskDone>,
-    /// How long a small write takes, averaged over the last ones.
-    small_write: Duration,
-    /// While it is less than this, a write that is alone blocks.
-    at_once_max: Duration,
-    /// The newest segment that was written to.
-    open: Option<(u64, Rc<File>)>,
+    lone_writes: LoneWrites,
+    open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
     /// The ring did not take all of a write to this segment, and gets nothing more.
@@ -79,7 +69,7 @@ struct Pending {
     data: WriteData,
     since: Instant,
     /// Held open: the kernel looks up the file of a linked request only when that request starts.
-    file: Rc<File>,
+    file: Arc<File>,
 }
 
 impl UringDisk {
@@ -92,7 +82,22 @@ impl UringDisk {
         if !ring.params().is_feature_native_workers() {
             return Err("this kernel's io_uring is too old: Linux 5.15 or newer is needed".into());
         }
-        Ok(())
+        // A seccomp profile may allow only some of the three calls.
+        ring.submitter().register_probe(&mut io_uring::Probe::new()).map_err(|error| explain(&error))?;
+        ring.submit().map(drop).map_err(|error| explain(&error))
+    }
+
+    /// Tries whether rings of so many KiB in all can exist at once.
+    ///
+    /// # Errors
+    /// A message that says what to do.
+    pub fn probe_memory(kib: u64) -> Result<(), String> {
+        // A completion has 16 bytes.
+        let ring_of_64_kib = |_| IoUring::builder().setup_cqsize(4096).build(2);
+        match (0..kib.div_ceil(64)).map(ring_of_64_kib).collect::<io::Result<Vec<IoUring>>>() {
+            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => Err(explain(&error)),
+            _ => Ok(()),
+        }
     }
 
     /// A driver over a directory, which its owner has locked. To be used and dropped on one thread.
@@ -115,9 +120,8 @@ impl UringDisk {
             link_flags,
             pending: Vec::with_capacity(WRITES_MAX),
             answered: Vec::new(),
-            small_write: Duration::ZERO,
-            at_once_max: AT_ONCE_MAX,
-            open: None,
+            lone_writes: LoneWrites::default(),
+            open: OpenSegment::default(),
             files,
             sync: config.sync,
             given_up: None,
@@ -131,24 +135,19 @@ impl UringDisk {
     /// Has writes that are alone always block, or never, however fast the disk is.
     #[must_use]
     pub fn blocking_alone(mut self, blocks: bool) -> Self {
-        self.at_once_max = if blocks { Duration::MAX } else { Duration::ZERO };
+        self.lone_writes.force(blocks);
         self
     }
 
     /// Whether a write is carried out by a blocking call.
     fn blocks(&self, alone: bool) -> bool {
-        self.given_up.is_some() || alone && self.small_write < self.at_once_max
-    }
-
-    /// Whether the directory is in memory, so that nothing survives the machine, whatever the sync mode.
-    pub fn durability_none(&self) -> bool {
-        self.files.is_in_memory()
+        self.given_up.is_some() || alone && self.lone_writes.block()
     }
 
     /// Gives a write to the ring.
     fn write(&mut self, ticket: u64, generation: u64, offset: u64, data: WriteData) -> Result<(), DiskError> {
         assert!(self.pending.len() < WRITES_MAX, "the writer has at most two frames and a header in flight");
-        let file = self.file(generation).map_err(|error| self.error(generation, &error))?;
+        let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
         self.pending.push(Pending { ticket, generation, offset, data, since: Instant::now(), file });
         self.push();
         let taken = self.hand_over();
@@ -194,35 +193,19 @@ impl UringDisk {
 
     /// Writes on the caller's thread.
     fn write_at_once(&mut self, generation: u64, offset: u64, data: &WriteData) -> Result<(), DiskError> {
-        let file = self.file(generation).map_err(|error| self.error(generation, &error))?;
+        let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
         let since = Instant::now();
         self.write_to(&file, generation, offset, data)?;
-        self.took(since.elapsed());
+        self.lone_writes.record(data.bytes().len(), since.elapsed());
         Ok(())
     }
 
     fn write_to(&self, file: &File, generation: u64, offset: u64, data: &WriteData) -> Result<(), DiskError> {
-        let is_durable = self.sync == SyncMode::Durable;
-        let syncs_itself = is_durable && self.files.writes_can_sync();
-        let flags = if syncs_itself { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
-        let written = loop {
-            match pwritev2(file, &[io::IoSlice::new(data.bytes())], offset, flags) {
-                Err(Errno::INTR) => {}
-                other => break other.map_err(|error| self.error(generation, &error.into()))?,
-            }
-        };
-        if written != data.bytes().len() {
-            return Err(self.error(generation, &short_write(written, data)));
-        }
-        if is_durable && !syncs_itself {
-            file.sync_data().map_err(|error| self.error(generation, &error))?;
-        }
-        Ok(())
+        self.call().write(file, data.bytes(), offset).map_err(|error| self.error(generation, &error))
     }
 
-    /// Takes the duration of a small write into the average.
-    fn took(&mut self, time: Duration) {
-        self.small_write = (self.small_write * (AVERAGE_OVER - 1) + time) / AVERAGE_OVER;
+    fn call(&self) -> WriteCall {
+        WriteCall::new(self.sync, self.files.writes_can_sync())
     }
 
     /// Queues the entries of the last pending write.
@@ -249,16 +232,6 @@ impl UringDisk {
         pushed.expect("the ring has room for all writes in flight");
     }
 
-    fn file(&mut self, generation: u64) -> io::Result<Rc<File>> {
-        if self.open.as_ref().is_none_or(|(open, _)| *open < generation) {
-            let file = self.files.writer(&self.files.path(generation), false)?;
-            self.open = Some((generation, Rc::new(file)));
-        }
-        let (open, file) = self.open.as_ref().expect("opened above");
-        assert_eq!(*open, generation, "a segment behind the open one is never written");
-        Ok(Rc::clone(file))
-    }
-
     fn reap(&mut self, done: &mut Vec<DiskDone>) {
         loop {
             let next = self.ring.completion().next();
@@ -275,9 +248,7 @@ impl UringDisk {
                 continue;
             }
             let pending = self.pending.swap_remove(at);
-            if pending.data.bytes().len() <= LONE_BYTES_MAX {
-                self.took(pending.since.elapsed());
-            }
+            self.lone_writes.record(pending.data.bytes().len(), pending.since.elapsed());
             let result = self.outcome(&pending, entry.result(), of_sync);
             done.push(DiskDone::Written { ticket: pending.ticket, result });
         }
@@ -292,8 +263,11 @@ impl UringDisk {
         if is_done {
             return Ok(());
         }
-        let error =
-            if told < 0 { io::Error::from_raw_os_error(-told) } else { short_write(told as usize, &pending.data) };
+        let error = if told < 0 {
+            io::Error::from_raw_os_error(-told)
+        } else {
+            short_write(told as usize, pending.data.bytes())
+        };
         // A failed sync may have dropped the pages of other writes too: it is never repeated.
         if error.kind() == io::ErrorKind::StorageFull && !of_sync {
             // The ring tries without waiting first, and btrfs then finds no room that it would have to make, even for blocks
@@ -349,14 +323,7 @@ impl Disk for UringDisk {
     }
 
     fn wait(&mut self, done: &mut Vec<DiskDone>) {
-        let before = done.len();
-        while 0 < self.in_flight() {
-            self.poll(done);
-            if before < done.len() {
-                return;
-            }
-            self.signal.wait();
-        }
+        crate::disk::wait_on(self.signal.clone(), self, done);
     }
 
     fn in_flight(&self) -> usize {
@@ -365,9 +332,7 @@ impl Disk for UringDisk {
 
     fn lone_write(&self) -> &'static str {
         match (self.blocks(true), self.sync) {
-            (true, SyncMode::Durable) if self.files.writes_can_sync() => "blocking, RWF_DSYNC",
-            (true, SyncMode::Durable) => "blocking, fdatasync",
-            (true, SyncMode::Os) => "blocking, no sync",
+            (true, _) => self.call().name(),
             (false, SyncMode::Durable) => "ring, fdatasync",
             (false, SyncMode::Os) => "ring, no sync",
         }
@@ -391,11 +356,6 @@ impl Drop for UringDisk {
     }
 }
 
-fn short_write(written: usize, data: &WriteData) -> io::Error {
-    let text = format!("only {written} of {} bytes were written", data.bytes().len());
-    io::Error::new(io::ErrorKind::WriteZero, text)
-}
-
 fn explain(error: &io::Error) -> String {
     let advice = match error.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -417,6 +377,9 @@ fn explain(error: &io::Error) -> String {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::{FileExt, MetadataExt};
+    use std::time::Duration;
+
+    use rustix::io::Errno;
 
     use super::*;
     use crate::{PAGE_BYTES, segment::segment_name};
@@ -431,6 +394,10 @@ mod tests {
         }
     }
 
+    fn is_refused() -> bool {
+        UringDisk::probe().inspect_err(|why| eprintln!("skipped: {why}")).is_err()
+    }
+
     fn page(number: u8) -> WriteData {
         let mut page = crate::AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
@@ -440,7 +407,10 @@ mod tests {
 
     #[test]
     fn a_lone_write_blocks_while_the_disk_is_fast_or_as_it_is_set() {
-        let (fast, slow) = (Duration::ZERO, AT_ONCE_MAX);
+        if is_refused() {
+            return;
+        }
+        let (fast, slow) = (Duration::ZERO, Duration::from_secs(1));
         for (set, speed, blocks) in
             [(None, fast, true), (None, slow, false), (Some(true), slow, true), (Some(false), fast, false)]
         {
@@ -449,7 +419,7 @@ mod tests {
             let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
             let mut disk = set.into_iter().fold(UringDisk::new(config).unwrap(), UringDisk::blocking_alone);
             carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
-            disk.small_write = speed;
+            disk.lone_writes.record(PAGE_BYTES, speed);
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
             disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
             assert_eq!(disk.pending.is_empty(), blocks, "{set:?} at {speed:?}");
@@ -458,6 +428,9 @@ mod tests {
 
     #[test]
     fn a_kernel_that_tells_of_every_write_is_heard_out_until_the_sync() {
+        if is_refused() {
+            return;
+        }
         let directory = tempfile::tempdir().unwrap();
         let segment_bytes = 8 * PAGE_BYTES as u64;
         let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
@@ -472,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_write_that_finds_no_room_at_first_is_tried_again() {
-        if UringDisk::probe().is_err() {
+        if is_refused() {
             return;
         }
         let directory = tempfile::tempdir().unwrap();
@@ -481,7 +454,7 @@ mod tests {
         let mut disk = UringDisk::new(config).unwrap();
         carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         let (offset, since) = (PAGE_BYTES as u64, Instant::now());
-        let file = disk.file(1).unwrap();
+        let file = disk.open.file(&disk.files, 1).unwrap();
         let pending = Pending { ticket: 1, generation: 1, offset, data: page(7), since, file };
         assert!(disk.outcome(&pending, -Errno::IO.raw_os_error(), false).is_err());
         assert!(disk.outcome(&pending, -Errno::NOSPC.raw_os_error(), true).is_err(), "a failed sync stays failed");
@@ -493,8 +466,7 @@ mod tests {
 
     #[test]
     fn a_write_that_the_ring_takes_without_its_sync_is_made_durable_by_plain_calls() {
-        if let Err(why) = UringDisk::probe() {
-            eprintln!("skipped: {why}");
+        if is_refused() {
             return;
         }
         // Neither, and the write alone.

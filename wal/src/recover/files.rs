@@ -100,9 +100,7 @@ impl<'a> Files<'a> {
 
 /// Whether the error of a read says that the data is lost. A disk that is only unavailable says the same.
 pub fn is_lost(error: &io::Error) -> bool {
-    // File systems report their own failed checks as the last two.
-    let lost = [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
-    Errno::from_io_error(error).is_some_and(|error| lost.contains(&error))
+    Errno::from_io_error(error).is_some_and(|error| crate::platform::MEDIA_ERRORS.contains(&error))
 }
 
 /// Whether a disk that has lost a page can still read one far from it. If it cannot, it may just be unavailable, with

@@ -8,8 +8,8 @@ use std::{
 };
 
 use synod_wal::{
-    BlockingDisk, Disk, DiskConfig, DiskDone, DiskError, DiskOp, FileSource, RecordPlace, Recovery, SyncMode,
-    UringDisk, Verdict, WalEvent, WriteData, Writer, flush_tail, recover, segment_name,
+    BlockingDisk, Disk, DiskConfig, DiskDone, DiskError, DiskOp, FileSource, PortableDisk, RecordPlace, Recovery,
+    SyncMode, Verdict, WalEvent, WriteData, Writer, flush_tail, recover, segment_name,
 };
 
 use crate::log::{EXPECT, PAGE, SEGMENT_BYTES, config, frame};
@@ -18,17 +18,20 @@ type Open = fn(DiskConfig) -> Result<Box<dyn Disk>, DiskError>;
 
 /// Runs `test` with each driver that this machine supports.
 fn with_each_disk(test: impl Fn(Open, &Path)) {
-    let blocking: Open = |config| Ok(Box::new(BlockingDisk::new(config)?));
-    let uring: Open = |config| Ok(Box::new(UringDisk::new(config)?));
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    test(blocking, directory.path());
-    match UringDisk::probe() {
-        Ok(()) => {
-            let directory = tempfile::tempdir().expect("a temporary directory");
-            test(uring, directory.path());
-        }
+    for open in drivers() {
+        test(open, tempfile::tempdir().expect("a temporary directory").path());
+    }
+}
+
+fn drivers() -> Vec<Open> {
+    let mut drivers: Vec<Open> = vec![|config| Ok(Box::new(BlockingDisk::new(config)?))];
+    drivers.push(|config| Ok(Box::new(PortableDisk::new(config)?)));
+    #[cfg(all(feature = "uring", target_os = "linux"))]
+    match synod_wal::UringDisk::probe() {
+        Ok(()) => drivers.push(|config| Ok(Box::new(synod_wal::UringDisk::new(config)?))),
         Err(why) => eprintln!("skipped for io_uring: {why}"),
     }
+    drivers
 }
 
 fn disk_config(directory: &Path, sync: SyncMode) -> DiskConfig {
@@ -480,18 +483,10 @@ fn a_directory_in_memory_works_and_says_so() {
         eprintln!("skipped: there is no /dev/shm");
         return;
     };
-    let disk = BlockingDisk::new(disk_config(directory.path(), SyncMode::Durable)).expect("the disk starts");
-    assert!(disk.durability_none());
-    drop(disk);
-    let open: Open = |config| Ok(Box::new(BlockingDisk::new(config)?));
-    RealLog::open(open, directory.path(), SyncMode::Durable).append_all(&bodies(20));
-    if UringDisk::probe().is_ok() {
-        let disk = UringDisk::new(disk_config(directory.path(), SyncMode::Durable)).expect("the disk starts");
-        assert!(disk.durability_none());
-        drop(disk);
-        let open: Open = |config| Ok(Box::new(UringDisk::new(config)?));
+    assert!(synod_wal::disk::is_in_memory(directory.path()).expect("it exists"));
+    for (earlier, open) in drivers().into_iter().enumerate() {
         RealLog::open(open, directory.path(), SyncMode::Durable).append_all(&bodies(20));
-        assert_eq!(recovered(directory.path()).1.len(), 40);
+        assert_eq!(recovered(directory.path()).1.len(), 20 * (earlier + 1));
     }
 }
 

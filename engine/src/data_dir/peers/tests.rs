@@ -8,6 +8,8 @@ use synod_transport::hello::{
 
 use super::*;
 
+mod bootstrap;
+
 const MEMBERS: [NodeId; 3] = [1, 2, 3];
 
 fn owner() -> Owner {
@@ -179,7 +181,7 @@ proptest! {
 // ---- three nodes ----
 
 /// A node's directory, with one shard.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 struct Directory {
     owner: Owner,
     boot: u64,
@@ -200,7 +202,11 @@ impl Directory {
             owner,
             boot: 1,
             replica,
-            book: PeersV2 { owner: incarnation, founding: MEMBERS.to_vec(), peers: Vec::new() },
+            book: PeersV2 {
+                owner: incarnation,
+                founding: if replacement { Vec::new() } else { MEMBERS.to_vec() },
+                peers: Vec::new(),
+            },
         }
     }
 
@@ -228,7 +234,7 @@ impl Directory {
             phase_2: 0,
             replacement: self.owner.founders.is_none(),
             founder: self.me().founder,
-            founding: 7,
+            founding: digest(&self.book.founding),
             replica: self.replica,
             rules: Vec::new(),
             target_replica: known.map_or(0, |known| known.founders[0].replica),
@@ -239,7 +245,7 @@ impl Directory {
 
     fn hear(&self, hello: &Hello) -> Result<(PeersV2, HelloReply), Refusal> {
         let identity = Identity {
-            founding: 7,
+            founding: digest(&self.book.founding),
             cluster: 1,
             node: self.owner.node,
             incarnation: self.owner.incarnation,
@@ -261,7 +267,7 @@ impl Directory {
             first_shards: 1,
             replacement: self.owner.founders.is_none(),
             founder: self.me().founder,
-            founding: 7,
+            founding: digest(&self.book.founding),
             replica: self.replica,
             rules: Vec::new(),
             target_replica: met.founder,
@@ -281,7 +287,7 @@ impl Directory {
             replica: answer.replica,
             knows: answer.target_replica,
         };
-        let judge = |known: Option<&KnownPeer>| judge_answer(answer, answer.node, 7, known);
+        let judge = |known: Option<&KnownPeer>| judge_answer(answer, answer.node, digest(&self.book.founding), known);
         self.book.contact(&self.owner, &self.me(), &said, judge).map(|(book, _)| book)
     }
 

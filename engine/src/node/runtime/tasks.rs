@@ -18,6 +18,7 @@ use synod_transport::net::reactor::{Event, Reactor};
 
 use crate::clock::now_ns;
 use crate::node::mailbox::{Mailbox, Post, ProposalsWake};
+use crate::platform::uring::Executor;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -85,7 +86,7 @@ impl Tasks {
     /// Finds out which tasks are ready. If none is, and there is no mail, sleeps until that changes, for at most `time`.
     ///
     /// # Errors
-    /// When the ring fails.
+    /// When the reactor fails.
     pub(super) fn wait(
         &self,
         mailbox: &Mailbox,
@@ -147,14 +148,10 @@ impl Guests {
         if now_ns < self.looked_ns + every_ns && !may_be_new {
             return;
         }
-        let executor = glommio::executor();
         mailbox.lend(true);
-        // glommio counts tasks only when it leaves their queue: after a plain yield, this task's turns would add up and look like
-        // guests. Those that run after this task are counted at its next turn, so new ones take two to be seen.
+        // Tasks that run after this one are counted at its next turn, so new ones take two to be seen.
         for _ in 0..=u8::from(may_be_new) {
-            executor.yield_task_queue_now().await;
-            // One of the tasks is this one.
-            if executor.executor_stats().tasks_executed() > 1 {
+            if Executor::run_other_tasks().await {
                 self.seen_ns = Some(now_ns);
             }
         }
@@ -163,6 +160,7 @@ impl Guests {
     }
 }
 
+#[cfg(all(feature = "uring", target_os = "linux"))]
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +169,9 @@ mod tests {
 
     #[test]
     fn only_other_tasks_keep_an_idle_thread_awake() {
+        if let Err(why) = crate::platform::uring::probe() {
+            return eprintln!("skipped: {why}");
+        }
         // It is never preempted, so it cannot fall asleep: see `Post::rescue`.
         let builder = glommio::LocalExecutorBuilder::default().preempt_timer(Duration::from_secs(3600));
         builder.io_memory(64 << 10).make().unwrap().run(async {

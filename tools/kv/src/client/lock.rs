@@ -36,12 +36,6 @@ impl From<super::Error> for LockError {
     }
 }
 
-/// Time since the machine was started. Unlike `Instant` it goes on while the machine sleeps, as leases do.
-fn now() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
 /// Takes locks of a store.
 pub struct LockClient {
     nodes: Vec<Endpoint>,
@@ -98,21 +92,26 @@ impl LockClient {
         let cluster = cluster.connection_timeout(answer).response_timeout(answer).retries(1).build()?;
         let owner = format!("{:016x}{:016x}", random(), random());
         let mut turn = Turn { cluster, connection: None, name: name.into(), owner, lease_ms };
-        let (begin, waits) = (now(), goes_on(Duration::ZERO));
+        let (begin, waits) = (synod::uptime(), goes_on(Duration::ZERO));
         loop {
-            let sent = now();
+            let sent = synod::uptime();
             match turn.take(waits) {
                 // After a late answer little would be left of the lease.
-                Ok((token, 0)) if now() - sent < lease / 3 => return Ok(Some(HeldLock::keep(turn, token, sent))),
+                Ok((token, 0)) if synod::uptime() - sent < lease / 3 => {
+                    return Ok(Some(HeldLock::keep(turn, token, sent)));
+                }
                 Ok((_, 0)) => {}
                 Ok((_, before)) if before < 0 => return Ok(None),
                 Ok(_) => {
                     // It keeps its place for as long as it asks once within the lease.
-                    while now() - sent < lease / 3 && goes_on(now() - begin) && turn.place().unwrap_or(0) > 0 {
+                    while synod::uptime() - sent < lease / 3
+                        && goes_on(synod::uptime() - begin)
+                        && turn.place().unwrap_or(0) > 0
+                    {
                         thread::sleep(LOOK);
                     }
                 }
-                Err(error) if matches!(error.code(), Some("ERR" | "NOPERM")) || !goes_on(now() - begin) => {
+                Err(error) if matches!(error.code(), Some("ERR" | "NOPERM")) || !goes_on(synod::uptime() - begin) => {
                     turn.leave();
                     return Err(error.into());
                 }
@@ -123,7 +122,7 @@ impl LockClient {
                     continue;
                 }
             }
-            if !goes_on(now() - begin) {
+            if !goes_on(synod::uptime() - begin) {
                 turn.leave();
                 return Ok(None);
             }
@@ -207,14 +206,14 @@ impl HeldLock {
                     return turn.leave();
                 }
                 drop(state_now);
-                let sent = now();
+                let sent = synod::uptime();
                 let told = turn.take(false);
                 let mut state = state(&of_thread);
                 match told {
                     Ok((same, 0)) if same == token && sent < state.until => state.until = sent + usable,
                     // The store has given it to others meanwhile.
                     Ok(_) => state.is_lost = true,
-                    Err(_) => state.is_lost |= now() >= state.until,
+                    Err(_) => state.is_lost |= synod::uptime() >= state.until,
                 }
                 pause = if told.is_ok() { usable / 3 } else { PAUSE.min(usable / 10) };
                 of_thread.1.notify_all();
@@ -233,15 +232,15 @@ impl HeldLock {
     /// Whether nobody else can have the lock now.
     pub fn is_held(&self) -> bool {
         let state = state(&self.shared);
-        !state.is_lost && now() < state.until
+        !state.is_lost && synod::uptime() < state.until
     }
 
     /// Waits until the lock is lost, for at most this long; whether it is. That is a tenth of the lease before others can have it.
     pub fn wait_until_lost(&self, limit: Duration) -> bool {
-        let end = now() + limit;
+        let end = synod::uptime() + limit;
         let mut state = state(&self.shared);
         loop {
-            let now = now();
+            let now = synod::uptime();
             if state.is_lost || now >= state.until {
                 return true;
             }

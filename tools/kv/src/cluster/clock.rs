@@ -8,8 +8,6 @@ pub(crate) mod vote;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-use rustix::time::{ClockId, clock_gettime};
-
 use crate::machine::system_us;
 
 /// A group whose time is further ahead is set back. Leaders may differ by a [tolerance](vote::TOLERANCE_US) or two.
@@ -17,8 +15,7 @@ pub(crate) const AHEAD_MS_MAX: u64 = 5_000;
 
 /// Microseconds since the host was started. Nobody sets this clock, and it runs while the host is suspended.
 pub(super) fn monotonic_us() -> i64 {
-    let time = clock_gettime(ClockId::Boottime);
-    time.tv_sec * 1_000_000 + time.tv_nsec / 1000
+    synod::uptime().as_micros() as i64
 }
 
 pub(super) fn monotonic_ms() -> u64 {

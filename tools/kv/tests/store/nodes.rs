@@ -67,6 +67,7 @@ impl Cluster {
         let members: Vec<Member> = (1..).zip(own).map(|(node, address)| Member { node, address: *address }).collect();
         let config = |node: u64| {
             let mut config = Config::new(0x5eed, node, dir.path().join(format!("node-{node}")), members.clone());
+            config.io = synod_sim::mixed_driver(node);
             (config.groups, config.segment_mib, config.retain_mib, config.wal_mib_max) = (groups, 4, 8, 64);
             (config.shards, config.pin) = (shards, Some(false));
             config

@@ -1,7 +1,8 @@
-//! The buffers that a [`Reactor`](super::reactor::Reactor)'s ring receives into: io_uring's provided buffer ring.
+//! The buffers that the reactor's ring receives into: io_uring's provided buffer ring.
 //!
 //! Invariant: each buffer is either offered to the kernel, or held by one [`Filled`]; only a held one is read.
 
+use std::alloc::Layout;
 use std::io;
 use std::ops::Range;
 use std::ptr::NonNull;
@@ -10,18 +11,25 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use io_uring::types::BufRingEntry;
 use io_uring::{IoUring, cqueue};
 
+use crate::net::reactor::BUFFER_BYTES;
+
 /// The number under which the ring knows them.
 pub(super) const GROUP: u16 = 0;
 /// A power of two, and enough for the clients that an embedder serves on the thread. While all are held, sockets are read by ordinary calls.
 const BUFFERS: u16 = 256;
-/// What is longer costs less to read by a call of its own than to copy once more.
-pub(super) const BUFFER_BYTES: usize = 16 << 10;
 
 /// What is shared with the kernel.
-#[repr(C, align(4096))]
+#[repr(C)]
 struct Memory {
     offers: [BufRingEntry; BUFFERS as usize],
     buffers: [[u8; BUFFER_BYTES]; BUFFERS as usize],
+}
+
+impl Memory {
+    /// The kernel wants the offers at the start of a page, which has 16 or 64 KiB on some CPUs.
+    fn layout() -> Layout {
+        Layout::new::<Self>().align_to(rustix::param::page_size()).expect("a page size is a power of two")
+    }
 }
 
 /// A buffer with bytes that were not read yet.
@@ -46,7 +54,7 @@ pub(super) struct Buffers {
 
 impl Buffers {
     pub(super) fn register(ring: &IoUring) -> io::Result<Self> {
-        let layout = std::alloc::Layout::new::<Memory>();
+        let layout = Memory::layout();
         // SAFETY: the layout is not empty, and zeros are a valid `Memory`.
         let memory = NonNull::new(unsafe { std::alloc::alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
         let mut buffers = Self { memory: memory.cast(), tail: 0, held: BUFFERS };
@@ -70,7 +78,7 @@ impl Buffers {
     pub(super) unsafe fn unregister(self, ring: &IoUring) {
         if ring.submitter().unregister_buf_ring(GROUP).is_ok() {
             // SAFETY: `register` allocated it so. No receive is under way, and no later one can get a buffer.
-            unsafe { std::alloc::dealloc(self.memory.as_ptr().cast(), std::alloc::Layout::new::<Memory>()) };
+            unsafe { std::alloc::dealloc(self.memory.as_ptr().cast(), Memory::layout()) };
         }
     }
 

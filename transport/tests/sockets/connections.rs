@@ -1,22 +1,14 @@
-//! Connections on real executors over real loopback sockets.
+//! Connections over real loopback sockets.
 
 use std::cell::{Cell, RefCell};
-use std::future::poll_fn;
 use std::io::{IoSlice, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
-use std::time::{Duration, Instant};
 
 use synod_transport::{Chunk, Connection, Decoder, FrameHeader, Outbox, encode_frame};
 
-mod executor;
-
-use executor::{both_ways, run};
-
-/// Far longer than any step takes: only a failing test reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::executor::{PATIENCE, park, run, with_each_reactor};
 
 fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -39,7 +31,7 @@ async fn send_all(connection: &Connection, outbox: &RefCell<Outbox<Rc<[u8]>>>, w
 
 #[test]
 fn eight_mebibytes_come_back_through_decoder_and_outbox() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         const FRAMES: u64 = 1024;
         const BODY_BYTES: usize = 8 << 10;
         let (mut client, theirs) = socket_pair();
@@ -71,7 +63,7 @@ fn eight_mebibytes_come_back_through_decoder_and_outbox() {
                 }
             }
         });
-        run(async move {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
             let outbox = RefCell::new(Outbox::new(usize::MAX / 2));
             let mut decoder = Decoder::new();
@@ -98,12 +90,12 @@ fn eight_mebibytes_come_back_through_decoder_and_outbox() {
 
 #[test]
 fn a_full_socket_takes_nothing_and_the_writer_waits_for_it() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         const FRAMES: usize = 40;
         let (mut client, theirs) = socket_pair();
         let buffer: Rc<[u8]> = (0..1 << 20).map(|at: u32| (at % 251) as u8).collect();
         let waits = Cell::new(0);
-        run(async {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
             let outbox = RefCell::new(Outbox::new(usize::MAX / 2));
             for tag in 0..FRAMES as u64 {
@@ -141,20 +133,15 @@ fn a_full_socket_takes_nothing_and_the_writer_waits_for_it() {
 
 #[test]
 fn a_shutdown_wakes_a_parked_reader_and_tells_the_other_end() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         let (mut client, theirs) = socket_pair();
-        run(async move {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
-            let reader = glommio::spawn_local({
-                let connection = Rc::clone(&connection);
-                async move { connection.read(&mut [0; 100]).await.unwrap() }
-            });
-            // Long enough for the reader's poll to reach the kernel.
-            glommio::timer::sleep(Duration::from_millis(20)).await;
-            let begun = Instant::now();
+            let mut buf = [0; 100];
+            let mut reader = pin!(connection.read(&mut buf));
+            park(&reactor, reader.as_mut());
             connection.shutdown();
-            assert_eq!(reader.await, 0);
-            assert!(begun.elapsed() < PATIENCE);
+            assert_eq!(reader.await.unwrap(), 0);
             connection.shutdown();
             assert_eq!(connection.read(&mut [0; 100]).await.unwrap(), 0);
             assert!(connection.try_send(&[IoSlice::new(b"late")]).is_err());
@@ -165,22 +152,19 @@ fn a_shutdown_wakes_a_parked_reader_and_tells_the_other_end() {
 
 #[test]
 fn a_shutdown_wakes_a_writer_that_waits_for_a_full_socket() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         let (_client, theirs) = socket_pair();
-        run(async move {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
-            let writer = glommio::spawn_local({
-                let connection = Rc::clone(&connection);
-                async move {
-                    let zeros = vec![0; 1 << 20];
-                    loop {
-                        if let Err(error) = connection.write_some(&zeros).await {
-                            return error.kind();
-                        }
+            let mut writer = pin!(async {
+                let zeros = vec![0; 1 << 20];
+                loop {
+                    if let Err(error) = connection.write_some(&zeros).await {
+                        return error.kind();
                     }
                 }
             });
-            glommio::timer::sleep(Duration::from_millis(100)).await;
+            park(&reactor, writer.as_mut());
             connection.shutdown();
             assert_eq!(writer.await, std::io::ErrorKind::BrokenPipe);
         });
@@ -189,19 +173,13 @@ fn a_shutdown_wakes_a_writer_that_waits_for_a_full_socket() {
 
 #[test]
 fn dropping_a_connection_tells_the_other_end_although_a_poll_is_armed() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         let (mut client, theirs) = socket_pair();
-        run(async move {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
             client.write_all(b"x").unwrap();
             assert_eq!(connection.read(&mut [0; 100]).await.unwrap(), 1);
-            {
-                // The next read waits, so a poll is armed.
-                let mut buf = [0; 100];
-                let mut read = pin!(connection.read(&mut buf));
-                assert!(poll_fn(|context| Poll::Ready(read.as_mut().poll(context).is_pending())).await);
-            }
-            glommio::timer::sleep(Duration::from_millis(20)).await;
+            park(&reactor, pin!(connection.read(&mut [0; 100])));
             drop(connection);
             // Without a turn of the executor in between.
             assert_eq!(client.read(&mut [0; 100]).unwrap(), 0);
@@ -211,20 +189,28 @@ fn dropping_a_connection_tells_the_other_end_although_a_poll_is_armed() {
 
 #[test]
 fn a_dropped_read_loses_no_byte() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         let (mut client, theirs) = socket_pair();
-        run(async move {
+        run(&reactor, async {
             let connection = Connection::from_socket(theirs).unwrap();
-            let reader = glommio::spawn_local({
-                let connection = Rc::clone(&connection);
-                async move { connection.read(&mut [0; 100]).await }
-            });
-            glommio::timer::sleep(Duration::from_millis(20)).await;
-            assert!(reader.cancel().await.is_none());
+            park(&reactor, pin!(connection.read(&mut [0; 100])));
             client.write_all(b"kept").unwrap();
             let mut buf = [0; 100];
             assert_eq!(connection.read(&mut buf).await.unwrap(), 4);
             assert_eq!(&buf[..4], b"kept");
         });
+    });
+}
+
+#[test]
+fn an_end_that_arrives_with_the_last_bytes_is_seen() {
+    with_each_reactor(|reactor| {
+        let (mut client, theirs) = socket_pair();
+        let connection = Connection::from_socket(theirs).unwrap();
+        park(&reactor, pin!(connection.read(&mut [0; 100])));
+
+        client.write_all(b"last").unwrap();
+        drop(client);
+        assert_eq!([(); 2].map(|()| run(&reactor, connection.read(&mut [0; 100])).0.unwrap()), [4, 0]);
     });
 }

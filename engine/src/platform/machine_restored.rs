@@ -13,7 +13,7 @@ const EVENT_BYTES_MAX: usize = 4096;
 const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
 
 /// Listens for device events. Where that is not permitted, none ever arrive.
-pub(super) fn listen() -> Option<OwnedFd> {
+pub(crate) fn listen() -> Option<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(KOBJECT_UEVENT)).ok()?;
     bind(&socket, &SocketAddrNetlink::new(0, KERNEL_EVENTS)).ok()?;
@@ -21,7 +21,7 @@ pub(super) fn listen() -> Option<OwnedFd> {
 }
 
 /// Whether one of the events since the last check says so.
-pub(super) fn is_told(events: impl AsFd) -> bool {
+pub(crate) fn is_told(events: impl AsFd) -> bool {
     let (mut event, mut told) = ([0; EVENT_BYTES_MAX], false);
     loop {
         match recv(&events, &mut event, RecvFlags::DONTWAIT) {

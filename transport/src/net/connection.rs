@@ -1,28 +1,19 @@
-//! A connection, as the tasks of its thread use it. It waits with the thread's [`Reactor`] or, where there is none, with
-//! glommio, which only this file and `datagrams` know.
+//! A connection, as the tasks of its thread use it. It waits with the thread's [`Reactor`].
 //!
 //! Invariants:
-//! - One reader and one writer at a time: glommio keeps one waker for each direction.
-//! - The stream is borrowed only inside a poll, never across an await.
+//! - One reader and one writer at a time: the reactor keeps one waker for each direction.
 //! - The socket is shut down before it is closed: a poll that is still armed keeps the file open, and the other end
 //!   would not notice the close.
-//!
-//! Why glommio's own order of reading is kept: it tries `recv` first, except after a read that did not fill its buffer.
-//! Then the socket is most likely empty, and a poll that is already armed saves the `recv` that would only say so.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd};
-use std::pin::Pin;
 use std::rc::Rc;
-
-use futures_io::{AsyncRead, AsyncWrite};
-use rustix::net::Shutdown;
 
 use super::encrypted::PolledTls;
 use super::own::OwnStream;
-use super::polled::{PolledStream, send};
+use super::platform::prepare_socket;
+use super::polled::PolledStream;
 use super::reactor::Reactor;
 use super::socket::Socket;
 
@@ -35,7 +26,6 @@ pub struct Connection {
 
 enum Stream {
     Polled(PolledStream),
-    Tcp(RefCell<::glommio::net::TcpStream>),
     Tls(Box<PolledTls>),
     Own(OwnStream),
 }
@@ -47,21 +37,17 @@ impl Connection {
     /// When the socket is already broken.
     ///
     /// # Panics
-    /// On a thread that has neither a [`Reactor`] nor a glommio executor; with TLS, on one without a [`Reactor`].
+    /// For a system socket, on a thread without a [`Reactor`].
     pub fn from_socket(socket: impl Into<Socket>) -> io::Result<Rc<Self>> {
         let stream = match socket.into() {
             Socket::Tcp(socket) => {
                 socket.set_nodelay(true)?;
-                if let Some(reactor) = Reactor::current() {
-                    let stream = Stream::Polled(PolledStream::new(&reactor, socket));
-                    return Ok(Rc::new(Self { stream, reads: Cell::new(false), writes: Cell::new(false) }));
-                }
-                // SAFETY: into_raw_fd gives up the ownership of an open stream socket, and the glommio stream takes it.
-                let stream = unsafe { ::glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-                Stream::Tcp(RefCell::new(stream))
+                prepare_socket(&socket)?;
+                Stream::Polled(PolledStream::new(&Reactor::current(), socket))
             }
             Socket::Tls(stream) => {
-                Stream::Tls(Box::new(PolledTls::new(&Reactor::current().expect("TLS needs a reactor"), *stream)))
+                prepare_socket(stream.socket())?;
+                Stream::Tls(Box::new(PolledTls::new(&Reactor::current(), *stream)))
             }
             Socket::Own(stream) => Stream::Own(OwnStream::new(stream)),
         };
@@ -82,7 +68,6 @@ impl Connection {
         let _only = Only::begin(&self.reads, "reader");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_read(cx, buf),
-            Stream::Tcp(stream) => Pin::new(&mut *stream.borrow_mut()).poll_read(cx, buf),
             Stream::Tls(stream) => stream.poll_read(cx, buf),
             Stream::Own(stream) => stream.poll_read(cx, buf),
         })
@@ -96,7 +81,6 @@ impl Connection {
     pub fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match &self.stream {
             Stream::Polled(stream) => stream.try_send(slices),
-            Stream::Tcp(stream) => with_fd(stream, |fd| send(fd, slices)),
             Stream::Tls(stream) => stream.try_send(slices),
             Stream::Own(stream) => stream.try_send(slices),
         }
@@ -115,7 +99,6 @@ impl Connection {
         let _only = Only::begin(&self.writes, "writer");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_write(cx, buf),
-            Stream::Tcp(stream) => Pin::new(&mut *stream.borrow_mut()).poll_write(cx, buf),
             Stream::Tls(stream) => stream.poll_write(cx, buf),
             Stream::Own(stream) => stream.poll_write(cx, buf),
         })
@@ -146,17 +129,10 @@ impl Connection {
         match &self.stream {
             // It can only fail because there is no connection any more, which is the goal.
             Stream::Polled(stream) => stream.shutdown(),
-            Stream::Tcp(stream) => drop(with_fd(stream, |fd| rustix::net::shutdown(fd, Shutdown::Both))),
             Stream::Tls(stream) => stream.socket.shutdown(),
             Stream::Own(stream) => stream.shutdown(),
         }
     }
-}
-
-fn with_fd<R>(stream: &RefCell<::glommio::net::TcpStream>, use_fd: impl FnOnce(BorrowedFd<'_>) -> R) -> R {
-    let stream = stream.borrow();
-    // SAFETY: the stream owns the descriptor and is borrowed until this function ends.
-    use_fd(unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) })
 }
 
 impl Drop for Connection {

@@ -1,16 +1,10 @@
-//! Sockets for datagrams on real executors.
+//! Sockets for datagrams.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
-use std::time::Duration;
 
 use synod_transport::{DATAGRAM_BYTES_MAX, DatagramSocket};
 
-mod executor;
-
-use executor::{both_ways, run};
-
-/// Far longer than any step takes: only a failing test reaches it.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::executor::{PATIENCE, run, with_each_reactor};
 
 fn here(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
@@ -18,11 +12,11 @@ fn here(port: u16) -> SocketAddr {
 
 #[test]
 fn each_datagram_comes_whole_and_one_that_is_too_long_fills_the_buffer() {
-    both_ways(|| {
+    with_each_reactor(|reactor| {
         let other = UdpSocket::bind(here(0)).unwrap();
         other.set_read_timeout(Some(PATIENCE)).unwrap();
         let back = other.local_addr().unwrap();
-        run(async move {
+        run(&reactor, async {
             let socket = DatagramSocket::bind(here(1)).unwrap();
             assert_ne!(socket.port(), 1, "the system chooses");
             let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
@@ -56,8 +50,8 @@ fn each_datagram_comes_whole_and_one_that_is_too_long_fills_the_buffer() {
 
 #[test]
 fn no_two_sockets_share_a_port() {
-    both_ways(|| {
-        run(async {
+    with_each_reactor(|reactor| {
+        run(&reactor, async {
             let sockets: Vec<DatagramSocket> = (0..50).map(|_| DatagramSocket::bind(here(0)).unwrap()).collect();
             let ports: std::collections::BTreeSet<u16> = sockets.iter().map(DatagramSocket::port).collect();
             assert_eq!(ports.len(), sockets.len());

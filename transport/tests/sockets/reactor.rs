@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -14,8 +14,7 @@ use synod_transport::net::datagrams::DatagramSocket;
 use synod_transport::net::reactor::{Event, Reactor};
 use synod_transport::{Connection, Outbox};
 
-/// A test that sleeps for so long has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::executor::{PATIENCE, run, with_each_reactor};
 
 /// Two ends with small buffers, so that they are full or empty often, whatever the machine's defaults are.
 fn socket_pair() -> (TcpStream, TcpStream) {
@@ -29,26 +28,6 @@ fn socket_pair() -> (TcpStream, TcpStream) {
     (ours, theirs)
 }
 
-/// Runs a future, and counts how often the thread slept for it.
-fn run<T>(reactor: &Reactor, future: impl Future<Output = T>) -> (T, u32) {
-    let mut future = pin!(future);
-    let mut sleeps = 0;
-    loop {
-        if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            return (result, sleeps);
-        }
-        reactor.enter(PATIENCE).unwrap();
-        reactor.wake();
-        sleeps += 1;
-    }
-}
-
-/// Runs a test with the best reactor that this kernel has, and with that of an old one.
-fn with_both(test: fn(Rc<Reactor>)) {
-    test(Reactor::install().unwrap());
-    test(Reactor::install_polling().unwrap());
-}
-
 /// Polls a read once.
 fn try_read(connection: &Connection, buf: &mut [u8]) -> Poll<std::io::Result<usize>> {
     pin!(connection.read(buf)).poll(&mut Context::from_waker(Waker::noop()))
@@ -56,7 +35,7 @@ fn try_read(connection: &Connection, buf: &mut [u8]) -> Poll<std::io::Result<usi
 
 #[test]
 fn what_is_sent_comes_back_also_where_the_socket_is_full_for_long() {
-    with_both(echo);
+    with_each_reactor(echo);
 }
 
 fn echo(reactor: Rc<Reactor>) {
@@ -106,7 +85,7 @@ fn echo(reactor: Rc<Reactor>) {
 
 #[test]
 fn a_reader_that_was_dropped_takes_nothing_from_the_next() {
-    with_both(drop_readers);
+    with_each_reactor(drop_readers);
 }
 
 fn drop_readers(reactor: Rc<Reactor>) {
@@ -128,7 +107,7 @@ fn drop_readers(reactor: Rc<Reactor>) {
 
 #[test]
 fn datagrams_and_events_are_waited_for() {
-    with_both(wait_for_others);
+    with_each_reactor(wait_for_others);
 }
 
 fn wait_for_others(reactor: Rc<Reactor>) {
@@ -152,16 +131,9 @@ fn wait_for_others(reactor: Rc<Reactor>) {
     let raised = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
     let event = Event::new(&reactor, raised.as_fd());
     let context = Context::from_waker(Waker::noop());
-    let mut ring = io_uring::IoUring::new(2).unwrap();
-    ring.submitter().register_eventfd(raised.as_raw_fd()).unwrap();
     assert!(event.poll(&context).is_pending());
     for by_ring in [false, false, true, true, false, false] {
-        if by_ring {
-            // SAFETY: this operation has no memory.
-            unsafe { ring.submission().push(&io_uring::opcode::Nop::new().build()) }.unwrap();
-            ring.submit_and_wait(1).unwrap();
-            assert_eq!(ring.completion().count(), 1);
-        } else {
+        if !by_ring || raise_by_ring(raised.as_raw_fd()).is_none() {
             rustix::io::write(&raised, &2_u64.to_ne_bytes()).unwrap();
         }
         reactor.enter(PATIENCE).unwrap();
@@ -174,12 +146,34 @@ fn wait_for_others(reactor: Rc<Reactor>) {
     }
 }
 
+#[cfg(feature = "uring")]
+fn raise_by_ring(event: RawFd) -> Option<()> {
+    let mut ring = io_uring::IoUring::new(2).ok()?;
+    ring.submitter().register_eventfd(event).unwrap();
+    // SAFETY: this operation has no memory.
+    unsafe { ring.submission().push(&io_uring::opcode::Nop::new().build()) }.unwrap();
+    ring.submit_and_wait(1).unwrap();
+    ring.submitter().unregister_eventfd().ok()
+}
+
+#[cfg(not(feature = "uring"))]
+fn raise_by_ring(_: RawFd) -> Option<()> {
+    None
+}
+
 #[test]
 fn a_thread_that_never_sleeps_hears_of_every_ready_descriptor() {
-    let (reactor, context) = (Reactor::install().unwrap(), Context::from_waker(Waker::noop()));
+    poll_many(&Reactor::install_portable().unwrap());
+    if let Ok(reactor) = Reactor::install() {
+        poll_many(&reactor);
+    }
+}
+
+fn poll_many(reactor: &Reactor) {
+    let context = Context::from_waker(Waker::noop());
     let fds: Vec<_> =
         (0..100).map(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap()).collect();
-    let events: Vec<Event<'_>> = fds.iter().map(|fd| Event::new(&reactor, fd.as_fd())).collect();
+    let events: Vec<Event<'_>> = fds.iter().map(|fd| Event::new(reactor, fd.as_fd())).collect();
     assert!(events.iter().all(|event| event.poll(&context).is_pending()));
     reactor.enter(Duration::ZERO).unwrap();
     assert!(!reactor.is_ready());
@@ -192,11 +186,10 @@ fn a_thread_that_never_sleeps_hears_of_every_ready_descriptor() {
 
 #[test]
 fn short_messages_arrive_with_the_wait_and_long_ones_by_a_call() {
-    let reactor = Reactor::install().unwrap();
-    if !reactor.receives() {
+    let Some(reactor) = Reactor::install().ok().filter(|reactor| reactor.receives()) else {
         eprintln!("skipped: this kernel has no multishot receives");
         return;
-    }
+    };
     let (mut client, theirs) = socket_pair();
     let same = theirs.try_clone().unwrap();
     let connection = Connection::from_socket(theirs).unwrap();
@@ -228,7 +221,7 @@ fn short_messages_arrive_with_the_wait_and_long_ones_by_a_call() {
 /// More connections than the ring has buffers left, writes and reads of any length, and readers that come late or go.
 #[test]
 fn bytes_keep_their_order_however_they_are_received() {
-    with_both(|reactor| {
+    with_each_reactor(|reactor| {
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;
         let mut draw = move |end: usize| {
             random ^= random << 13;
@@ -290,7 +283,7 @@ fn bytes_keep_their_order_however_they_are_received() {
 
 #[test]
 fn a_reset_is_an_error_and_no_end() {
-    with_both(|reactor| {
+    with_each_reactor(|reactor| {
         let (client, theirs) = socket_pair();
         let connection = Connection::from_socket(theirs).unwrap();
         assert!(try_read(&connection, &mut [0; 8]).is_pending());
@@ -305,7 +298,7 @@ fn a_reset_is_an_error_and_no_end() {
 /// A new socket gets the lowest free number, which may be that of a socket whose receive is still queued.
 #[test]
 fn a_connection_that_is_gone_takes_no_bytes_from_a_later_one() {
-    with_both(|reactor| {
+    with_each_reactor(|reactor| {
         for _ in 0..20 {
             let (_client, theirs) = socket_pair();
             let (mut client, later) = socket_pair();

@@ -1,0 +1,282 @@
+//! A config from `SYNOD_*` variables, alone or together with a file.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+
+use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
+use toml::{Table, Value};
+
+use super::typed_file::{self, TEXT_KEYS};
+use super::{ClusterConfig, Config, ConfigError, Member, MetricsConfig, TlsConfig, hosts};
+use crate::api::outcome::NodeId;
+
+const PREFIX: &str = "SYNOD_";
+const PATH_KEYS: [&str; 5] = ["dir", "certificate", "key", "ca", "revoked"];
+
+impl Config {
+    /// Reads and checks a config from the environment, and from a file that may have some of the keys.
+    ///
+    /// `retain_mib` is `SYNOD_RETAIN_MIB`, and `listen` of `[metrics]` is `SYNOD_METRICS_LISTEN`. Lists have commas:
+    /// `SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000`. Without `node`, this is the member that has this host's name, or else the
+    /// ordinal at the end of that name plus one.
+    ///
+    /// # Errors
+    /// As [`Config::read`], and for a variable that is unknown or contradicts the file.
+    pub fn from_env(file: Option<&Path>) -> Result<Self, ConfigError> {
+        node_config(file, std::env::vars_os(), &rustix::system::uname().nodename().to_string_lossy())
+    }
+}
+
+impl ClusterConfig {
+    /// A client's config from the variables of [`Config::from_env`]. It needs `SYNOD_CLUSTER` and `SYNOD_MEMBERS`.
+    ///
+    /// # Errors
+    /// For a variable that is missing, unknown, or has a value that cannot work.
+    pub fn from_env() -> Result<Self, ConfigError> {
+        let mut settings = Settings::default();
+        settings.add_variables(std::env::vars_os())?;
+        let config = settings.into_config(&["cluster", "members"])?;
+        Self::new(config.cluster(), config.tls).validated()
+    }
+}
+
+fn node_config(
+    file: Option<&Path>,
+    variables: impl Iterator<Item = (OsString, OsString)>,
+    host: &str,
+) -> Result<Config, ConfigError> {
+    let mut settings = Settings::default();
+    file.map_or(Ok(()), |file| settings.add_file(file))?;
+    settings.add_variables(variables)?;
+    let has_node = settings.0.contains_key("node");
+    let mut config = settings.into_config(&["cluster", "members", "dir"])?;
+    if !has_node {
+        config.node = node_of(host, &config.members).map_err(ConfigError::Invalid)?;
+    }
+    config.validate()?;
+    Ok(config)
+}
+
+fn node_of(host: &str, members: &[Member]) -> Result<NodeId, String> {
+    let first_label = |name: &str| name.split(['.', ':']).next().unwrap_or_default().to_ascii_lowercase();
+    let label = first_label(host);
+    // First, since hosts may count from 1.
+    let namesakes: Vec<_> =
+        members.iter().filter(|member| first_label(&hosts::show(member.address)) == label).collect();
+    if let [member] = namesakes[..] {
+        return Ok(member.node);
+    }
+    let ordinal = label.rsplit_once('-').and_then(|(_, digits)| digits.parse::<u32>().ok());
+    match ordinal.map(|ordinal| NodeId::from(ordinal) + 1) {
+        Some(node) if members.iter().any(|member| member.node == node) => Ok(node),
+        Some(node) => {
+            Err(format!("the host name {host:?} stands for node {node}: add that to SYNOD_MEMBERS, or set SYNOD_NODE"))
+        }
+        None => {
+            Err(format!("the host name {host:?} is no member's, and has no ordinal as `synod-0` has: set SYNOD_NODE"))
+        }
+    }
+}
+
+/// Checked values by their keys, such as `shards` and `tls.ca`.
+#[derive(Default)]
+struct Settings(BTreeMap<String, Value>);
+
+impl Settings {
+    fn add_file(&mut self, file: &Path) -> Result<(), ConfigError> {
+        let invalid = |why| ConfigError::Invalid(format!("{}: {why}", file.display()));
+        let flatten = |(name, value): (String, Value)| match value {
+            // An empty table counts too: [tls] must not be dropped silently.
+            Value::Table(table) if table.is_empty() && name == "tls" => {
+                vec![("tls.accept_plaintext".into(), false.into())]
+            }
+            Value::Table(table) if table.is_empty() && name == "metrics" => {
+                vec![("metrics.enabled".into(), true.into())]
+            }
+            Value::Table(table) => table.into_iter().map(|(key, value)| (format!("{name}.{key}"), value)).collect(),
+            value => vec![(name, value)],
+        };
+        let keys = all_keys();
+        for (key, mut value) in typed_file::read::<Table>(file)?.into_iter().flat_map(flatten) {
+            if !keys.contains(&key) {
+                return Err(invalid(format!(
+                    "unknown key `{key}`: {}",
+                    suggestion(&key, |meant| format!("`{meant}`"))
+                )));
+            }
+            if let Some(path) = value.as_str().filter(|_| PATH_KEYS.contains(&leaf(&key))) {
+                value = file.with_file_name("").join(path).display().to_string().into();
+            }
+            let value = typed(leaf(&key), value).and_then(|value| alone(&key, &value).map(|_| value));
+            self.0.insert(key.clone(), value.map_err(|why| invalid(format!("`{key}`: {why}")))?);
+        }
+        Ok(())
+    }
+
+    fn add_variables(&mut self, variables: impl Iterator<Item = (OsString, OsString)>) -> Result<(), ConfigError> {
+        let keys = all_keys();
+        for (name, text) in variables {
+            let name = name.to_string_lossy();
+            let Some(suffix) = name.strip_prefix(PREFIX).filter(|suffix| !is_foreign(suffix)) else { continue };
+            let invalid = |why| ConfigError::Invalid(format!("{name}: {why}"));
+            let key = keys.iter().find(|key| variable(key) == name);
+            let key = key.ok_or_else(|| invalid(format!("unknown variable: {}", suggestion(suffix, variable))))?;
+            let text = text.to_str().ok_or_else(|| invalid("the value is not UTF-8".into()))?.trim();
+            if text.is_empty() {
+                // An unset variable in a template; the default could be `keep = "window"` where all entries must be kept.
+                return Err(invalid("the value is empty: set one, or remove the variable".into()));
+            }
+            let value = parse(leaf(key), text).map_err(invalid)?;
+            let meaning = alone(key, &value).map_err(invalid)?;
+            if let Some(in_file) =
+                self.0.insert(key.clone(), value).filter(|in_file| alone(key, in_file) != Ok(meaning))
+            {
+                return Err(invalid(format!(
+                    "{text:?} contradicts `{key} = {in_file}` in the file: remove one of them"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn into_config(self, required: &[&str]) -> Result<Config, ConfigError> {
+        let has_tls = self.0.keys().any(|key| key.starts_with("tls."));
+        let of_tls = ["tls.certificate", "tls.key", "tls.ca"].iter().filter(|_| has_tls);
+        let missing: Vec<_> =
+            required.iter().chain(of_tls).filter(|key| !self.0.contains_key(**key)).map(|key| variable(key)).collect();
+        if !missing.is_empty() {
+            return Err(ConfigError::Invalid(format!("set {}: see `synod help start`", missing.join(", "))));
+        }
+        assemble(self.0).map_err(ConfigError::Invalid)
+    }
+}
+
+/// A config with these values, and with placeholders for missing required keys.
+fn assemble(values: BTreeMap<String, Value>) -> Result<Config, String> {
+    let mut root = toml::toml! {
+        cluster = ""
+        node = 0
+        dir = ""
+        members = []
+    };
+    for (key, value) in values {
+        let table = match key.split_once('.') {
+            Some((name, _)) => {
+                let required = ["certificate", "key", "ca"].into_iter().filter(|_| name == "tls");
+                let placeholders: Table = required.map(|key| (key.into(), "".into())).collect();
+                root.entry(name).or_insert(placeholders.into()).as_table_mut().expect("no key has a table's name")
+            }
+            None => &mut root,
+        };
+        table.insert(leaf(&key).into(), value);
+    }
+    // Through text, which shares the parser's code with files.
+    toml::from_str(&root.to_string()).map_err(|error| error.message().to_owned())
+}
+
+/// A config with only this value: an error is this key's, and two spellings of one value compare equal.
+fn alone(key: &str, value: &Value) -> Result<Config, String> {
+    let mut config = assemble([(key.to_owned(), value.clone())].into())?;
+    config.members.sort_by_key(|member| member.node);
+    config.witnesses.sort_unstable();
+    config.cluster.make_ascii_lowercase();
+    Ok(config)
+}
+
+/// The value of a variable.
+fn parse(key: &str, text: &str) -> Result<Value, String> {
+    let items = || text.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
+    let pairs = |form: &str| {
+        let pair = |item| str::split_once(item, '=').ok_or_else(|| format!("{item:?} does not have the form {form}"));
+        items().map(pair).collect::<Result<Vec<_>, _>>()
+    };
+    let member = |(node, address): (&str, &str)| Value::from(BTreeMap::from([("node", node), ("address", address)]));
+    let value = match key {
+        "members" => Value::Array(pairs("1=HOST:PORT")?.into_iter().map(member).collect()),
+        "witnesses" => Value::Array(items().map(Value::from).collect()),
+        "names" => BTreeMap::from_iter(pairs("NAME=node/1")?).into(),
+        _ => text.into(),
+    };
+    typed(key, value)
+}
+
+/// Converts text that stands for a number, a size, a time or a truth value.
+fn typed(key: &str, value: Value) -> Result<Value, String> {
+    Ok(match value {
+        _ if TEXT_KEYS.contains(&key) || key == "zone" => value,
+        Value::String(text) => match typed_file::number(key, &text)? {
+            Some(number) => number.parse().map_or(Value::Boolean(number == "true"), Value::Integer),
+            None => text.into(),
+        },
+        Value::Array(items) => Value::Array(items.into_iter().map(|item| typed(key, item)).collect::<Result<_, _>>()?),
+        Value::Table(table) => {
+            let entry = |(key, value): (String, _)| typed(&key, value).map(|value| (key, value));
+            Value::Table(table.into_iter().map(entry).collect::<Result<_, _>>()?)
+        }
+        value => value,
+    })
+}
+
+/// Variables of `synod kv` and `synod lock`, and those that Kubernetes sets for each service whose name begins with `synod`.
+fn is_foreign(suffix: &str) -> bool {
+    ["KV_", "LOCK_"].iter().any(|prefix| suffix.starts_with(prefix))
+        || suffix.split('_').any(|word| word == "SERVICE" || word == "PORT")
+}
+
+fn suggestion(unknown: &str, spell: fn(&str) -> String) -> String {
+    typed_file::nearest(unknown, all_keys().iter().map(String::as_str))
+        .map_or("docs/configuration.md lists all".into(), |meant| format!("did you mean {}?", spell(meant)))
+}
+
+fn variable(key: &str) -> String {
+    format!("{PREFIX}{}", key.replace('.', "_").to_ascii_uppercase())
+}
+
+fn leaf(key: &str) -> &str {
+    key.split_once('.').map_or(key, |(_, leaf)| leaf)
+}
+
+fn all_keys() -> Vec<String> {
+    let of = |key: &&str| match *key {
+        "tls" => keys_of::<TlsConfig>().iter().map(|key| format!("tls.{key}")).collect(),
+        "metrics" => keys_of::<MetricsConfig>().iter().map(|key| format!("metrics.{key}")).collect(),
+        key => vec![key.to_owned()],
+    };
+    keys_of::<Config>().iter().flat_map(of).collect()
+}
+
+/// The fields of a struct, as serde knows them: so a new key has its variable at once.
+pub(super) fn keys_of<T: DeserializeOwned>() -> &'static [&'static str] {
+    struct Fields(&'static [&'static str]);
+
+    impl<'de> Deserializer<'de> for &mut Fields {
+        type Error = serde::de::value::Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
+            Err(Self::Error::custom("there is no input"))
+        }
+
+        fn deserialize_struct<V: Visitor<'de>>(
+            self,
+            _: &str,
+            fields: &'static [&'static str],
+            visitor: V,
+        ) -> Result<V::Value, Self::Error> {
+            self.0 = fields;
+            self.deserialize_any(visitor)
+        }
+
+        serde::forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct
+            seq tuple tuple_struct map enum identifier ignored_any
+        }
+    }
+
+    let mut fields = Fields(&[]);
+    let _ = T::deserialize(&mut fields);
+    fields.0
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,181 @@
+//! Creates the right data directory on an empty volume, by asking the peers. `data_dir::bootstrap` has the rules.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use synod_transport::hello::{Extension, HelloReply, HelloStatus};
+use synod_transport::net::listen::{DialError, ServingListener, dial_from, dial_tls, reply};
+use synod_transport::tls::Tls;
+
+use super::{Node, StartError, listen};
+use crate::config::{Config, ConfigError, Member, hosts};
+use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide};
+use crate::data_dir::volume::EmptyVolume;
+use crate::monitoring::server::Server;
+use crate::monitoring::{Metrics, Report};
+
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Prepares a node's data directory without an operator: call [`run`](Self::run) before each [`Node::start`].
+///
+/// On an empty volume it asks the other `members` over TCP, and then does the work of [`Node::init`] if none has ever known
+/// this node, of [`Node::init_replacement`] if one has and a majority is running, or of [`Node::init_joining`] if the cluster
+/// was founded without this node.
+///
+/// ```no_run
+/// # fn main() -> Result<(), synod::StartError> {
+/// let config = synod::Config::from_env(None)?;
+/// synod::Bootstrap::default().run(&config, |why| eprintln!("{why}"))?;
+/// let node = synod::Node::start(config, synod::Options::default())?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+#[must_use]
+pub struct Bootstrap {
+    allow_root_disk: bool,
+    existing_cluster: bool,
+}
+
+impl Bootstrap {
+    /// Accepts an empty `dir` on the root file system. By default that counts as a volume that is not mounted.
+    pub fn allow_root_disk(self, allow_root_disk: bool) -> Self {
+        Self { allow_root_disk, ..self }
+    }
+
+    /// Never founds a cluster. Without this, members whose volumes are *all* empty found a new one.
+    pub fn existing_cluster(self, existing_cluster: bool) -> Self {
+        Self { existing_cluster, ..self }
+    }
+
+    /// Returns `None` at once if `dir` holds a node. Otherwise blocks until the peers' answers decide, and calls `on_wait` with
+    /// the reason after each round of inquiries that did not. The process may be killed at any point.
+    ///
+    /// # Errors
+    /// When the config cannot work, the port is taken, or `dir` is missing, read-only, or holds other files.
+    pub fn run(self, config: &Config, mut on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
+        config.validate()?;
+        let Some(_volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(None) };
+        let survey = Survey::start(config)?;
+        let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
+        let _health = serve_health(config, Arc::clone(&reason));
+        loop {
+            let why = match survey.round() {
+                Ok((Origin::Founder, _)) if self.existing_cluster => {
+                    "the cluster is declared to exist, but no member has its data: check that the volumes are mounted"
+                        .into()
+                }
+                Ok((origin, first_shards)) => {
+                    if let Some(theirs) =
+                        first_shards.filter(|theirs| config.first_shards.is_some_and(|own| own != *theirs))
+                    {
+                        let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
+                        return Err(ConfigError::Invalid(text).into());
+                    }
+                    Node::make_directory(
+                        &Config { first_shards: first_shards.or(config.first_shards), ..config.clone() },
+                        origin,
+                    )?;
+                    return Ok(Some(origin));
+                }
+                Err(why) => why,
+            };
+            on_wait(&why);
+            *reason.lock().expect("no holder panics") = why;
+            std::thread::sleep(RETRY_INTERVAL);
+        }
+    }
+}
+
+/// A node that waits is alive and not ready: a liveness probe must not restart it.
+fn serve_health(config: &Config, reason: Arc<Mutex<String>>) -> Option<Server> {
+    let listen = config.metrics.as_ref().filter(|metrics| metrics.enabled)?.listen;
+    let starting =
+        Metrics { cluster: config.cluster.clone(), node: config.node, dir: config.dir.clone(), ..Metrics::default() };
+    let measure = move |_| Metrics {
+        report: Report::default().problem(&*reason.lock().expect("no holder panics")),
+        ..starting.clone()
+    };
+    Server::start(listen, Arc::default(), measure).ok()
+}
+
+/// Asks the members, and answers their inquiries meanwhile.
+struct Survey<'a> {
+    config: &'a Config,
+    inquirer: Inquirer,
+    tls: Option<Arc<Tls>>,
+    _listener: ServingListener,
+}
+
+impl<'a> Survey<'a> {
+    fn start(config: &'a Config) -> Result<Self, StartError> {
+        let cluster = config.cluster_id().expect("validated");
+        let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
+        let failed = |error| StartError::Listen { address: config.listens(), error };
+        let inquirer = Inquirer::new(config);
+        let responder = inquirer.clone();
+        let listener = listen(config, None)
+            .map_err(failed)?
+            .guarded(tls.clone(), |from, reason| tracing::debug!(from, reason, "a connection is refused"))
+            .serve(move |hello, socket| drop(reply(&socket, &responder.reply_to(&hello))))
+            .map_err(failed)?;
+        Ok(Self { config, inquirer, tls, _listener: listener })
+    }
+
+    fn inquire(&self, member: &Member) -> Result<HelloReply, String> {
+        let hello = self.inquirer.inquiry(member.node);
+        let dial = |at, timeout| match &self.tls {
+            Some(tls) => dial_tls(tls, at, &hello, Extension::default(), timeout),
+            None => dial_from(None, at, &hello, Extension::default(), timeout),
+        };
+        match hosts::dial_each(member.address, INQUIRY_TIMEOUT, |at| self.config.allows(at), dial) {
+            Ok(Ok((reply, _))) => Ok(reply),
+            Ok(Err(DialError::Refused { reply, .. })) => Ok(*reply),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// The decision, and the number of shards that a running cluster began with; or the reason to wait.
+    fn round(&self) -> Result<(Origin, Option<usize>), String> {
+        // A wait may outlast a certificate.
+        self.tls.as_deref().map(Tls::reload);
+        let Config { node, members, .. } = self.config;
+        let replies: Vec<_> = std::thread::scope(|scope| {
+            let inquiries: Vec<_> = members.iter().map(|member| scope.spawn(|| self.inquire(member))).collect();
+            inquiries.into_iter().map(|inquiry| inquiry.join().expect("an inquiry does not panic")).collect()
+        });
+        let (mut answers, mut silent, mut empty, mut first_shards) = (Vec::new(), Vec::new(), Vec::new(), None);
+        for (member, reply) in members.iter().zip(replies) {
+            let name = format!("node {} at {}", member.node, hosts::show(member.address));
+            if member.node == *node {
+                // A replacement would evict the running node.
+                if reply.is_ok_and(|reply| reply.status == HelloStatus::Duplicate && reply.incarnation != 0) {
+                    return Err(format!("{name} is running already: stop it, or give this node another number"));
+                }
+                continue;
+            }
+            let answer =
+                reply.and_then(|reply| Ok((self.inquirer.interpret(&reply).ok_or(reply.text)?, reply.first_shards)));
+            match &answer {
+                Ok((Answer::Empty, _)) => empty.push(format!("{name} (its volume is empty too)")),
+                Ok((_, shards)) => first_shards = Some(*shards as usize),
+                Err(why) => silent.push(format!("{name} ({why})")),
+            }
+            answers.push(answer.ok().map(|(answer, _)| answer));
+        }
+        decide(&answers).map(|origin| (origin, first_shards)).map_err(|undecided| match undecided {
+            Undecided::Unanswered => {
+                format!("the volume is empty, and only all members can tell whether this node is new: waiting for {}", silent.join(", "))
+            }
+            Undecided::NoMajority => {
+                let missing: String = silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
+                format!(
+                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. If no majority \
+                     is left, put a lost volume back, or see `synod help repair`"
+                )
+            }
+        })
+    }
+}

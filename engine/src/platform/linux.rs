@@ -1,0 +1,25 @@
+//! Linux's own calls.
+
+use std::io;
+
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
+use rustix::time::ClockId;
+
+pub(crate) mod machine_restored;
+
+/// Monotonic, and keeps running while the host is suspended.
+pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;
+/// Monotonic, and cheap to read.
+pub(crate) const COARSE_CLOCK: ClockId = ClockId::MonotonicCoarse;
+
+/// The CPUs to which this thread can be pinned.
+pub(crate) fn allowed_cpus() -> Vec<usize> {
+    sched_getaffinity(None).map(|set| (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()).unwrap_or_default()
+}
+
+/// glommio's own pinning would first ask for the host's topology, which containers often hide.
+pub(crate) fn pin_thread(cpu: usize) -> io::Result<()> {
+    let mut only = CpuSet::new();
+    only.set(cpu);
+    Ok(sched_setaffinity(None, &only)?)
+}

@@ -1,0 +1,30 @@
+//! Other Unixes. `linux.rs` documents the items.
+
+use std::io;
+
+use rustix::time::ClockId;
+
+/// On Apple's systems this clock runs during sleep, unlike the one behind `Instant`.
+pub(crate) const BOOT_CLOCK: ClockId = ClockId::Monotonic;
+pub(crate) const COARSE_CLOCK: ClockId = ClockId::Monotonic;
+
+pub(crate) fn allowed_cpus() -> Vec<usize> {
+    Vec::new()
+}
+
+pub(crate) fn pin_thread(_: usize) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// No event announces that a virtual machine was restored.
+pub(crate) mod machine_restored {
+    use std::convert::Infallible;
+
+    pub(crate) fn listen() -> Option<Infallible> {
+        None
+    }
+
+    pub(crate) fn is_told(events: &Infallible) -> bool {
+        match *events {}
+    }
+}

@@ -1,0 +1,66 @@
+//! io_uring and glommio.
+
+use std::time::Duration;
+
+use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
+use rustix::process::{Resource, getrlimit};
+use synod_wal::disk::{Disk, DiskConfig, UringDisk};
+use synod_wal::ops::DiskError;
+
+/// Whether this build has the driver.
+pub(crate) const IS_BUILT: bool = true;
+/// glommio does not start an executor with less.
+const LOCKED_KIB_MIN: u64 = 512;
+/// An estimate for a shard's five rings and glommio's buffers.
+const SHARD_RINGS_KIB: u64 = 384;
+const RAISE_LIMIT: &str = "raise the limit (`ulimit -l`, or LimitMEMLOCK= of a service)";
+
+/// Checks that the system allows the driver: otherwise glommio panics or says little. The error has the cure.
+pub(crate) fn probe() -> Result<(), String> {
+    match getrlimit(Resource::Memlock).current.map(|bytes| bytes >> 10) {
+        Some(kib) if kib < LOCKED_KIB_MIN => Err(format!(
+            "only {kib} KiB of memory may be locked, and io_uring needs {LOCKED_KIB_MIN} KiB: {RAISE_LIMIT}"
+        )),
+        _ => UringDisk::probe(),
+    }
+}
+
+/// Checks that the rings of so many shards fit. Some kernels count them as locked memory, and only a trial tells which.
+pub(crate) fn probe_memory(shards: usize) -> Result<(), String> {
+    let kib = shards as u64 * SHARD_RINGS_KIB;
+    // No trial within the limit: closed rings count for a while longer, and would crowd out the real ones.
+    let fits = getrlimit(Resource::Memlock).current.is_none_or(|bytes| kib <= bytes >> 10);
+    if fits { Ok(()) } else { UringDisk::probe_memory(kib) }
+}
+
+pub(crate) fn open_disk(config: DiskConfig, blocks_alone: Option<bool>) -> Result<Box<dyn Disk>, DiskError> {
+    Ok(Box::new(blocks_alone.into_iter().fold(UringDisk::new(config)?, UringDisk::blocking_alone)))
+}
+
+/// The executor that hosts a shard's loop, and the tasks that embedders start there.
+pub(crate) struct Executor(LocalExecutor);
+
+impl Executor {
+    pub(crate) fn new() -> Result<Self, String> {
+        LocalExecutorBuilder::new(Placement::Unbound)
+            // The log has its own ring, so glommio's needs little memory.
+            .io_memory(64 << 10)
+            .ring_depth(128)
+            .preempt_timer(Duration::from_millis(10))
+            .make()
+            .map(Self)
+            .map_err(|error| format!("the shard's executor cannot start: {error}"))
+    }
+
+    pub(crate) fn run<T>(&self, task: impl Future<Output = T>) -> T {
+        self.0.run(task)
+    }
+
+    /// Yields to the other tasks of this thread's executor, and returns whether any have run.
+    pub(crate) async fn run_other_tasks() -> bool {
+        let executor = glommio::executor();
+        // glommio counts tasks only when it leaves their queue: after a plain yield, this task's turns would add up.
+        executor.yield_task_queue_now().await;
+        executor.executor_stats().tasks_executed() > 1
+    }
+}

@@ -1,0 +1,24 @@
+//! Everything that differs between systems.
+
+use std::io;
+
+use rustix::process::Signal;
+
+/// Has this process receive a signal when its parent ends, however that happens.
+#[cfg(target_os = "linux")]
+pub(crate) fn signal_on_parent_exit(signal: Signal) -> io::Result<()> {
+    Ok(rustix::process::set_parent_process_death_signal(Some(signal))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn signal_on_parent_exit(signal: Signal) -> io::Result<()> {
+    use rustix::process::{getpid, getppid, kill_process};
+    let parent = getppid();
+    let watch = move || {
+        while getppid() == parent {
+            std::thread::sleep(std::time::Duration::from_millis(20));
+        }
+        kill_process(getpid(), signal)
+    };
+    std::thread::Builder::new().name("synod-parent".into()).spawn(watch).map(drop)
+}

@@ -1,0 +1,86 @@
+//! `synod start`: one node, configured by its environment, on a volume that may be empty.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use signal_hook::iterator::Signals;
+use synod::{Bootstrap, Config, Options, Origin};
+
+use crate::error::ToolError;
+use crate::serve::{log_to_stderr, run_node, stop_signals, with_default_metrics};
+use crate::terminal::say;
+
+/// How often an unchanged reason for waiting is logged again.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
+
+const EXAMPLES: &str = "\
+The same on each of the hosts db-0, db-1 and db-2, at every start:
+  export SYNOD_CLUSTER=8f14e45fceea167a5a36dedd4bea2543  # openssl rand -hex 16
+  export SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000,3=db-2:7000
+  export SYNOD_DIR=/var/lib/synod SYNOD_LISTEN=0.0.0.0:7000
+  export SYNOD_ALLOW_PLAINTEXT=true SYNOD_KEEP=until_trimmed
+  synod start
+
+Each key of a node's file has a variable: `retain_mib` is SYNOD_RETAIN_MIB, and `ca` of [tls] is SYNOD_TLS_CA. Without \
+SYNOD_NODE, the node is the member that has this host's name, or else the ordinal at the end of that name plus one.
+
+If the directory holds a node, this is `synod serve`. If it is empty, the node asks the other members first:
+  all answer, and none has known this node   it founds the cluster with them
+  one has known it, and a majority runs      it replaces the lost directory
+  the cluster was founded without it         it joins, without a vote
+  otherwise                                  it waits, and logs for whom
+
+docs/deployment.md has files for Docker Compose and Kubernetes.";
+
+/// Run one node from SYNOD_* variables, and create its directory if the volume is empty
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Args {
+    /// A config file with some or all of the keys; variables must not contradict it
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Never found a cluster, not even if the volumes of all members are empty
+    #[arg(long)]
+    existing_cluster: bool,
+    /// Accept an empty directory on the root file system, which otherwise counts as a volume that is not mounted
+    #[arg(long)]
+    allow_root_disk: bool,
+}
+
+impl Args {
+    /// Sets up the process, and reads the config.
+    pub(crate) fn config(&self) -> Result<Config, ToolError> {
+        log_to_stderr()?;
+        Config::from_env(self.config.as_deref()).map(with_default_metrics).map_err(ToolError::Config)
+    }
+
+    /// Returns once the node has a directory. The signals are handled meanwhile, since a container's first process would
+    /// otherwise ignore them.
+    pub(crate) fn bootstrap(&self, config: &Config) -> Result<Signals, ToolError> {
+        let (mut signals, mut logged) = (stop_signals()?, (String::new(), Instant::now()));
+        let bootstrap =
+            Bootstrap::default().existing_cluster(self.existing_cluster).allow_root_disk(self.allow_root_disk);
+        let origin = bootstrap.run(config, |why| {
+            if signals.pending().next().is_some() {
+                std::process::exit(0);
+            }
+            if logged.0 != why || logged.1.elapsed() > REMINDER_INTERVAL {
+                tracing::warn!("{why}");
+                logged = (why.to_owned(), Instant::now());
+            }
+        })?;
+        let action = match origin {
+            None => return Ok(signals),
+            Some(Origin::Founder) => "founds the cluster",
+            Some(Origin::Replacement) => "replaces its lost directory, and votes again when it has caught up",
+            Some(_) => "joins the cluster, without a vote: see `synod help member`",
+        };
+        say(format_args!("node {} {action}\n", config.node));
+        Ok(signals)
+    }
+}
+
+pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
+    let config = args.config()?;
+    run_node(&config, args.bootstrap(&config)?, Options::default(), |_| Ok(()))
+}

@@ -1,0 +1,122 @@
+//! `synod start` on empty volumes, with peers that are absent, empty, or running.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::process::Command;
+
+use rustix::process::Signal;
+use synod::tls::{DevAuthority, Principal};
+use synod::{Config, Member, NodeId, TlsConfig};
+use synod_sim::free_addresses;
+use synod_sim::small_disk::SmallDisk;
+
+use crate::cluster::TestCluster;
+use crate::process::{Running, arg, temporary};
+use crate::shards::set_shards;
+
+/// Sets a node's directory aside, as `*.lost`.
+pub(crate) fn empty_volume(cluster: &TestCluster, node: NodeId) {
+    let dir = cluster.node_dir(node);
+    let _ = fs::remove_dir_all(dir.with_extension("lost"));
+    fs::rename(&dir, dir.with_extension("lost")).unwrap();
+    fs::create_dir(dir).unwrap();
+}
+
+fn start(cluster: &TestCluster, node: NodeId, flags: &[&str]) -> Running {
+    Running::start(&[&["start", "--allow-root-disk", "--config", arg(&cluster.config_file(node))], flags].concat())
+}
+
+#[test]
+fn with_two_volumes_lost_nothing_is_created_until_one_comes_back() {
+    let mut cluster = TestCluster::start(3, 2, 1);
+    cluster.append_all(1, b"kept\n").success();
+    cluster.wait_whole();
+    (1..=3).for_each(|node| cluster.kill(node));
+    // The peers tell how many shards the cluster began with.
+    set_shards(&cluster, 2, 2);
+    let [mut second, mut third] = [2, 3].map(|node| {
+        empty_volume(&cluster, node);
+        start(&cluster, node, &[])
+    });
+    third.wait_stderr("whether this node is new: waiting for node 1 at");
+    cluster.serve(1);
+    second.wait_stderr("takes a majority of running members; waiting for node 3 at");
+    third.signal(Signal::TERM);
+    third.finish().success();
+    // This fails unless the volume is still empty.
+    fs::rename(cluster.node_dir(3).with_extension("lost"), cluster.node_dir(3)).unwrap();
+    cluster.serve(3);
+    second.wait_stdout("replaces its lost directory");
+    cluster.wait_whole();
+    cluster.check_tails(1, b"kept\n");
+}
+
+#[test]
+fn a_new_number_joins_and_a_running_node_is_not_replaced() {
+    let cluster = TestCluster::start(3, 1, 1);
+    let address = free_addresses(1)[0];
+    let mut config =
+        Config { dir: cluster.node_dir(4), listen: Some(address), ..Config::read(&cluster.config_file(3)).unwrap() };
+    fs::create_dir(&config.dir).unwrap();
+    let start_as = |config: &Config| {
+        fs::write(cluster.config_file(4), toml::to_string(config).unwrap()).unwrap();
+        start(&cluster, 4, &[])
+    };
+    start_as(&config).wait_stderr("is running already");
+    config.node = 4;
+    config.members.push(Member { node: 4, address });
+    let mut joiner = start_as(&config);
+    joiner.wait_stdout("joins the cluster");
+    cluster.run(&format!("member introduce --node 4 --address {address}")).success();
+    cluster.run("member add --group 1 --node 4").success();
+}
+
+#[test]
+fn nodes_with_tls_found_a_cluster_unless_it_is_declared_to_exist() {
+    let certificates = temporary();
+    let authority = DevAuthority::open(certificates.path()).unwrap();
+    let cluster = TestCluster::prepare(2, 1, 1, |config| {
+        authority.issue(config.cluster().id().unwrap(), Principal::Node(config.node)).unwrap();
+        config.tls = Some(TlsConfig::dev(certificates.path(), Principal::Node(config.node)));
+    });
+    (1..=2).for_each(|node| empty_volume(&cluster, node));
+    let mut waiting = [1, 2].map(|node| start(&cluster, node, &["--existing-cluster"]));
+    waiting.iter_mut().for_each(|node| node.wait_stderr("no member has its data"));
+    start(&cluster, 1, &[]).finish_refused().check_failure(&["in use by another process"]);
+    drop(waiting);
+    // A crash has interrupted the creation of a directory.
+    fs::write(cluster.node_dir(1).join("peers"), "").unwrap();
+    let mut founders = [1, 2].map(|node| start(&cluster, node, &[]));
+    founders.iter_mut().for_each(|node| node.wait_stderr("all members have met"));
+}
+
+#[test]
+fn a_volume_that_cannot_be_used_is_refused_and_left_alone() {
+    let cluster = TestCluster::prepare(3, 1, 1, |_| {});
+    let (dir, refused) = (cluster.node_dir(1), |words| start(&cluster, 1, &[]).finish_refused().check_failure(words));
+    fs::rename(dir.join("meta"), dir.join("lock")).unwrap();
+    refused(&["is not empty"]);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 2);
+    fs::remove_dir_all(&dir).unwrap();
+    refused(&["mount the node's volume"]);
+    fs::create_dir(&dir).unwrap();
+    if fs::metadata(&dir).unwrap().dev() == fs::metadata("/").unwrap().dev() {
+        let unmounted = Running::start(&["start", "--config", arg(&cluster.config_file(1))]);
+        unmounted.finish_refused().check_failure(&["may not be mounted", "--allow-root-disk"]);
+    }
+    let Some(disk) = SmallDisk::mount_or_skip(dir, 1) else { return };
+    assert!(Command::new("mount").args(["-o", "remount,ro"]).arg(disk.path()).status().unwrap().success());
+    refused(&["Read-only", "read-write"]);
+}
+
+#[test]
+fn more_shards_than_cpus_run_with_a_warning() {
+    let cluster = TestCluster::prepare(1, 2, 2, |_| {});
+    // The node inherits the affinity of this test's thread.
+    let mut one = rustix::thread::CpuSet::new();
+    one.set(rustix::thread::sched_getcpu());
+    rustix::thread::sched_setaffinity(None, &one).unwrap();
+    let mut node = start(&cluster, 1, &[]);
+    node.wait_stderr("Raise the CPU limit, or set `shards = 1`");
+    node.wait_stdout("is ready");
+}

@@ -1,0 +1,323 @@
+//! The reactor on io_uring: it receives from sockets, and polls other descriptors.
+//!
+//! One system call starts what was asked for since the last one, waits, and brings the short messages that have arrived. A
+//! multishot receive does that for as long as its connection lasts. For long messages, and before Linux 6.1, the ring only
+//! polls, and the task reads by an ordinary call that does not block. Writes are always such calls.
+//!
+//! Invariants:
+//! - the only memory that the ring is given is the reactor's own, so whatever is dropped first, the kernel writes to nothing
+//!   that is gone;
+//! - a socket stays open until its receive has ended, so that none can take the bytes of another socket with the same number;
+//! - while a socket has a receive, or bytes from one, it is not read in any other way.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::io;
+use std::net::TcpStream;
+use std::os::fd::{BorrowedFd, RawFd};
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
+use rustix::event::PollFlags;
+use rustix::io::{Errno, ReadWriteFlags};
+
+use crate::net::reactor::{BUFFER_BYTES, Backend, Direction, Readiness};
+
+mod buffers;
+
+use buffers::{Buffers, Filled};
+
+/// Entries that are queued between two system calls; with more, one more call is made.
+const RING_ENTRIES: u32 = 256;
+/// Completions that the ring has room for: more than there are connections, or nearly so. The kernel keeps what is beyond.
+const COMPLETIONS: u32 = 4096;
+/// A call that brings so many completions may have left others: the kernel finishes only some twenty deferred polls in one.
+const MANY: usize = 8;
+/// Completions of what nobody waits for.
+const NOBODY: u64 = u64::MAX;
+
+/// The receives and polls of one thread.
+struct Ring {
+    ring: RefCell<IoUring>,
+    waits: RefCell<Waits>,
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        if let Some(buffers) = self.waits.get_mut().buffers.take() {
+            // SAFETY: only a ring that defers its work has buffers.
+            unsafe { buffers.unregister(self.ring.get_mut()) };
+        }
+    }
+}
+
+#[derive(Default)]
+struct Waits {
+    all: Vec<Wait>,
+    free: Vec<usize>,
+    /// None if the ring only polls.
+    buffers: Option<Buffers>,
+}
+
+/// One descriptor, in one direction.
+#[derive(Default)]
+struct Wait {
+    /// The kernel polls it or receives from it.
+    is_armed: bool,
+    /// The kernel was asked to end that.
+    is_cancelled: bool,
+    has_fired: bool,
+    /// The socket, while the kernel receives from it.
+    socket: Option<Rc<TcpStream>>,
+    received: VecDeque<Filled>,
+    /// What ended the receive, after those bytes. The socket does not tell it a second time.
+    error: Option<Errno>,
+    /// Its [`Readiness`] was dropped: free once the kernel has answered.
+    is_gone: bool,
+    waker: Option<Waker>,
+}
+
+/// Unless it `may_receive`, the ring uses only what Linux 5.15 has.
+pub(in crate::net) fn open(may_receive: bool) -> io::Result<Rc<dyn Backend>> {
+    let mut plain = IoUring::builder();
+    plain.setup_cqsize(COMPLETIONS);
+    // From Linux 6.1 on, a ready descriptor need not interrupt the thread: the kernel defers its work to the next call.
+    let mut deferring = plain.clone();
+    deferring.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+    let (buffers, ring) = match may_receive.then(|| deferring.build(RING_ENTRIES)) {
+        Some(Ok(ring)) => {
+            let warn =
+                |error: &_| tracing::warn!(%error, "io_uring has no receive buffers: each message costs one more call");
+            (Buffers::register(&ring).inspect_err(warn).ok(), ring)
+        }
+        _ => (None, plain.build(RING_ENTRIES)?),
+    };
+    Ok(Rc::new(Ring { ring: RefCell::new(ring), waits: RefCell::new(Waits { buffers, ..Waits::default() }) }))
+}
+
+impl Ring {
+    fn enter_once(ring: &mut IoUring, wait: Duration) -> io::Result<()> {
+        let queued = ring.submission().len() as u32;
+        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        // Otherwise `top` shows an idle shard as waiting for the disk.
+        flags.set(EnterFlags::NO_IOWAIT, ring.params().is_feature_no_iowait());
+        let (time, wanted) = (wait.into(), u32::from(!wait.is_zero()));
+        let args = types::SubmitArgs::new().timespec(&time);
+        // SAFETY: `args` is the argument that `EXT_ARG` announces; it and the time that it points to outlive the call.
+        let entered = unsafe { ring.submitter().enter(queued, wanted, flags.bits(), Some(&args)) };
+        match entered {
+            Ok(_) => Ok(()),
+            // The time is over, a signal, no memory for now, or completions that must be taken first: what is queued stays so.
+            Err(error) => match Errno::from_io_error(&error) {
+                Some(Errno::TIME | Errno::INTR | Errno::AGAIN | Errno::BUSY) => Ok(()),
+                _ => Err(error),
+            },
+        }
+    }
+
+    /// Queues an entry for the next system call; false if there is no room.
+    fn push(&self, entry: &squeue::Entry) -> bool {
+        let mut ring = self.ring.borrow_mut();
+        if ring.submission().is_full() && ring.submit().is_err() {
+            return false;
+        }
+        // SAFETY: no entry has memory of its own, and the buffers live as long as the ring uses them.
+        unsafe { ring.submission().push(entry) }.is_ok()
+    }
+}
+
+impl Backend for Ring {
+    fn receives(&self) -> bool {
+        self.waits.borrow().buffers.is_some()
+    }
+
+    fn enter(&self, wait: Duration) -> io::Result<()> {
+        let mut ring = self.ring.borrow_mut();
+        if wait.is_zero() && ring.submission().is_empty() && !ring.submission().taskrun() {
+            return Ok(());
+        }
+        loop {
+            let before = ring.completion().len();
+            Self::enter_once(&mut ring, if before == 0 { wait } else { Duration::ZERO })?;
+            if ring.completion().len() < before + MANY {
+                return Ok(());
+            }
+        }
+    }
+
+    fn is_ready(&self) -> bool {
+        let mut ring = self.ring.borrow_mut();
+        let is_deferred = ring.submission().taskrun();
+        is_deferred || !ring.completion().is_empty()
+    }
+
+    fn wake(&self) {
+        let (mut ring, mut waits) = (self.ring.borrow_mut(), self.waits.borrow_mut());
+        let Waits { all, free, buffers } = &mut *waits;
+        for entry in ring.completion().filter(|entry| entry.user_data() != NOBODY) {
+            let of = entry.user_data() as usize;
+            let wait = &mut all[of];
+            if let Some(buffers) = buffers
+                && let Some(filled) = buffers.take(&entry)
+            {
+                if wait.is_gone || filled.len() == 0 {
+                    buffers.give_back(filled);
+                } else {
+                    wait.received.push_back(filled);
+                }
+            }
+            if !cqueue::more(entry.flags()) {
+                (wait.is_armed, wait.is_cancelled) = (false, false);
+                if wait.socket.take().is_some() && entry.result() < 0 {
+                    let error = Errno::from_raw_os_error(-entry.result());
+                    wait.error = Some(error).filter(|error| !matches!(*error, Errno::NOBUFS | Errno::CANCELED));
+                }
+                if wait.is_gone {
+                    free.push(of);
+                }
+            }
+            // The end of a receive counts as ready too, and so does an error: the call that follows says what there is.
+            wait.has_fired |= wait.socket.is_none();
+            if let Some(waker) = wait.waker.take() {
+                waker.wake();
+            }
+        }
+    }
+
+    fn readiness(self: Rc<Self>, fd: RawFd, direction: Direction) -> Box<dyn Readiness> {
+        let events = match direction {
+            Direction::Read => PollFlags::IN | PollFlags::RDHUP,
+            Direction::Write => PollFlags::OUT,
+        };
+        let mut waits = self.waits.borrow_mut();
+        let at = waits.free.pop().unwrap_or_else(|| {
+            waits.all.push(Wait::default());
+            waits.all.len() - 1
+        });
+        waits.all[at] = Wait::default();
+        Box::new(Registration { reactor: Rc::clone(&self), fd, events, at })
+    }
+}
+
+struct Registration {
+    reactor: Rc<Ring>,
+    fd: RawFd,
+    events: PollFlags,
+    at: usize,
+}
+
+impl Registration {
+    fn poll_entry(&self) -> opcode::PollAdd {
+        opcode::PollAdd::new(types::Fd(self.fd), self.events.bits().into())
+    }
+
+    /// If the kernel does not wait for the descriptor yet, it is given what `entry` makes.
+    fn poll_with(
+        &self,
+        wait: &mut Wait,
+        context: &Context<'_>,
+        entry: impl FnOnce(&mut Wait) -> squeue::Entry,
+    ) -> Poll<()> {
+        if std::mem::take(&mut wait.has_fired) {
+            return Poll::Ready(());
+        }
+        if !wait.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            wait.waker = Some(context.waker().clone());
+        }
+        if !wait.is_armed {
+            wait.socket = None;
+            wait.is_armed = self.reactor.push(&entry(wait).user_data(self.at as u64));
+            if !wait.is_armed {
+                // To be tried again.
+                context.waker().wake_by_ref();
+            }
+        }
+        Poll::Pending
+    }
+
+    fn cancel(&self, wait: &mut Wait) {
+        if wait.is_armed && !wait.is_cancelled {
+            // Without this it ends with the connection.
+            wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(NOBODY));
+        }
+    }
+}
+
+impl Readiness for Registration {
+    fn poll(&self, context: &Context<'_>) -> Poll<()> {
+        self.poll_with(&mut self.reactor.waits.borrow_mut().all[self.at], context, |_| self.poll_entry().build())
+    }
+
+    fn poll_event(&self, context: &Context<'_>, fd: BorrowedFd<'_>) -> Poll<()> {
+        let mut waits = self.reactor.waits.borrow_mut();
+        let wait = &mut waits.all[self.at];
+        // A multishot poll tells of each raise, whatever the counter is.
+        ready!(self.poll_with(wait, context, |_| self.poll_entry().multi(true).build()));
+        // The kernel ends it if another ring raises the event. The next poll would fire at once, unless the counter is nought.
+        if !wait.is_armed {
+            let mut counter = [0; 8];
+            let mut parts = [io::IoSliceMut::new(&mut counter)];
+            // Does not wait, should another reader have been faster.
+            if rustix::io::preadv2(fd, &mut parts, u64::MAX, ReadWriteFlags::NOWAIT) == Err(Errno::OPNOTSUPP) {
+                let _ = rustix::io::read(fd, &mut counter);
+            }
+        }
+        Poll::Ready(())
+    }
+
+    fn poll_receive(
+        &self,
+        context: &Context<'_>,
+        socket: &Rc<TcpStream>,
+        buf: &mut [u8],
+        expects_much: bool,
+    ) -> Poll<Result<Option<usize>, Errno>> {
+        let mut waits = self.reactor.waits.borrow_mut();
+        let Waits { all, buffers, .. } = &mut *waits;
+        let (wait, mut bytes) = (&mut all[self.at], 0);
+        while let (Some(buffers), Some(filled)) = (buffers.as_mut(), wait.received.front_mut())
+            && bytes < buf.len()
+        {
+            let is_long = filled.len() == BUFFER_BYTES;
+            bytes += buffers.read(filled, &mut buf[bytes..]);
+            if filled.len() == 0 {
+                buffers.give_back(wait.received.pop_front().expect("it is the front"));
+            }
+            if is_long {
+                self.cancel(wait);
+            }
+        }
+        if bytes > 0 {
+            return Poll::Ready(Ok(Some(bytes)));
+        }
+        if let Some(error) = wait.error.take() {
+            return Poll::Ready(Err(error));
+        }
+        let entry = |wait: &mut Wait| {
+            if expects_much || buffers.as_ref().is_none_or(Buffers::are_all_held) {
+                return self.poll_entry().build();
+            }
+            wait.socket = Some(Rc::clone(socket));
+            opcode::RecvMulti::new(types::Fd(self.fd), buffers::GROUP).build()
+        };
+        self.poll_with(wait, context, entry).map(|()| Ok(None))
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut waits = self.reactor.waits.borrow_mut();
+        let Waits { all, free, buffers } = &mut *waits;
+        let wait = &mut all[self.at];
+        (wait.is_gone, wait.waker) = (true, None);
+        if let Some(buffers) = buffers {
+            wait.received.drain(..).for_each(|filled| buffers.give_back(filled));
+        }
+        self.cancel(wait);
+        if !wait.is_armed {
+            free.push(self.at);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The parts of a write that all drivers share: the open segment, the blocking call, and when to block.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::SyncMode;
+use super::files::SegmentFiles;
+use crate::platform;
+use crate::writer::LONE_BYTES_MAX;
+
+/// Blocking saves some 0.1 ms, which is not worth holding the shard's thread for longer than this.
+const BLOCKING_TIME_MAX: Duration = Duration::from_millis(2);
+/// The newest write has a weight of one in so many in the average.
+const AVERAGE_OVER: u32 = 16;
+
+/// The newest segment that was written to.
+#[derive(Debug, Default)]
+pub(super) struct OpenSegment(Option<(u64, Arc<File>)>);
+
+impl OpenSegment {
+    pub(super) fn file(&mut self, files: &SegmentFiles, generation: u64) -> io::Result<Arc<File>> {
+        if self.0.as_ref().is_none_or(|(open, _)| *open < generation) {
+            self.0 = Some((generation, Arc::new(files.writer(&files.path(generation), false)?)));
+        }
+        let (open, file) = self.0.as_ref().expect("opened above");
+        assert_eq!(*open, generation, "a segment behind the open one is never written");
+        Ok(Arc::clone(file))
+    }
+}
+
+/// The system calls of a blocking write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteCall {
+    Synced,
+    ThenSync,
+    Unsynced,
+}
+
+impl WriteCall {
+    pub(super) fn new(sync: SyncMode, writes_can_sync: bool) -> Self {
+        match sync {
+            SyncMode::Durable if writes_can_sync => Self::Synced,
+            SyncMode::Durable => Self::ThenSync,
+            SyncMode::Os => Self::Unsynced,
+        }
+    }
+
+    /// For [`Disk::lone_write`](super::Disk::lone_write).
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Synced => "blocking, RWF_DSYNC",
+            Self::ThenSync => "blocking, fdatasync",
+            Self::Unsynced => "blocking, no sync",
+        }
+    }
+
+    pub(super) fn write(self, file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let check = |written| if written == bytes.len() { Ok(()) } else { Err(short_write(written, bytes)) };
+        if self == Self::Synced
+            && let Some(written) = platform::write_synced(file, bytes, offset)
+        {
+            return check(written?);
+        }
+        loop {
+            match file.write_at(bytes, offset) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                written => break check(written?)?,
+            }
+        }
+        if self == Self::Unsynced { Ok(()) } else { file.sync_data() }
+    }
+}
+
+pub(super) fn short_write(written: usize, bytes: &[u8]) -> io::Error {
+    io::Error::new(io::ErrorKind::WriteZero, format!("only {written} of {} bytes were written", bytes.len()))
+}
+
+/// Decides whether a lone write blocks the shard's thread: by default, only while the disk is fast.
+#[derive(Debug, Default)]
+pub(super) struct LoneWrites {
+    average: Duration,
+    forced: Option<bool>,
+}
+
+impl LoneWrites {
+    pub(super) fn force(&mut self, blocks: bool) {
+        self.forced = Some(blocks);
+    }
+
+    pub(super) fn block(&self) -> bool {
+        self.forced.unwrap_or(self.average < BLOCKING_TIME_MAX)
+    }
+
+    pub(super) fn record(&mut self, bytes: usize, latency: Duration) {
+        if bytes <= LONE_BYTES_MAX {
+            self.average = (self.average * (AVERAGE_OVER - 1) + latency) / AVERAGE_OVER;
+        }
+    }
+}

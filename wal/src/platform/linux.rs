@@ -1,0 +1,96 @@
+//! Linux's own calls.
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
+
+use memmap2::{Advice, MmapMut};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{FallocateFlags, IFlags, OFlags, fallocate, ioctl_getflags, ioctl_setflags};
+use rustix::io::{Errno, ReadWriteFlags, pwritev2, retry_on_intr};
+
+use super::FileSystem;
+
+/// Opens a file for I/O that bypasses the page cache.
+pub(crate) const DIRECT_FLAG: i32 = OFlags::DIRECT.bits() as i32;
+/// The errors of a read from a lost sector. File systems report their own failed checks as the last two.
+pub(crate) const MEDIA_ERRORS: &[Errno] =
+    &[Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
+/// The scheduler gives a thread of normal priority about ten times the weight.
+const BACKGROUND_NICE: i32 = 10;
+
+const TMPFS_MAGIC: u64 = 0x0102_1994;
+const RAMFS_MAGIC: u64 = 0x8584_58f6;
+const EXT_MAGIC: u64 = 0xef53;
+const XFS_MAGIC: u64 = 0x5846_5342;
+const BTRFS_MAGIC: u64 = 0x9123_683e;
+const ZFS_MAGIC: u64 = 0x2fc1_2fc1;
+const BCACHEFS_MAGIC: u64 = 0xca45_1a4e;
+
+pub(crate) fn file_system(path: &Path) -> io::Result<FileSystem> {
+    let kind = rustix::fs::statfs(path)?.f_type as u64 & 0xffff_ffff;
+    Ok(FileSystem {
+        is_in_memory: matches!(kind, TMPFS_MAGIC | RAMFS_MAGIC),
+        syncs_writes: matches!(kind, EXT_MAGIC | XFS_MAGIC | BTRFS_MAGIC),
+        copies_on_write: matches!(kind, BTRFS_MAGIC | ZFS_MAGIC | BCACHEFS_MAGIC),
+        has_nocow: kind == BTRFS_MAGIC,
+    })
+}
+
+/// The file must be empty.
+pub(crate) fn disable_copy_on_write(file: &File) -> io::Result<()> {
+    Ok(ioctl_setflags(file, ioctl_getflags(file)? | IFlags::NOCOW)?)
+}
+
+/// Writes and syncs in one call. `None`: there is no such call, and nothing was written.
+pub(crate) fn write_synced(file: &File, bytes: &[u8], offset: u64) -> Option<io::Result<usize>> {
+    match retry_on_intr(|| pwritev2(file, &[IoSlice::new(bytes)], offset, ReadWriteFlags::DSYNC)) {
+        Err(Errno::NOSYS | Errno::NOTSUP) => None,
+        written => Some(written.map_err(Into::into)),
+    }
+}
+
+/// Reserves a file's blocks, if the file system can.
+pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    match retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, bytes)) {
+        Err(Errno::NOTSUP | Errno::NOSYS) => Ok(()),
+        reserved => Ok(reserved?),
+    }
+}
+
+pub(crate) fn punch_hole(file: &File, offset: u64, bytes: u64) -> io::Result<()> {
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
+}
+
+/// Starts writing part of a file from the page cache to the disk, and waits for it; without its metadata.
+#[allow(unsafe_code)]
+pub(crate) fn write_back(file: &File, offset: u64, bytes: usize) -> io::Result<()> {
+    let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the call takes numbers only, and the descriptor is open as long as `file` is borrowed.
+    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, bytes as i64, flags) };
+    if result == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    // A failed write is reported once, here or by the sync that follows. Where this call does not exist, that sync does
+    // all the work.
+    match error.raw_os_error() {
+        Some(libc::ENOSYS | libc::EINVAL | libc::ESPIPE | libc::EOPNOTSUPP) => Ok(()),
+        _ => Err(error),
+    }
+}
+
+pub(crate) fn advise_huge_pages(memory: &MmapMut) {
+    let _ = memory.advise(Advice::HugePage);
+}
+
+pub(crate) fn lower_thread_priority() {
+    let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
+}
+
+/// The end to wait on, and the end to write to if that is another one.
+pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
+    // Blocking on purpose: io_uring answers a read of a non-blocking eventfd at once with EAGAIN.
+    Ok((eventfd(0, EventfdFlags::CLOEXEC)?, None))
+}

@@ -1,0 +1,50 @@
+//! Other Unixes: buffered writes and plain syncs. `linux.rs` documents the functions.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use memmap2::MmapMut;
+use rustix::io::Errno;
+
+use super::FileSystem;
+
+pub(crate) const DIRECT_FLAG: i32 = 0;
+pub(crate) const MEDIA_ERRORS: &[Errno] = &[Errno::IO];
+
+pub(crate) fn file_system(_: &Path) -> io::Result<FileSystem> {
+    // True of APFS and ZFS. Elsewhere it only keeps more free space than needed.
+    Ok(FileSystem { copies_on_write: true, ..FileSystem::default() })
+}
+
+pub(crate) fn disable_copy_on_write(_: &File) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+pub(crate) fn write_synced(_: &File, _: &[u8], _: u64) -> Option<io::Result<usize>> {
+    None
+}
+
+pub(crate) fn reserve(_: &File, _: u64) -> io::Result<()> {
+    Ok(())
+}
+
+pub(crate) fn punch_hole(_: &File, _: u64, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+pub(crate) fn write_back(_: &File, _: u64, _: usize) -> io::Result<()> {
+    Ok(())
+}
+
+pub(crate) fn advise_huge_pages(_: &MmapMut) {}
+
+/// Here `setpriority` would slow down the whole process.
+pub(crate) fn lower_thread_priority() {}
+
+pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
+    let (reader, writer) = io::pipe()?;
+    rustix::io::ioctl_fionbio(&writer, true)?;
+    Ok((reader.into(), Some(writer.into())))
+}
