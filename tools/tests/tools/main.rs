@@ -7,6 +7,7 @@ mod bad_input;
 mod browser;
 mod certs;
 mod cluster;
+mod containers;
 mod damage;
 mod denied;
 mod deploy;

@@ -1,0 +1,53 @@
+# Three nodes of the log. See docs/deployment.md.
+#   docker compose -f tools/deploy/compose/log.yaml up --build --wait
+name: synod
+
+x-node: &node
+  build:
+    context: ../../..
+    dockerfile: tools/deploy/Dockerfile
+  command: [start]
+  environment:
+    # Draw one for each cluster: openssl rand -hex 16
+    SYNOD_CLUSTER: "8f14e45fceea167a5a36dedd4bea2543"
+    SYNOD_MEMBERS: 1=synod-0:7000,2=synod-1:7000,3=synod-2:7000
+    SYNOD_DIR: /var/lib/synod
+    SYNOD_GROUPS: "4"
+    SYNOD_KEEP: until_trimmed
+    SYNOD_LISTEN: 0.0.0.0:7000
+    SYNOD_METRICS_LISTEN: 0.0.0.0:9417
+    # Every container on this project's network may read and change everything.
+    SYNOD_ALLOW_PLAINTEXT: "true"
+  healthcheck:
+    test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
+    interval: 2s
+    start_period: 5m
+  restart: unless-stopped
+  # A node hands its groups over before it stops.
+  stop_grace_period: 30s
+  user: "10001:10001"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+services:
+  synod-0:
+    <<: *node
+    hostname: synod-0
+    volumes: ["data-0:/var/lib/synod"]
+    ports: ["127.0.0.1:9417:9417"]
+  synod-1:
+    <<: *node
+    hostname: synod-1
+    volumes: ["data-1:/var/lib/synod"]
+    ports: ["127.0.0.1:9418:9417"]
+  synod-2:
+    <<: *node
+    hostname: synod-2
+    volumes: ["data-2:/var/lib/synod"]
+    ports: ["127.0.0.1:9419:9417"]
+
+volumes:
+  data-0:
+  data-1:
+  data-2:

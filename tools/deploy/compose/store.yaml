@@ -1,0 +1,52 @@
+# Three nodes of the key-value store. See docs/deployment.md.
+#   docker compose -f tools/deploy/compose/store.yaml up --build --wait
+name: synod-kv
+
+x-node: &node
+  build:
+    context: ../../..
+    dockerfile: tools/deploy/Dockerfile
+  command: [kv, start, "--listen=0.0.0.0:6379", --forward]
+  environment:
+    # Draw one for each cluster: openssl rand -hex 16
+    SYNOD_CLUSTER: "c9f0f895fb98ab9159f51fd0297e236d"
+    SYNOD_MEMBERS: 1=synod-kv-0:7000,2=synod-kv-1:7000,3=synod-kv-2:7000
+    SYNOD_DIR: /var/lib/synod
+    SYNOD_GROUPS: "1"
+    SYNOD_LISTEN: 0.0.0.0:7000
+    SYNOD_METRICS_LISTEN: 0.0.0.0:9417
+    # Every container on this project's network may read and change everything.
+    SYNOD_ALLOW_PLAINTEXT: "true"
+  healthcheck:
+    test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
+    interval: 2s
+    start_period: 5m
+  restart: unless-stopped
+  # A node hands its groups over before it stops.
+  stop_grace_period: 30s
+  user: "10001:10001"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+services:
+  synod-kv-0:
+    <<: *node
+    hostname: synod-kv-0
+    volumes: ["data-0:/var/lib/synod"]
+    ports: ["127.0.0.1:6379:6379", "127.0.0.1:9427:9417"]
+  synod-kv-1:
+    <<: *node
+    hostname: synod-kv-1
+    volumes: ["data-1:/var/lib/synod"]
+    ports: ["127.0.0.1:6380:6379", "127.0.0.1:9428:9417"]
+  synod-kv-2:
+    <<: *node
+    hostname: synod-kv-2
+    volumes: ["data-2:/var/lib/synod"]
+    ports: ["127.0.0.1:6381:6379", "127.0.0.1:9429:9417"]
+
+volumes:
+  data-0:
+  data-1:
+  data-2:

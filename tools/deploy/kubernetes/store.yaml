@@ -1,0 +1,109 @@
+# Three nodes of the key-value store. Set `image` and SYNOD_CLUSTER first: see docs/deployment.md.
+apiVersion: v1
+kind: Service
+metadata:
+  name: synod-kv
+spec:
+  clusterIP: None
+  # Nodes become ready only after they have found each other.
+  publishNotReadyAddresses: true
+  selector: {app: synod-kv}
+  ports:
+    - {name: log, port: 7000}
+    - {name: metrics, port: 9417}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: synod-kv-clients
+spec:
+  selector: {app: synod-kv}
+  ports:
+    - {name: redis, port: 6379}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: synod-kv
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: synod-kv}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: synod-kv
+spec:
+  serviceName: synod-kv
+  replicas: 3
+  # The first pod cannot become ready alone. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {app: synod-kv}
+  template:
+    metadata:
+      labels: {app: synod-kv}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: synod-kv}
+      containers:
+        - name: synod
+          image: localhost/synod:0.1.0
+          args: [kv, start, "--listen=0.0.0.0:6379", --forward]
+          env:
+            # Draw one for each cluster: openssl rand -hex 16
+            - {name: SYNOD_CLUSTER, value: "c9f0f895fb98ab9159f51fd0297e236d"}
+            - name: SYNOD_MEMBERS
+              value: 1=synod-kv-0.synod-kv:7000,2=synod-kv-1.synod-kv:7000,3=synod-kv-2.synod-kv:7000
+            - {name: SYNOD_DIR, value: /var/lib/synod}
+            - {name: SYNOD_GROUPS, value: "1"}
+            - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
+            - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
+            # Every pod that reaches these ports may read and change everything.
+            - {name: SYNOD_ALLOW_PLAINTEXT, value: "true"}
+          ports:
+            - {name: log, containerPort: 7000}
+            - {name: metrics, containerPort: 9417}
+            - {name: redis, containerPort: 6379}
+          # After a change of SYNOD_SHARDS, the port opens only when the logs have been copied.
+          startupProbe:
+            httpGet: {path: /healthz, port: 9417}
+            periodSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: {path: /healthz, port: 9417}
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: 9417}
+            periodSeconds: 2
+          # One CPU for each shard, and no limit: throttling delays heartbeats.
+          resources:
+            requests: {cpu: "1", memory: 1536Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/synod}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
