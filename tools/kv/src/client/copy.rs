@@ -10,6 +10,7 @@ use super::{Endpoint, Error, Progress};
 use crate::machine::dump::Piece;
 use crate::resp::request::WORD_BYTES_MAX;
 use crate::resp::words::{Words, slices};
+use crate::server::own::FORWARD;
 use crate::store::value::Type;
 
 /// How many keys, and how many elements of a key, are asked for at a time.
@@ -35,6 +36,10 @@ fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
     let mut link = source.connect()?;
     if !link.query::<String>(redis::cmd("info").arg("cluster"))?.contains("cluster_enabled:1") {
         return Ok(vec![link]);
+    }
+    // A store's node scans the groups that it leads, and leaders move at any time: so one node has to serve all groups.
+    if link.knows(FORWARD).unwrap_or(false) {
+        return Ok(vec![source.connect_to_store()?]);
     }
     let mut addresses = BTreeSet::new();
     for range in link.query::<Vec<Vec<Value>>>(redis::cmd("cluster").arg("slots"))? {
@@ -187,8 +192,7 @@ pub fn copy(
     progress = Progress { keys_total: progress.keys, ..Progress::default() };
     for link in &mut links {
         progress.in_other_databases += keys_beside(link, database)?;
-        let has_deadlines = link.query::<Vec<Value>>(redis::cmd("command").arg("info").arg("pexpiretime"));
-        let has_deadlines = has_deadlines.is_ok_and(|known| known != [Value::Nil]);
+        let has_deadlines = link.knows("pexpiretime").unwrap_or(false);
         scan(link, |link, keys| {
             let supported: Vec<_> =
                 keys.iter().filter_map(|key| Some((&key.name[..], *key.kind.as_ref().ok()?))).collect();

@@ -139,8 +139,7 @@ impl Endpoint {
     /// A connection on which a store serves every key.
     pub(super) fn connect_to_store(&self) -> Result<Link, Error> {
         let mut link = self.connect()?;
-        let is_known: Vec<Value> = link.query(redis::cmd("command").arg("info").arg(FORWARD))?;
-        if is_known == [Value::Nil] {
+        if !link.knows(FORWARD)? {
             return Err(link.error("this is a Redis, or a store of an earlier release: upgrade it first"));
         }
         link.query::<()>(&redis::cmd(FORWARD)).map(|()| link)
@@ -169,6 +168,10 @@ impl Link {
 
     pub(super) fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
         command.query(&mut self.connection).map_err(|error| self.error(explain(&error)))
+    }
+
+    pub(super) fn knows(&mut self, command: &str) -> Result<bool, Error> {
+        Ok(self.query::<Vec<Value>>(redis::cmd("command").arg("info").arg(command))? != [Value::Nil])
     }
 
     /// The replies to all commands, or the first error among them.

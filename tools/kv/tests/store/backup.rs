@@ -178,3 +178,26 @@ fn a_copy_takes_the_keys_of_a_redis_or_of_a_cluster() {
     assert!(contents(last_address) == expected);
     assert!(copy(to, from, false).unwrap_err().to_string().contains("this is a Redis"));
 }
+
+#[test]
+fn a_copy_of_a_store_is_complete_although_its_leaders_move() {
+    let (source, target) = (Cluster::start(2, 2), Cluster::start_with(1, 1, true));
+    let lead = |leaders: [u64; 2]| {
+        source.place(1, &leaders);
+        source.place(2, &[leaders[1], leaders[0]]);
+        wait_until("the leaders", || {
+            [1, 2].iter().all(|node| [1, 2].map(|group| source.node(*node).handle().leader(group)) == leaders.map(Some))
+        });
+    };
+    lead([1, 2]);
+    (0..20).for_each(|key| assert_eq!(source.ask(&format!("set {key} v")), "+OK"));
+    let (mut client, mut has_moved) = (target.client(1), false);
+    let [from, to] = [&source, &target].map(|cluster| endpoint(cluster.clients[&1]));
+    let done = client::copy(&from, &to, &CopyOptions::default(), &mut |progress| {
+        if !progress.is_checking && !std::mem::replace(&mut has_moved, true) {
+            lead([2, 1]);
+        }
+    });
+    assert_eq!((done.unwrap().keys, contents(target.clients[&1]).len()), (20, 20));
+    assert_eq!(client.ask("get 7"), "v");
+}
