@@ -204,7 +204,7 @@ fn parse(key: &str, text: &str) -> Result<Value, String> {
 /// Converts text that stands for a number, a size, a time or a truth value.
 fn typed(key: &str, value: Value) -> Result<Value, String> {
     Ok(match value {
-        _ if TEXT_KEYS.contains(&key) || key == "zone" => value,
+        _ if TEXT_KEYS.contains(&key) => value,
         Value::String(text) => match typed_file::number(key, &text)? {
             Some(number) => number.parse().map_or(Value::Boolean(number == "true"), Value::Integer),
             None => text.into(),

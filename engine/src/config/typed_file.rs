@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 use crate::config::ConfigError;
 
 /// Keys whose values are text, even if they look like numbers.
-pub(super) const TEXT_KEYS: [&str; 7] = ["cluster", "dir", "certificate", "key", "ca", "revoked", "names"];
+pub(super) const TEXT_KEYS: [&str; 8] = ["cluster", "dir", "zone", "certificate", "key", "ca", "revoked", "names"];
 
 /// Reads a file. It understands quotes changed by an editor, numbers in quotes, and times and sizes with units. Whatever it
 /// does not understand is reported with its line and, where there is one, a remedy.
@@ -237,6 +237,12 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), bytes).unwrap();
         read(file.path())
+    }
+
+    #[test]
+    fn a_zone_of_digits_stays_text_beside_a_number_in_quotes() {
+        let config = read_bytes(CLEAN.replace("= 8", "= '8'\nzone = '1'").as_bytes()).unwrap();
+        assert_eq!((config.groups, config.zone.as_deref()), (8, Some("1")));
     }
 
     #[test]
