@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use super::{Phase, Report};
-use crate::conditions::{Client, Disk, Durability, Leaders, Load, Machine, SyncMode};
+use crate::conditions::{Client, Durability, Leaders, Load, Machine, SyncMode};
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, plural, seconds, thousands};
 use crate::stalls::Stalls;
 
@@ -72,8 +72,8 @@ fn worth(report: &Report) -> String {
     let cpus = report.machine.cpus.map_or_else(|| ABSENT.to_owned(), |cpus| thousands(cpus.into()));
     let kernel = report.machine.kernel.as_deref().unwrap_or(ABSENT);
     let tls = if report.conditions.tls { "; TLS" } else { "" };
-    let disk = if report.conditions.disk == Disk::Blocking { ", disk blocking" } else { "" };
-    format!("durability: {durability}; io {}{disk}{tls}; CPUs {cpus}, kernel {kernel}", report.conditions.io)
+    let (disk, io) = (&report.conditions.disk, &report.conditions.io);
+    format!("durability: {durability}; disk {disk}{tls}; CPUs {cpus}, Linux {kernel}; io {io}")
 }
 
 fn conditions(report: &Report) -> String {
