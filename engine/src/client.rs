@@ -26,7 +26,7 @@ pub(crate) mod texts;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use synod_transport::hello::{Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
+use synod_transport::hello::{Hello, Role};
 
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, Member};
@@ -145,28 +145,9 @@ impl Client {
 /// The hello of a cluster's client to a node whose shard of `group` it wants.
 pub(crate) fn client_hello(cluster: u128, node: NodeId, group: GroupId, shards: usize) -> Hello {
     Hello {
-        role: Role::Client,
-        version_min: PROTOCOL_VERSION_MIN,
-        version_max: PROTOCOL_VERSION_MAX,
-        cluster,
-        node: 0,
-        incarnation: 0,
-        boot: 0,
-        target_node: node,
-        target_incarnation: 0,
         shard: (group % shards.max(1) as u64) as u32,
         shard_count: shards.max(1) as u32,
-        first_shards: 0,
-        groups: 0,
-        phase_2: 0,
-        replacement: false,
-        founder: false,
-        founding: 0,
-        replica: 0,
-        rules: Vec::new(),
-        target_replica: 0,
-        seen_replica: 0,
-        wal_sequence_seen: 0,
+        ..Hello::bare(Role::Client, cluster, node)
     }
 }
 

@@ -145,9 +145,7 @@ impl LogStore for DiskBackend {
         let blocks_alone = (place.lone_write != LoneWrite::Auto).then_some(place.lone_write == LoneWrite::Blocking);
         Ok(match self {
             Self::Uring if place.io == IoDriver::Uring => uring::open_disk(place.config(), blocks_alone)?,
-            Self::Uring => Box::new(
-                blocks_alone.into_iter().fold(PortableDisk::new(place.config())?, PortableDisk::blocking_alone),
-            ),
+            Self::Uring => Box::new(PortableDisk::new(place.config())?.blocking_alone(blocks_alone)),
             Self::Blocking => Box::new(BlockingDisk::new(place.config())?),
         })
     }

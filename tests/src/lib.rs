@@ -53,7 +53,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use synod::{Config, Entries, Event, Handle, Member, Node, Options, ProposeError, new_cluster_id};
-use synod_transport::hello::{Hello, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
+use synod_transport::hello::{Hello, Role};
 
 /// How long anything may take before a test gives up.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -85,30 +85,7 @@ pub fn http_get(address: SocketAddr, path: &str, accept: &str) -> Option<(u16, S
 
 /// The first words of a stranger that dials shard 0 of node 1; a test changes the field that it is about.
 pub fn hello(role: Role, cluster: u128, node: u64) -> Hello {
-    Hello {
-        role,
-        version_min: PROTOCOL_VERSION_MIN,
-        version_max: PROTOCOL_VERSION_MAX,
-        cluster,
-        node,
-        incarnation: 1,
-        boot: 1,
-        target_node: 1,
-        target_incarnation: 0,
-        shard: 0,
-        shard_count: 1,
-        first_shards: 1,
-        groups: 1,
-        phase_2: 0,
-        replacement: false,
-        founder: false,
-        founding: 0,
-        replica: 0,
-        rules: Vec::new(),
-        target_replica: 0,
-        seen_replica: 0,
-        wal_sequence_seen: 0,
-    }
+    Hello { node, incarnation: 1, boot: 1, shard_count: 1, first_shards: 1, groups: 1, ..Hello::bare(role, cluster, 1) }
 }
 
 /// A cluster in this process. Its directory is removed with it.

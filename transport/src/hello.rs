@@ -196,6 +196,35 @@ pub struct Extension<'a> {
 }
 
 impl Hello {
+    /// A hello of this release that says nothing about a data directory.
+    #[must_use]
+    pub fn bare(role: Role, cluster: u128, target_node: u64) -> Self {
+        Self {
+            role,
+            version_min: PROTOCOL_VERSION_MIN,
+            version_max: PROTOCOL_VERSION_MAX,
+            cluster,
+            node: 0,
+            incarnation: 0,
+            boot: 0,
+            target_node,
+            target_incarnation: 0,
+            shard: 0,
+            shard_count: 0,
+            first_shards: 0,
+            groups: 0,
+            phase_2: 0,
+            replacement: false,
+            founder: false,
+            founding: 0,
+            replica: 0,
+            rules: Vec::new(),
+            target_replica: 0,
+            seen_replica: 0,
+            wal_sequence_seen: 0,
+        }
+    }
+
     /// Whether a node without a data directory asks what the listener knows of it. No cluster has 0 groups, so every release
     /// refuses such a hello and records nothing; the status of the refusal is the answer.
     #[must_use]

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
-use synod_transport::hello::{PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN};
 use synod_transport::{Hello, KIND_HELLO, Listener, Role, encode_frame};
 
 /// Far longer than any step takes: only a failing test reaches it.
@@ -63,28 +62,5 @@ fn a_full_descriptor_table_delays_connections_but_loses_none() {
 }
 
 fn hello() -> Hello {
-    Hello {
-        role: Role::Client,
-        version_min: PROTOCOL_VERSION_MIN,
-        version_max: PROTOCOL_VERSION_MAX,
-        cluster: 0,
-        node: 0,
-        incarnation: 0,
-        boot: 0,
-        target_node: 0,
-        target_incarnation: 0,
-        shard: 0,
-        shard_count: 0,
-        first_shards: 1,
-        groups: 0,
-        phase_2: 0,
-        replacement: false,
-        founder: false,
-        founding: 0,
-        replica: 0,
-        rules: Vec::new(),
-        target_replica: 0,
-        seen_replica: 0,
-        wal_sequence_seen: 0,
-    }
+    Hello { first_shards: 1, ..Hello::bare(Role::Client, 0, 0) }
 }

@@ -4,9 +4,7 @@
 //! and any other directory only once a quorum has chosen it. A wrong decision would leave a directory that never gets a vote,
 //! or retire one that is still needed. `peers/tests/bootstrap.rs` checks every schedule of three nodes.
 
-use synod_transport::hello::{
-    Hello, HelloReply, HelloStatus, Identity, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role, judge,
-};
+use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, Role, judge};
 
 use super::peers::digest;
 use crate::api::outcome::NodeId;
@@ -88,30 +86,7 @@ impl Inquirer {
     /// See [`Hello::is_inquiry`].
     pub(crate) fn inquiry(&self, target_node: NodeId) -> Hello {
         let Identity { cluster, node, founding, shard_count, first_shards, phase_2, .. } = self.identity;
-        Hello {
-            role: Role::Peer,
-            version_min: PROTOCOL_VERSION_MIN,
-            version_max: PROTOCOL_VERSION_MAX,
-            cluster,
-            node,
-            incarnation: 0,
-            boot: 0,
-            target_node,
-            target_incarnation: 0,
-            shard: 0,
-            shard_count,
-            first_shards,
-            groups: 0,
-            phase_2,
-            replacement: false,
-            founder: false,
-            founding,
-            replica: 0,
-            rules: Vec::new(),
-            target_replica: 0,
-            seen_replica: 0,
-            wal_sequence_seen: 0,
-        }
+        Hello { node, shard_count, first_shards, phase_2, founding, ..Hello::bare(Role::Peer, cluster, target_node) }
     }
 
     /// This node's reply to any hello.

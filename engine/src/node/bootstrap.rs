@@ -60,31 +60,25 @@ impl Bootstrap {
         let survey = Survey::start(config)?;
         let reason = Arc::new(Mutex::new("asking the peers".to_owned()));
         let _health = serve_health(config, Arc::clone(&reason));
-        loop {
+        let (origin, first_shards) = loop {
             let why = match survey.round() {
                 Ok((Origin::Founder, _)) if self.existing_cluster => {
                     "the cluster is declared to exist, but no member has its data: check that the volumes are mounted"
                         .into()
                 }
-                Ok((origin, first_shards)) => {
-                    if let Some(theirs) =
-                        first_shards.filter(|theirs| config.first_shards.is_some_and(|own| own != *theirs))
-                    {
-                        let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
-                        return Err(ConfigError::Invalid(text).into());
-                    }
-                    Node::make_directory(
-                        &Config { first_shards: first_shards.or(config.first_shards), ..config.clone() },
-                        origin,
-                    )?;
-                    return Ok(Some(origin));
-                }
+                Ok(decision) => break decision,
                 Err(why) => why,
             };
             on_wait(&why);
             *reason.lock().expect("no holder panics") = why;
             std::thread::sleep(RETRY_INTERVAL);
+        };
+        if let Some(theirs) = first_shards.filter(|theirs| config.first_shards.is_some_and(|own| own != *theirs)) {
+            let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
+            return Err(ConfigError::Invalid(text).into());
         }
+        Node::make_directory(&Config { first_shards: first_shards.or(config.first_shards), ..config.clone() }, origin)?;
+        Ok(Some(origin))
     }
 }
 
@@ -167,13 +161,17 @@ impl<'a> Survey<'a> {
         }
         decide(&answers).map(|origin| (origin, first_shards)).map_err(|undecided| match undecided {
             Undecided::Unanswered => {
-                format!("the volume is empty, and only all members can tell whether this node is new: waiting for {}", silent.join(", "))
+                format!(
+                    "the volume is empty, and only all members can tell whether this node is new: waiting for {}",
+                    silent.join(", ")
+                )
             }
             Undecided::NoMajority => {
-                let missing: String = silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
+                let missing: String =
+                    silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
                 format!(
-                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. If no majority \
-                     is left, put a lost volume back, or see `synod help repair`"
+                    "this node's volume is lost, and replacing it takes a majority of running members{missing}. If no \
+                     majority is left, put a lost volume back, or see `synod help repair`"
                 )
             }
         })

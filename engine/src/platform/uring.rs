@@ -34,7 +34,7 @@ pub(crate) fn probe_memory(shards: usize) -> Result<(), String> {
 }
 
 pub(crate) fn open_disk(config: DiskConfig, blocks_alone: Option<bool>) -> Result<Box<dyn Disk>, DiskError> {
-    Ok(Box::new(blocks_alone.into_iter().fold(UringDisk::new(config)?, UringDisk::blocking_alone)))
+    Ok(Box::new(UringDisk::new(config)?.blocking_alone(blocks_alone)))
 }
 
 /// The executor that hosts a shard's loop, and the tasks that embedders start there.

@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use synod_transport::hello::{PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN};
 use synod_transport::{
     DialError, HandshakeLimits, Hello, HelloReply, HelloStatus, KIND_HELLO, Listener, Role, ServingListener, Socket,
     dial, encode_frame, reply,
@@ -22,28 +21,15 @@ fn any_port() -> SocketAddr {
 
 fn hello() -> Hello {
     Hello {
-        role: Role::Peer,
-        version_min: PROTOCOL_VERSION_MIN,
-        version_max: PROTOCOL_VERSION_MAX,
-        cluster: 1,
         node: 2,
         incarnation: 3,
         boot: 4,
-        target_node: 5,
         target_incarnation: 6,
-        shard: 0,
         shard_count: 1,
         first_shards: 1,
         groups: 1,
-        phase_2: 0,
-        replacement: false,
-        founder: false,
-        founding: 0,
-        replica: 0,
-        rules: Vec::new(),
-        target_replica: 0,
-        seen_replica: 0,
         wal_sequence_seen: 7,
+        ..Hello::bare(Role::Peer, 1, 5)
     }
 }
 

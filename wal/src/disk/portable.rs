@@ -70,9 +70,9 @@ impl PortableDisk {
         })
     }
 
-    /// Makes lone writes always block, or never, however fast the disk is.
+    /// Makes lone writes always block, or never, however fast the disk is. `None` goes by its speed.
     #[must_use]
-    pub fn blocking_alone(mut self, blocks: bool) -> Self {
+    pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
         self.lone_writes.force(blocks);
         self
     }

@@ -132,9 +132,9 @@ impl UringDisk {
         })
     }
 
-    /// Has writes that are alone always block, or never, however fast the disk is.
+    /// Has writes that are alone always block, or never, however fast the disk is. `None` goes by its speed.
     #[must_use]
-    pub fn blocking_alone(mut self, blocks: bool) -> Self {
+    pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
         self.lone_writes.force(blocks);
         self
     }
@@ -410,14 +410,15 @@ mod tests {
         if is_refused() {
             return;
         }
-        let (fast, slow) = (Duration::ZERO, Duration::from_secs(1));
+        // One slow write brings the average exactly to the limit of 2 ms.
+        let (fast, slow) = (Duration::ZERO, Duration::from_millis(32));
         for (set, speed, blocks) in
             [(None, fast, true), (None, slow, false), (Some(true), slow, true), (Some(false), fast, false)]
         {
             let directory = tempfile::tempdir().unwrap();
             let segment_bytes = 8 * PAGE_BYTES as u64;
             let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
-            let mut disk = set.into_iter().fold(UringDisk::new(config).unwrap(), UringDisk::blocking_alone);
+            let mut disk = UringDisk::new(config).unwrap().blocking_alone(set);
             carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
             disk.lone_writes.record(PAGE_BYTES, speed);
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);

@@ -86,8 +86,8 @@ pub(super) struct LoneWrites {
 }
 
 impl LoneWrites {
-    pub(super) fn force(&mut self, blocks: bool) {
-        self.forced = Some(blocks);
+    pub(super) fn force(&mut self, blocks: Option<bool>) {
+        self.forced = blocks;
     }
 
     pub(super) fn block(&self) -> bool {
