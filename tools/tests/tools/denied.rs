@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use rustix::io::Errno;
-use rustix::process::geteuid;
-use synod::{Config, Node, new_cluster_id};
+use rustix::process::{Signal, geteuid};
+use synod::{Config, DiskBackend, Node, new_cluster_id};
 
 use crate::cluster::members;
 use crate::process::{Running, SYNOD, arg, check_refused, run, temporary};
@@ -58,6 +58,29 @@ fn a_node_without_io_uring_says_why_it_takes_the_portable_driver() {
             refusing(&[call], errno, || Running::start(&["serve", "--config", arg(config)]))
         });
     }
+}
+
+#[test]
+fn init_and_the_blocking_disk_need_no_io_uring() {
+    let dir = temporary();
+    let path = dir.path().join("node.toml");
+    let config = Config { disk: DiskBackend::Blocking, segment_mib: 4, ..Config::new(7, 1, "data", members(1)) };
+    fs::write(&path, toml::to_string(&config).unwrap()).unwrap();
+    refusing(&IO_URING_CALLS, Errno::PERM, || {
+        run(&["init", "--config", arg(&path)]).success();
+        check_starts(&path);
+    });
+}
+
+#[test]
+fn a_local_cluster_needs_no_io_uring() {
+    let dir = temporary();
+    refusing(&IO_URING_CALLS, Errno::PERM, || {
+        let mut local = Running::start(&["local", "--dir", arg(dir.path()), "--nodes", "1"]);
+        local.wait_stdout("every group has a leader");
+        local.signal(Signal::TERM);
+        local.finish().success();
+    });
 }
 
 #[test]

@@ -204,7 +204,7 @@ fn reply_of(status: HelloStatus, text: String) -> HelloReply {
 
 #[test]
 fn all_statuses_have_their_own_code() {
-    for code in 0..=16 {
+    for code in 0..=17 {
         assert_eq!(HelloStatus::of_code(code).unwrap() as u16, code);
     }
     assert_eq!(HelloStatus::of_code(18), Err(HelloError::Status(18)));

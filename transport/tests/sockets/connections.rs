@@ -164,8 +164,17 @@ fn a_shutdown_wakes_a_writer_that_waits_for_a_full_socket() {
                     }
                 }
             });
-            park(&reactor, writer.as_mut());
-            connection.shutdown();
+            // `run` polls again only after a wake-up.
+            let mut is_open = true;
+            let writer = std::future::poll_fn(|context| {
+                let poll = writer.as_mut().poll(context);
+                if std::mem::take(&mut is_open) {
+                    assert!(poll.is_pending());
+                    reactor.enter(std::time::Duration::ZERO).unwrap();
+                    connection.shutdown();
+                }
+                poll
+            });
             assert_eq!(writer.await, std::io::ErrorKind::BrokenPipe);
         });
     });

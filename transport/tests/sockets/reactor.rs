@@ -153,6 +153,7 @@ fn raise_by_ring(event: RawFd) -> Option<()> {
     // SAFETY: this operation has no memory.
     unsafe { ring.submission().push(&io_uring::opcode::Nop::new().build()) }.unwrap();
     ring.submit_and_wait(1).unwrap();
+    assert_eq!(ring.completion().count(), 1);
     ring.submitter().unregister_eventfd().ok()
 }
 

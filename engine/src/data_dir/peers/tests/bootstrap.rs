@@ -10,6 +10,8 @@ use crate::config::{Config, Member};
 use crate::data_dir::bootstrap::{Answer, Inquirer, Origin, Undecided, decide};
 
 type Decide = fn(&[Option<Answer>]) -> Result<Origin, Undecided>;
+/// The replica of a host that may vote as a founder.
+type Founder = fn(&Host) -> Option<u128>;
 
 /// Each node, with the index of one of its two peers.
 const LINKS: [(usize, usize); 6] = [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0), (2, 1)];
@@ -34,6 +36,7 @@ type State = [Host; 3];
 struct Model {
     inquirers: [Inquirer; 3],
     decide: Decide,
+    founder: Founder,
     losses_max: u8,
 }
 
@@ -43,6 +46,7 @@ impl Model {
         Self {
             inquirers: MEMBERS.map(|node| Inquirer::new(&Config::new(1, node, "", members.into()))),
             decide,
+            founder,
             losses_max,
         }
     }
@@ -121,7 +125,7 @@ impl Model {
                 steps.push(next);
             }
             for mut next in steps {
-                check_votes(&mut next)?;
+                check_votes(&mut next, self.founder)?;
                 if seen.insert(next.clone()) {
                     stack.push(next);
                 }
@@ -136,7 +140,7 @@ fn founder(host: &Host) -> Option<u128> {
 }
 
 /// A second founder of one node would belong to a second cluster, or vote without the promises of the first.
-fn check_votes(state: &mut State) -> Result<(), &'static str> {
+fn check_votes(state: &mut State, founder: Founder) -> Result<(), &'static str> {
     if state.iter().all(|host| !host.has_data) {
         // With its last volume the cluster is gone, and the members may found a new one.
         state.iter_mut().for_each(|host| host.voter = None);
@@ -192,4 +196,10 @@ fn planted_bugs_are_caught() {
     ] {
         assert_eq!(Model::new(bug, losses).check(), Err(property));
     }
+    let votes_before_contact: Founder = |host| {
+        let directory = host.directory.as_ref()?;
+        directory.owner.founders.is_some().then_some(directory.replica)
+    };
+    let model = Model { founder: votes_before_contact, ..Model::new(decide, 1) };
+    assert_eq!(model.check(), Err("a second founder of one node votes"));
 }
