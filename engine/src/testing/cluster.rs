@@ -24,7 +24,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(2);
 
 type Setup = dyn Fn(&mut Config) -> Options + Send + Sync;
 
-/// A cluster of real nodes in this process, numbered from 1. They run on real threads and clocks, and need io_uring.
+/// A cluster of real nodes in this process, numbered from 1. They run on real threads and clocks.
 ///
 /// It binds no port, and keeps the logs in memory. The nodes' metadata and checkpoints are files in a temporary directory, which
 /// is removed with the cluster: in `/dev/shm`, which is memory, or else in [`std::env::temp_dir`].
