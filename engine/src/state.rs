@@ -1,4 +1,4 @@
-//! The state of a group: its applied state, and where its log can be read.
+//! A group's replicated state, and the locations of its entries in the WAL.
 
 pub(crate) mod anchors;
 pub(crate) mod apply;

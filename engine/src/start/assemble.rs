@@ -1,4 +1,4 @@
-//! From a log to a shard: recovery, the groups and the writer, for any source of segments.
+//! Builds a shard from its WAL: runs recovery on any segment source, then creates the groups and the WAL writer.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -33,37 +33,37 @@ use crate::state::directory::GroupDirectory;
 use crate::state::large::Cutting;
 use crate::state::placements::replica_in;
 
-/// Which shard of which directory.
+/// The identity and settings of the shard to build.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardPlace {
     pub(crate) shard: usize,
-    /// The id of the log; a log with another one is foreign.
+    /// The WAL's id. A WAL with a different id is foreign.
     pub(crate) log: u128,
-    /// Which replicas its groups are.
+    /// The replica ids of the shard's groups.
     pub(crate) names: Names,
-    /// Where all groups of the node are.
+    /// Maps each group to its shard.
     pub(crate) placement: Arc<Placement>,
-    /// The groups of the config that are on this shard, in order.
+    /// The static groups on this shard, sorted.
     pub(crate) groups: Vec<GroupId>,
-    /// All groups of the node that were moved.
+    /// All migrated groups of the node.
     pub(crate) moved: Vec<MovedGroup>,
     pub(crate) segment_bytes: u64,
-    /// How much memory its values may take.
+    /// The memory budget for values.
     pub(crate) memory: Memory,
-    /// Which entries are cut.
+    /// How large entries are split.
     pub(crate) cutting: Cutting,
-    /// Seeds the choice of timeouts.
+    /// Seeds the randomized timeouts.
     pub(crate) seed: u64,
-    /// The founders of the shards that the cluster began with: those that are known, and have groups here.
+    /// The initial members of each of the cluster's original shards, if known and if that shard has groups here.
     pub(crate) founders: Vec<(usize, Genesis)>,
-    /// Where the shard records how far it has seen its peers.
+    /// Tracks the highest WAL sequence number seen from each peer.
     pub(crate) seen: Arc<Seen>,
     /// Bytes of a checkpoint to request from a peer at a time.
     pub(crate) pull_bytes: u32,
 }
 
 impl ShardPlace {
-    /// The record of a group on this shard, if it was ever moved.
+    /// The migration record of a group on this shard, if it ever migrated.
     fn moved_here(&self, id: GroupId, kind: GroupKind) -> Option<&MovedGroup> {
         let made = match kind {
             GroupKind::Configured => Slot::ZERO,
@@ -74,19 +74,19 @@ impl ShardPlace {
     }
 }
 
-/// Why the shard cannot be assembled, and what to do.
+/// Why the shard cannot be built, and the remedy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AssembleError {
-    /// Acknowledged entries may be lost: nobody may vote with this log again.
+    /// Acknowledged entries may be lost, so this WAL must never vote again.
     #[error("{0}")]
     Damaged(String),
-    /// The log cannot be used as it is, but there is no sign of damage.
+    /// The WAL is unusable, but shows no sign of damage.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Finds a group's newest intact checkpoint. Restores the machine from it if the machine has no data of its own, or less than
-/// the log could build on. Returns the checkpoint, and the index that the machine was restored to, or 0.
+/// Finds a group's newest intact checkpoint, and restores the state machine from it if the state machine is empty or
+/// too far behind to catch up from the log. Returns the checkpoint and the restored index, or 0.
 fn restore(
     store: &mut Store,
     (id, uid): (GroupId, u128),
@@ -107,10 +107,11 @@ fn restore(
     Ok((newest, restored))
 }
 
-/// Recovers a shard's log and builds its groups. What recovery kept may not be durable yet: flush it before the shard starts.
+/// Recovers a shard's WAL and builds its groups. The recovered data may not be durable yet: sync it before the shard
+/// starts.
 ///
 /// # Errors
-/// Why this node cannot vote with this log, and what to do.
+/// The reason why the node cannot vote with this WAL, and the remedy.
 pub(crate) fn assemble(
     config: &Config,
     place: &ShardPlace,
@@ -158,7 +159,8 @@ pub(crate) fn assemble(
 
         let stay = recoverer.stay(uid);
         if absent.contains(&uid) && !is_any(AnyBug::MovedReplicasComeBack) {
-            // It has left this node, perhaps just before a crash. If it is to come back, the shard begins it anew.
+            // The replica moved off this node, perhaps just before a crash. If it moves back, the shard starts a new
+            // one.
             if recoverer.group(uid).is_some_and(|group| group.apply.next_index > 1)
                 && let Some(mut machine) = maker.machine(id).map_err(AssembleError::Refused)?
             {
@@ -173,7 +175,7 @@ pub(crate) fn assemble(
         let is_new = recovered.apply.slot == Slot::ZERO && replica.log().last() == Slot::ZERO;
         let moved = place.moved_here(id, kind);
         let number = moved.map_or(0, |moved| moved.number);
-        // A group that began anew with an empty log did not arrive in that log.
+        // If the WAL was replaced by an empty one, it has no record of the group's arrival.
         let may_lack_it = moved.is_some_and(|moved| moved.anew) && recovered.arrival == 0;
         if recovered.arrival != number && !may_lack_it && stay == 0 {
             return Err(AssembleError::Damaged(format!(
@@ -213,7 +215,7 @@ pub(crate) fn assemble(
         let names = GroupNames { id: directory_group(number), uid: config.directory_uid(number), home: number };
         let directory = add(&mut recoverer, names, GroupKind::Directory, None)?;
         for (slot, made) in directory.iter() {
-            // It may be on another shard, or an earlier group with the same number may not be gone from there yet.
+            // The group may be on another shard, or an earlier group with the same id may not be deleted there yet.
             if place.placement.away(made.id).is_none() {
                 let names = GroupNames { id: made.id, uid: config.uid_of_group(made.id, slot), home: number };
                 add(&mut recoverer, names, GroupKind::Made(slot), made.birth.genesis())?;
@@ -226,10 +228,10 @@ pub(crate) fn assemble(
             group.ending = directory.get(slot).is_some_and(|made| made.ending);
         }
     }
-    // Anything left of other groups belongs to dropped ones.
+    // Any remaining records belong to dropped groups.
     recoverer.forget_others();
     let known: HashSet<u128> = groups.iter().map(|group| group.names.uid).collect();
-    // Checkpoints of groups on other shards can be here, because resharding takes over whole packs.
+    // Resharding adopts whole checkpoint packs, so checkpoints of other shards' groups can be here.
     let elsewhere: HashSet<u128> = (1..=config.groups).map(|id| config.group_uid(id)).collect();
     let is_over = |uid| !known.contains(&uid) && (config.is_made_uid(uid) || elsewhere.contains(&uid));
     store.remove_all_of(is_over).map_err(|error| AssembleError::Refused(format!("the checkpoints: {error}")))?;

@@ -1,4 +1,4 @@
-//! A shard's log when the node starts: it is recovered, refused, or set aside for a new one. The whole policy is here.
+//! Startup policy for a shard's WAL: recover it, refuse to start, or quarantine it and begin an empty one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,22 +29,22 @@ use crate::start::assemble::{AssembleError, ShardPlace, assemble};
 use crate::state::large::Cutting;
 use crate::state::placements::replica_in;
 
-/// What is needed to open a log.
+/// The inputs for opening a shard's WAL.
 pub(crate) struct Opening<'a> {
     pub(crate) config: &'a Config,
-    /// How many nodes there are, including introduced ones.
+    /// The cluster size, including nodes registered at run time.
     pub(crate) nodes: usize,
     pub(crate) directory: &'a Directory,
     pub(crate) peers: &'a Peers,
     pub(crate) seen: &'a Arc<Seen>,
     pub(crate) logs: &'a dyn LogStore,
     pub(crate) machines: Option<&'a MachineFactory>,
-    /// Where the groups of the node are.
+    /// Maps each group to its shard.
     pub(crate) placement: &'a Arc<Placement>,
 }
 
 impl Opening<'_> {
-    /// Where a shard's log currently is.
+    /// The current location and settings of a shard's WAL.
     pub(crate) fn place(&self, shard: usize) -> LogPlace {
         LogPlace {
             log: self.directory.log_id(shard),
@@ -57,13 +57,13 @@ impl Opening<'_> {
         }
     }
 
-    /// Recovers a shard's log. A damaged or suspect log is set aside and replaced by an empty one, whose replica is no
-    /// founder and gets its vote back from the others. Two kinds of log are not replaced: a lost one, because its disk may
-    /// only be missing, perhaps on all nodes alike; and one without whose vote the others are no quorum, because then nobody
-    /// could give the new replica a vote.
+    /// Recovers a shard's WAL. A damaged or suspect WAL is quarantined and replaced by an empty one, whose replica is
+    /// not an initial member and must be made a voter by the other nodes. There are two exceptions: a missing WAL,
+    /// whose disk may just be unmounted, perhaps on every node; and a WAL without which the other voters have no quorum
+    /// to add the new replica.
     ///
     /// # Errors
-    /// Why this node cannot start with this log, and what to do.
+    /// The reason why the node cannot start with this WAL, and the remedy.
     pub(crate) fn recover_or_renew(&self, shard: usize) -> Result<(Shard, Recovery, Store), String> {
         match self.recover(shard) {
             Err(AssembleError::Damaged(reason)) if self.others_are_a_quorum() => {
@@ -96,13 +96,13 @@ impl Opening<'_> {
         }
     }
 
-    /// Whether the other members could give this one's new replica its vote.
+    /// Whether the other members have a quorum to make this node's new replica a voter.
     fn others_are_a_quorum(&self) -> bool {
         Quorums::of(self.nodes, self.config.phase_2).both() < self.nodes
     }
 
-    /// A group, or a directory, in which the others are no quorum without this shard's replica. This goes by the last
-    /// configuration known to be chosen in the intact part of the log.
+    /// Finds a group or catalog that has no quorum without this shard's replica, according to the last configuration
+    /// known to be chosen in the intact part of the WAL.
     fn needs_this_vote(&self, shard: usize) -> Option<GroupId> {
         let config = self.config;
         let (incarnation, names) = (self.directory.log_id(shard), self.directory.names(config, shard));
@@ -110,7 +110,7 @@ impl Opening<'_> {
         let mut found = Recoverer::default();
         let visit = &mut |place, _, header: &_, body: &_| found.record(place, header, body);
         if let Ok(mut segments) = self.logs.segments(&self.place(shard)) {
-            // We know already that it is damaged.
+            // The WAL is already known to be damaged.
             let _ = recover(&mut *segments, expect, visit);
         }
         let (shard_map, meta) = (config.shard_map(), self.directory.snapshot());
@@ -133,14 +133,14 @@ impl Opening<'_> {
             if !absent.contains(&uid) && recovered.configuration.or(genesis).is_some_and(needs) {
                 return Some(id);
             }
-            // For a directory, add the groups that it names. Those on other shards are not in this log.
+            // For a catalog, also check its dynamic groups, except those that migrated to another shard's WAL.
             let made = group.apply.directory.iter().filter(|(_, made)| self.placement.away(made.id).is_none());
             left.extend(made.map(|(slot, made)| (made.id, slot, made.birth.genesis())));
         }
         None
     }
 
-    /// The known founders of the groups on a shard.
+    /// The known initial members of the groups on a shard.
     fn founders(&self, shard: usize) -> Vec<(usize, Genesis)> {
         let (shards, first_shards) = (self.directory.shards(), self.directory.first().len());
         let meta = self.directory.snapshot();
@@ -150,7 +150,7 @@ impl Opening<'_> {
         (0..first_shards).filter(here).filter_map(|first| Some((first, self.peers.genesis(first)?))).collect()
     }
 
-    /// A factory that fails instead of making a state machine that is too old for the directory.
+    /// Wraps the factory so that it rejects a state machine too old for the formats used in the data directory.
     fn checking_formats(&self, machines: &MachineFactory) -> MachineFactory {
         let (machines, in_use) = (Arc::clone(machines), self.directory.snapshot().formats);
         let path = self.directory.path().to_owned();
@@ -170,7 +170,7 @@ impl Opening<'_> {
             return Err(AssembleError::Damaged(format!("the log in {}: {reason}", log.display())));
         }
         std::fs::create_dir_all(&log).map_err(failed)?;
-        // Recovery does not know the directory's name.
+        // Fail here, because recovery's errors do not include the path.
         std::fs::read_dir(&log).map_err(failed)?;
         let meta = self.directory.snapshot();
         let place = ShardPlace {
@@ -198,7 +198,7 @@ impl Opening<'_> {
         let marker = self.directory.marker();
         shard_machine.formats =
             FormatGuard::new(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
-        // A crash may have come between storing a peer's checkpoint and restoring it.
+        // The node may have crashed between storing a peer's checkpoint and restoring it.
         (0..shard_machine.groups.len() as u32).for_each(|group| shard_machine.require_formats_of_state(group));
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
@@ -258,7 +258,8 @@ mod tests {
         }
     }
 
-    /// After `spoil`, the log is refused with `word` if the others could not give it a vote, and otherwise replaced.
+    /// Checks that a WAL damaged by `spoil` is rejected with `word` if the other nodes have no quorum, and replaced
+    /// otherwise.
     fn check_spoilt(spoil: impl FnOnce(&Directory), word: &str) {
         let dir = tempfile::tempdir().unwrap();
         let mut node = node(&dir.path().join("node"));
@@ -326,7 +327,7 @@ mod tests {
         opened.map(|_| ())
     }
 
-    /// There are enough members, but not enough voters: if such a log were set aside, its replica could never vote again.
+    /// Enough members, but too few voters: if this WAL were quarantined, the node could never vote again.
     #[test]
     fn a_log_without_which_the_others_are_no_quorum_is_not_set_aside() {
         for (group, name) in [(1, "group 1"), (directory_group(0), "directory 0")] {
@@ -372,7 +373,7 @@ mod tests {
         check_spoilt(damage, "the file was renamed");
     }
 
-    /// A foreign log shows no sign of damage, so it is never set aside.
+    /// A foreign WAL is not damaged, so it is never quarantined.
     #[test]
     fn a_foreign_log_is_only_refused() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
-//! Where a group's log can begin: records with the effects of all slots up to a given one.
+//! Anchors: WAL records of a group's apply state after some slot. A group's log can start at any anchor.
 //!
-//! A start reads a group's entries from the first such record on. A replica that lacks trimmed entries gets the state in the
-//! oldest one, and then the entries after it.
+//! Recovery reads a group's entries from its first anchor on. A replica that lacks trimmed entries gets the state in
+//! the oldest anchor, then the entries after it.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,19 +9,20 @@ use std::ops::Range;
 use synod_core::Slot;
 use synod_wal::ops::RecordPlace;
 
-/// Where [`Anchor::written`] starts. Not at zero: after a restart, copies at the log's end count as written before.
+/// The initial value of [`Anchor::written`]. It is not zero because, after a restart, compacted copies count as written
+/// earlier.
 pub(crate) const WRITTEN_AT_START: u64 = 1 << 60;
 
 /// A record of a group's state after a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Anchor {
     pub(crate) slot: Slot,
-    /// The index of the first entry after it.
+    /// The index of the first entry after `slot`.
     pub(crate) next_index: u64,
-    /// What the log had written for the group by then, in bytes of disk: see [`padding`].
+    /// The cumulative disk bytes written for the group up to `slot`, including [`padding`].
     pub(crate) written: u64,
     pub(crate) place: RecordPlace,
-    /// The frame that it is in.
+    /// The sequence number of the record's WAL frame.
     pub(crate) sequence: u64,
 }
 
@@ -30,7 +31,7 @@ pub(crate) struct Anchor {
 pub(crate) struct Anchors(VecDeque<Anchor>);
 
 impl Anchors {
-    /// Adds an anchor. If there is one after the same slot already, the newer record wins.
+    /// Adds an anchor. If the slot already has one, the newer record wins.
     pub(crate) fn insert(&mut self, anchor: Anchor) {
         let at = self.0.partition_point(|of| of.slot < anchor.slot);
         match self.0.get_mut(at).filter(|of| of.slot == anchor.slot) {
@@ -46,35 +47,33 @@ impl Anchors {
         self.0.range(from..).find(|of| of.place.generation > generation && of.sequence <= durable)
     }
 
-    /// The last one for which `is_right` is true.
+    /// The last anchor that satisfies the predicate.
     pub(crate) fn last_that(&self, is_right: impl Fn(&Anchor) -> bool) -> Option<&Anchor> {
         self.0.iter().rev().find(|of| is_right(of))
     }
 
-    /// The one after exactly this slot.
     pub(crate) fn at(&self, slot: Slot) -> Option<&Anchor> {
         self.0.binary_search_by_key(&slot, |of| of.slot).ok().map(|at| &self.0[at])
     }
 
-    /// The size of the records of those in a range of slots.
+    /// The total record size of the anchors in a range of slots.
     pub(crate) fn bytes_within(&self, slots: Range<Slot>) -> u64 {
         let from = self.0.partition_point(|of| of.slot < slots.start);
         self.0.range(from..).take_while(|of| of.slot < slots.end).map(|of| u64::from(of.place.bytes)).sum()
     }
 
-    /// The newest one.
     pub(crate) fn last(&self) -> Option<&Anchor> {
         self.0.back()
     }
 
-    /// The log now begins after this slot.
+    /// Removes the anchors before this slot, after which the log now starts.
     pub(crate) fn trim(&mut self, gone: Slot) {
         while self.0.front().is_some_and(|of| of.slot < gone) {
             self.0.pop_front();
         }
     }
 
-    /// A segment is gone, with everything in it.
+    /// Removes the anchors in reclaimed segments, up to and including `generation`.
     pub(crate) fn forget(&mut self, generation: u64) {
         self.0.retain(|of| of.place.generation > generation);
     }
@@ -84,8 +83,7 @@ impl Anchors {
     }
 }
 
-/// The share of each value in a frame's padding, on top of its record. A lone entry takes a whole page, and is charged for
-/// it.
+/// Each value's share of a WAL frame's padding. A lone entry occupies a whole page, and is charged for all of it.
 pub(crate) fn padding(frame_bytes: u64, used_bytes: u64, values: usize) -> u64 {
     frame_bytes.saturating_sub(used_bytes) / values.max(1) as u64
 }

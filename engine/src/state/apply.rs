@@ -1,7 +1,7 @@
-//! The apply state of a group: a function of the chosen log, and so equal on every replica.
+//! A group's apply state: a deterministic function of the chosen log, so all replicas agree on it.
 //!
-//! Slots go in one after another, and out comes what each one means: entries with their indexes, or nothing. The state is
-//! saved in summaries, so that the log before it can be trimmed.
+//! Slots are applied in order, and each yields an [`Effect`], such as entries with their indexes. Summary records
+//! persist the state, so that the log before them can be trimmed.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Body, Configuration, EpochRun, Slot, Value};
@@ -18,7 +18,7 @@ use crate::state::requests::{RequestKey, Requests, Standing};
 use crate::state::sessions::command::Command;
 use crate::state::sessions::{Judgement, NUMBER_MAX, Sessions};
 
-/// Flags of an encoded state: its epoch is open; a table of requests follows at its end.
+/// Flags in the encoding: the epoch is open; a request table follows at the end.
 const OPEN: u64 = 1;
 const HAS_REQUESTS: u64 = 2;
 
@@ -29,57 +29,57 @@ pub(crate) struct ApplyState {
     pub(crate) slot: Slot,
     /// The index that the next entry gets; the first is 1.
     pub(crate) next_index: u64,
-    /// The chained checksum.
+    /// A checksum chained over all applied slots, to detect diverging replicas.
     pub(crate) chain: u32,
-    /// Batches that did not take effect.
+    /// The number of batches that were chosen but void.
     pub(crate) void_batches: u64,
     epoch: EpochRun,
     /// A large entry of which only the first parts have been applied.
     unfinished: Option<Unfinished>,
     pub(crate) sessions: Sessions,
-    /// From the first request with an id on. Earlier releases cannot read a state that has it.
+    /// Present from the first request with an id on. Earlier releases cannot read a state that has it.
     pub(crate) requests: Option<Box<Requests>>,
-    /// The last configuration that was chosen, if any was.
+    /// The last chosen configuration, if any.
     pub(crate) configuration: Option<Configuration>,
-    /// The groups created at run time, if this is a directory. Another group has at most the placement that it follows.
+    /// The catalog, if this is a catalog group. Other groups store only the placement version that they follow.
     pub(crate) directory: GroupDirectory,
-    /// How long the log keeps entries, if that was ever set in it. It is stored in headers, not in the state's own bytes,
-    /// because releases that do not know it read those too.
+    /// The log retention, if it was ever set. It is stored in record headers rather than in the state's encoding, which
+    /// older releases must still be able to read.
     pub(crate) keep: Option<Keep>,
 }
 
-/// A large entry whose last part has not been applied. Either the next slot holds its next part, or it never takes effect.
+/// A partly applied large entry. Unless the next slot holds its next part, it never takes effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Unfinished {
     /// The slot of its first part.
     first: Slot,
-    /// How many parts it has.
+    /// The total number of parts.
     count: u16,
-    /// The chained checksum before the first.
+    /// The chained checksum before the first part.
     chain: u32,
 }
 
 impl Unfinished {
-    /// The entry with the part in `slot` added; `None` if that is not its next part.
+    /// Returns `self` if the part in `slot` is the entry's next part.
     fn with(self, slot: Slot, part: PartOf) -> Option<Self> {
         (self.count == part.count && self.first.0 + u64::from(part.number) == slot.0).then_some(self)
     }
 }
 
-/// What a chosen value means.
+/// The effect of applying a chosen value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Effect {
     /// Entries with the indexes from `first_index` on: those of a batch, or the large entry whose last part this is.
     Entries { first_index: u64 },
     /// A part of a large entry, but not the last.
     Part,
-    /// A batch that its session has already seen: its slot and first index, if they are still known.
+    /// A duplicate batch, with the original's slot and first index if they are still cached.
     Duplicate(Option<(Slot, u64)>),
-    /// A batch whose sequence number does not follow on from its session's, or a request whose id cannot be taken.
+    /// A batch whose sequence number is out of order, or a request whose id is rejected.
     OutOfSession,
     /// A batch of a session that has ended or never existed.
     UnknownSession,
-    /// A session was opened (its id is the slot) or closed, or idle sessions were ended; or a group was created or dropped.
+    /// A session, retention or catalog command. An opened session's id is the slot.
     Sessions,
     /// A batch that does not take effect.
     Void,
@@ -117,7 +117,7 @@ impl ApplyState {
         self.apply_header(slot, &Value { origin: value.origin, body })
     }
 
-    /// Like [`ApplyState::apply`], for a value whose header alone is at hand.
+    /// Like [`ApplyState::apply`], when only the value's header is available.
     pub(crate) fn apply_header(&mut self, slot: Slot, value: &Value<BatchHeader>) -> Effect {
         assert!(slot == self.slot.next(), "slots are applied in order, each once");
         self.slot = slot;
@@ -149,10 +149,10 @@ impl ApplyState {
         link[..8].copy_from_slice(&slot.0.to_le_bytes());
         link[8..16].copy_from_slice(&value.origin.pack().to_le_bytes());
         link[16] = u8::from(matches!(effect, Effect::Entries { .. }));
-        // A release that skips commands about placement must not seem to agree.
+        // An older release that skips placement commands must get a different checksum.
         link[16] |= u8::from(self.directory.placements().is_some()) << 1;
         link[17] = self.directory.len() as u8;
-        // At most 1024, so two bytes are enough.
+        // There are at most 1024 sessions, so two bytes are enough.
         link[18..20].copy_from_slice(&(self.sessions.len() as u16).to_le_bytes());
         link[20..].copy_from_slice(&crc.to_le_bytes());
         self.chain = crc32c_append(self.chain, &link);
@@ -189,17 +189,17 @@ impl ApplyState {
         self.epoch.origin
     }
 
-    /// A state of which only the slot and the next index are known.
+    /// A placeholder state with only a slot and a next index.
     pub(crate) fn unknown(slot: Slot, next_index: u64) -> Self {
         Self { slot, next_index, ..Self::default() }
     }
 
-    /// The state with the retention setting from the header next to it, given as a number.
+    /// Sets the log retention from its encoding in the record header.
     pub(crate) fn with_keep(self, number: u64) -> Self {
         Self { keep: Keep::of_number(number), ..self }
     }
 
-    /// The last slot after which no large entry is unfinished.
+    /// The last applied slot that is not in the middle of a large entry.
     pub(crate) fn settled_slot(&self) -> Slot {
         match self.unfinished {
             Some(unfinished) if !is(Bug::HalfEntriesAreSaved) => unfinished.first.prev(),
@@ -207,8 +207,8 @@ impl ApplyState {
         }
     }
 
-    /// The state after [`ApplyState::settled_slot`]: parts change nothing else until the last one arrives. Only such a state
-    /// is ever saved, so the parts of an unfinished entry are read again after a restart, and are kept for that purpose.
+    /// The state rolled back to before any partly applied large entry; parts change nothing else until the last one.
+    /// Only such a state is persisted, so the parts stay in the log and are replayed after a restart.
     pub(crate) fn settled(&self) -> Self {
         match self.unfinished {
             Some(_) if is(Bug::HalfEntriesAreSaved) => Self { unfinished: None, ..self.clone() },
@@ -260,20 +260,20 @@ impl ApplyState {
         }
     }
 
-    /// What the group knows about a request.
+    /// Looks a request up in the deduplication table.
     pub(crate) fn standing(&self, key: RequestKey) -> Standing {
         self.requests.as_ref().map_or(Standing::First, |requests| requests.standing(key))
     }
 
-    /// The number of clients whose last request it remembers.
+    /// The number of clients in the deduplication table.
     pub(crate) fn request_clients(&self) -> usize {
         self.requests.as_deref().map_or(0, Requests::len)
     }
 
-    /// Appends the state's bytes.
+    /// Appends the encoded state.
     ///
     /// # Panics
-    /// When it is not settled.
+    /// When a large entry is partly applied.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         assert!(self.unfinished.is_none(), "only a settled state is saved");
         for number in [self.slot.0, self.next_index, u64::from(self.chain), self.void_batches, self.epoch.origin.pack()]
@@ -289,7 +289,7 @@ impl ApplyState {
         out.extend(self.requests.iter().flat_map(|requests| requests.numbers()).flat_map(u64::to_le_bytes));
     }
 
-    /// Reads a state back from the numbers written by [`ApplyState::encode`]; `None` if they are not valid.
+    /// The inverse of [`ApplyState::encode`]; `None` if the words are invalid.
     pub(crate) fn decode(numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let slot = Slot(numbers.next()?);
         let next_index = numbers.next()?;
@@ -344,7 +344,7 @@ mod tests {
         (state, effects)
     }
 
-    /// A session is opened.
+    /// A command that opens a session.
     fn open() -> Value<BatchHeader> {
         let (client, sequence) = Command::Open { sessions_max: 8 }.header();
         batch(client, sequence, 1)

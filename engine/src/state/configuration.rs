@@ -1,14 +1,13 @@
-//! The bytes of a configuration, on disk and on the wire: little-endian numbers of 64 bits.
+//! The encoding of a configuration, on disk and on the wire: little-endian 64-bit words.
 
 use synod_core::{Configuration, MemberId, ReplicaId, Voter};
 
-/// The bytes of a configuration.
 pub(crate) fn encode(configuration: &Configuration) -> Vec<u8> {
     numbers(configuration).flat_map(u64::to_le_bytes).collect()
 }
 
-/// Version, next member number, phase-2 quorum, how many voters; then for each voter its number, node, and replica, low half
-/// first.
+/// Version, next member id, phase-2 quorum and voter count; then each voter's member id, node and replica id (low half
+/// first).
 pub(crate) fn numbers(configuration: &Configuration) -> impl Iterator<Item = u64> + '_ {
     let Configuration { version, next_member, phase_2, voters } = configuration;
     let head = [*version, u64::from(*next_member), u64::from(*phase_2), voters.len() as u64];
@@ -18,7 +17,7 @@ pub(crate) fn numbers(configuration: &Configuration) -> impl Iterator<Item = u64
     }))
 }
 
-/// Reads a configuration back; `None` if the bytes are not one, or one that could never be in force.
+/// Returns `None` if the bytes are malformed or the configuration is illegal.
 pub(crate) fn decode(bytes: &[u8]) -> Option<Configuration> {
     let (chunks, rest) = bytes.as_chunks::<8>();
     let mut numbers = chunks.iter().map(|n| u64::from_le_bytes(*n));
@@ -27,7 +26,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<Configuration> {
         .then_some(configuration)
 }
 
-/// Reads a configuration from a run of numbers.
+/// Decodes a configuration from the next words.
 pub(crate) fn take(numbers: &mut impl Iterator<Item = u64>) -> Option<Configuration> {
     let (version, next_member) = (numbers.next()?, u16::try_from(numbers.next()?).ok()?);
     let (phase_2, count) = (u16::try_from(numbers.next()?).ok()?, numbers.next()?);

@@ -1,18 +1,15 @@
-//! The groups of a shard that were created at run time, and which groups were placed on other shards: the content of the log
-//! of the shard's *directory*.
+//! The *catalog* ("directory" in the public API): a shard's replicated list of dynamic groups and shard assignments.
 //!
-//! Every shard has one extra group, the directory, with a replica on every node like any other. Its log holds no entries,
-//! only orders: that a group is created, that one should end, that one has ended, that one is placed on another shard. So all
-//! nodes agree on which groups exist, in which order they came and went, and where they should be; and a node that was away
-//! learns this like anything else in a log. The lists are part of the apply state, and so of summaries, checkpoints and
-//! states for peers.
+//! Every shard has one extra group, the catalog, with a replica on every node. Its log holds only admin commands:
+//! create a group, start dropping it, finish dropping it, assign it to another shard. So all nodes agree on which
+//! groups exist, in what order they were created and dropped, and where they belong, and a node that was down catches
+//! up from the log as usual. The catalog is part of the apply state, and so of summaries, checkpoints and the state
+//! sent to peers.
 //!
 //! Invariants:
-//! - A group's uid is derived from the slot of the order that created it, and no slot is used twice: a name may be used
-//!   again, a uid never.
-//! - A name has only one group at a time: it is free again only once the previous group has ended everywhere that matters,
-//!   which is when its last slot is chosen.
-//! - The effect of an order depends only on the list and the order itself, so it is the same on every replica.
+//! - A group's uid derives from the slot of its create command, so a group id may be reused, but a uid never is.
+//! - A group id has one group at a time: it is free again only once the previous group's last slot is chosen.
+//! - A command's effect depends only on the catalog and the command, so it is the same on every replica.
 
 pub(crate) mod placing;
 
@@ -25,60 +22,53 @@ use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX};
 use crate::api::outcome::GroupId;
 use crate::state::placements::{Piece, Placements};
 
-/// Sessions from this number on are orders, or the commands of [`crate::state::sessions`]; no client has such a session.
+/// Reserved session ids, like those of the commands in [`crate::state::sessions`], encode catalog commands.
 const MAKE: u64 = u64::MAX - 8;
-/// Creates a group with a given phase-2 quorum: the session is this number plus the quorum.
+/// Creates a group with a given phase-2 quorum: the session id is this value plus the quorum.
 const MAKE_WITH: u64 = u64::MAX - 32;
 const MAKE_WITH_ALL: u64 = MAKE_WITH + synod_core::replica::VOTERS_MAX as u64;
 const END: u64 = u64::MAX - 9;
 const FORGET: u64 = u64::MAX - 10;
-/// Places a group: this number, combined with how many shards there are, and which one.
+/// Assigns a static group to a shard: the session id is this value combined with the shard count and the shard.
 const PLACE: u64 = 3 << 62;
 const PLACE_LAST: u64 = PLACE | u32::MAX as u64;
-/// The same for a group created at run time.
+/// The same for a dynamic group.
 const PLACE_MADE: u64 = PLACE | 1 << 32;
 const PLACE_MADE_LAST: u64 = PLACE_MADE | u32::MAX as u64;
 
-/// A change to the groups of a shard: a batch of one empty entry whose header contains everything, as with sessions.
+/// A catalog command. Like a session command, it is encoded in the header of a batch with one empty entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Order {
-    /// Creates a group, if the name is free, there is room, and it has enough voters, which are those of the directory, to
-    /// choose a value.
+    /// Creates a group with the catalog's voters, if the id is free, the catalog has room, and there are enough voters
+    /// for the quorum.
     Make {
-        /// Its name.
         id: GroupId,
-        /// How many of its voters choose a value at first; 0 means a majority.
+        /// The initial phase-2 quorum; 0 means a majority.
         phase_2: u16,
     },
-    /// Ends the group: it takes no more proposals, and its leader has its last slot chosen.
+    /// Starts dropping a group: it rejects proposals, and its leader proposes its last slot.
     End {
-        /// The slot of the order that created it.
+        /// The slot of the group's create command.
         made: Slot,
     },
-    /// The group's last slot is chosen: delete it, and free its name.
+    /// Finishes dropping a group whose last slot is chosen: deletes it and frees its id.
     Forget {
-        /// The slot of the order that created it.
+        /// The slot of the group's create command.
         made: Slot,
     },
-    /// Places a group of the config on this shard, if there is room in the list.
-    Place {
-        /// Its name.
-        id: GroupId,
-        /// Where.
-        on: On,
-    },
-    /// The same for a group created at run time.
+    /// Assigns a static group to a shard, if the catalog has room.
+    Place { id: GroupId, on: On },
+    /// Assigns a dynamic group to a shard.
     PlaceMade {
-        /// The slot of the order that created it.
+        /// The slot of the group's create command.
         made: Slot,
-        /// Where.
         on: On,
     },
-    /// A part of a command about which nodes hold a group.
+    /// A fragment of a replica placement command.
     Piece(Piece),
 }
 
-/// A shard, and how many shards there were when it was chosen.
+/// A target shard, and the shard count at the time of the assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct On {
     pub(crate) shard: u16,
@@ -102,7 +92,7 @@ impl On {
 }
 
 impl Order {
-    /// The session and sequence of the batch that encodes this order.
+    /// The session and sequence fields of the batch that encodes this command.
     pub(crate) fn header(self) -> (u64, u64) {
         match self {
             Self::Make { id, phase_2: 0 } => (MAKE, id),
@@ -115,7 +105,7 @@ impl Order {
         }
     }
 
-    /// The order that a batch encodes; `None` for any other batch.
+    /// The command that a batch encodes; `None` for any other batch.
     pub(crate) fn of(client: u64, sequence: u64) -> Option<Self> {
         match client {
             MAKE => Some(Self::Make { id: sequence, phase_2: 0 }),
@@ -133,77 +123,76 @@ impl Order {
     }
 }
 
-/// What a group created at run time began with.
+/// The initial voters and quorum of a dynamic group.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Birth {
-    /// How many voters choose a value at first; 0 means a majority.
+    /// The initial phase-2 quorum; 0 means a majority.
     pub(crate) phase_2: u16,
-    /// Its initial voters, as node and replica; empty: the shard's founders.
+    /// (node, replica id) pairs. If empty, the voters are the shard's initial members.
     voters: Vec<(u64, u128)>,
 }
 
 impl Birth {
-    /// A valid one, always the same.
+    /// A fixed, valid sample value.
     #[cfg(feature = "simulation")]
     pub(crate) fn specimen() -> Self {
         Self { phase_2: 2, voters: vec![(1, 5), (2, 8)] }
     }
 
-    /// The configuration that it begins with; `None`: that of the shard's founders.
+    /// The group's first configuration; `None` if its voters are the shard's initial members.
     pub(crate) fn genesis(&self) -> Option<Configuration> {
         let voters = self.voters.iter().map(|(node, replica)| (*node, ReplicaId(*replica)));
         (!self.voters.is_empty()).then(|| self.sized(Configuration::genesis(voters)))
     }
 
-    /// The given configuration with the quorums that the group begins with. The order was meant for this number of voters.
+    /// `genesis` with the group's initial quorum, which was requested for this number of voters.
     pub(crate) fn sized(&self, genesis: Configuration) -> Configuration {
         let phase_2 = self.phase_2.min(genesis.voters.len() as u16);
-        // The node that gave the order has checked this quorum; a majority is always allowed.
+        // The proposing node has validated this quorum; a majority is always allowed.
         genesis.clone().with_phase_2(phase_2).unwrap_or(genesis)
     }
 }
 
-/// A group that was created at run time.
+/// A dynamic group: one created at run time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Made {
     pub(crate) id: GroupId,
-    /// It is being dropped.
+    /// The group is being dropped.
     pub(crate) ending: bool,
     pub(crate) birth: Birth,
-    /// If it was ever placed: the slot of the order, and where.
+    /// The latest shard assignment, if any: its command's slot, and the target.
     pub(crate) placed: Option<(Slot, On)>,
 }
 
-/// A group that was placed.
+/// A group that was assigned to a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PlacedGroup {
     pub(crate) id: GroupId,
-    /// The slot of the order that created it; 0 for a group of the config.
+    /// The slot of the group's create command; 0 for a static group.
     pub(crate) made: Slot,
-    /// Where it should be.
     pub(crate) on: On,
 }
 
-/// The current content of a directory's log.
+/// The state built by a catalog's log.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct GroupDirectory {
-    /// The groups created at run time, by the slots of the orders that created them.
+    /// The dynamic groups, by the slot of their create command.
     made: BTreeMap<Slot, Made>,
-    /// The groups of the config that were ever placed: the slot of the order, and where.
+    /// The latest shard assignment of each static group that has one: its command's slot, and the target.
     placed: BTreeMap<GroupId, (Slot, On)>,
-    /// The keys of `made`, by name.
+    /// The keys of the dynamic groups, by group id.
     slots: BTreeMap<GroupId, Slot>,
-    /// Which nodes hold groups. While there is none, the state has the bytes that the first release reads.
+    /// Replica placement. While this is `None`, the encoding is the one that the first release reads.
     placements: Option<Box<Placements>>,
 }
 
 impl GroupDirectory {
-    /// Carries out the order in `slot`, under the configuration in force there.
+    /// Applies the command chosen in `slot`, under the configuration in force at that slot.
     pub(crate) fn order(&mut self, slot: Slot, order: Order, configuration: Option<&Configuration>) {
         match order {
             Order::Make { id, phase_2 } => {
                 let voters = configuration.map_or(&[][..], |configuration| &configuration.voters);
-                // The node that gave the order has counted the founders, who do not change.
+                // No configuration yet: the proposing node has checked the quorum against the initial members.
                 let enough = voters.is_empty()
                     || configuration.is_some_and(|configuration| configuration.clone().with_phase_2(phase_2).is_some());
                 if enough && !self.is_full() && self.find(id).is_none() {
@@ -253,24 +242,24 @@ impl GroupDirectory {
         self.placements.iter_mut().for_each(|all| drop(all.groups.remove(&id)));
     }
 
-    /// Whether there is no room for another group that is on all nodes.
+    /// Whether the catalog has reached its limit of dynamic groups that are replicated on all nodes.
     pub(crate) fn is_full(&self) -> bool {
         self.slots.keys().filter(|id| self.assignment(**id).is_none()).count() >= GROUPS_MADE_MAX
     }
 
-    /// Whether a group of the config may be placed.
+    /// Whether the catalog has room for a shard assignment of this static group.
     pub(crate) fn has_room_for(&self, id: GroupId) -> bool {
         self.placed.contains_key(&id) || self.placed.len() < GROUPS_PLACED_MAX
     }
 
-    /// The groups that were placed, and where each should be.
+    /// All shard assignments.
     pub(crate) fn placed(&self) -> impl Iterator<Item = PlacedGroup> + '_ {
         let made = |(slot, made): (Slot, &Made)| made.placed.map(|(_, on)| PlacedGroup { id: made.id, made: slot, on });
         let configured = |(id, (_, on)): (&GroupId, &(Slot, On))| PlacedGroup { id: *id, made: Slot::ZERO, on: *on };
         self.placed.iter().map(configured).chain(self.iter().filter_map(made))
     }
 
-    /// The slot of the last order that placed this group: the one created in slot `made`, or one of the config.
+    /// The slot of a group's latest shard assignment. The optional slot is that of a dynamic group's create command.
     pub(crate) fn placed_by(&self, id: GroupId, made: Option<Slot>) -> Option<Slot> {
         let placed = match made {
             Some(made) => self.get(made)?.placed,
@@ -279,32 +268,32 @@ impl GroupDirectory {
         placed.map(|(slot, _)| slot)
     }
 
-    /// How many groups there are.
+    /// The number of dynamic groups.
     pub(crate) fn len(&self) -> usize {
         self.made.len()
     }
 
-    /// All groups, in the order in which they were made.
+    /// All dynamic groups, in creation order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &Made)> {
         self.made.iter().map(|(slot, made)| (*slot, made))
     }
 
-    /// The names of the groups, in order, from one on.
+    /// The ids of the dynamic groups, ascending from `from`.
     pub(crate) fn names_from(&self, from: GroupId) -> impl Iterator<Item = GroupId> {
         self.slots.range(from..).map(|(id, _)| *id)
     }
 
-    /// The group created by the order in this slot, if it exists.
+    /// The group created in this slot, if it still exists.
     pub(crate) fn get(&self, made: Slot) -> Option<&Made> {
         self.made.get(&made)
     }
 
-    /// The group with this name, and the slot of the order that created it.
+    /// The group with this id, and the slot of its create command.
     pub(crate) fn find(&self, id: GroupId) -> Option<(Slot, &Made)> {
         self.slots.get(&id).map(|slot| (*slot, &self.made[slot]))
     }
 
-    /// The numbers that encode it.
+    /// Encodes the catalog as 64-bit words.
     pub(crate) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         self.compact_numbers().unwrap_or_else(|| self.plain_numbers().collect()).into_iter()
     }
@@ -323,7 +312,7 @@ impl GroupDirectory {
         made.chain(std::iter::once(self.placed.len() as u64)).chain(placed)
     }
 
-    /// Reads a directory from a run of numbers; `None` if the orders up to `slot` could not have led to them.
+    /// Decodes a catalog; `None` if commands up to `slot` could not have produced it.
     pub(crate) fn take(slot: Slot, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         match numbers.next()? {
             placing::COMPACT => Self::take_compact(slot, numbers),

@@ -4,21 +4,21 @@ use crate::api::formats::Format;
 use crate::state::apply::ApplyState;
 use crate::state::requests::RequestKey;
 
-/// Batches with a request id, and states with a table of them.
+/// Batches with a request id, and apply states with a request table.
 const REQUESTS: Format = Format::new("synod.requests", 1);
 
-/// Checkpoints that are a set of files, or whose state machine was ahead of its log.
+/// Checkpoints that consist of several files, or whose state machine was ahead of its log.
 pub(crate) const EXTENDED_CHECKPOINTS: Format = Format::new("synod.checkpoint", 6);
 
 /// The highest version of each format that this release reads. The names begin with `synod.`.
 pub(crate) const KNOWN: &[Format] = &[REQUESTS, EXTENDED_CHECKPOINTS];
 
-/// The format of a batch, by its session and sequence.
+/// The format that a batch requires, given the session and sequence fields of its header.
 pub(crate) fn of_header(session: u64, sequence: u64) -> Option<Format> {
     RequestKey::of(session, sequence).map(|_| REQUESTS)
 }
 
-/// The format of a group's state, in a summary or a checkpoint.
+/// The format that a group's state requires in a summary or a checkpoint.
 pub(crate) fn of_state(state: &ApplyState) -> Option<Format> {
     state.requests.as_ref().map(|_| REQUESTS)
 }

@@ -1,4 +1,4 @@
-//! Where a group's readable entries are: the slots that took effect, each with the index of its first entry.
+//! Maps the slots of a group that took effect to the index of their first entry.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Deref;
@@ -14,7 +14,7 @@ pub(crate) struct Indexes {
 }
 
 impl Indexes {
-    /// Entries took effect that occupy `slots` slots, the last of which is `slot`.
+    /// Records entries that took effect in the `slots` slots ending at `slot`.
     pub(crate) fn push(&mut self, slot: Slot, slots: u64, first_index: u64) {
         let first = Slot(slot.0 + 1 - slots);
         self.firsts.push_back((first, first_index));
@@ -28,7 +28,8 @@ impl Indexes {
         self.large.get(&slot).copied().unwrap_or(1)
     }
 
-    /// How many at the front are `is_before`. Most searches end at the newest, and each step of one is a cache miss.
+    /// Like `VecDeque::partition_point`, but tries the newest element first: most searches end there, and each step of
+    /// a binary search is a cache miss.
     pub(crate) fn partition_point(&self, is_before: impl Fn(&(Slot, u64)) -> bool) -> usize {
         if self.firsts.back().is_some_and(&is_before) {
             self.firsts.len()
@@ -37,7 +38,7 @@ impl Indexes {
         }
     }
 
-    /// Everything that begins in this slot or before is gone.
+    /// Removes all entries that begin at or before `slot`.
     pub(crate) fn trim(&mut self, slot: Slot) {
         while self.firsts.front().is_some_and(|(of, _)| *of <= slot) {
             self.firsts.pop_front();
@@ -72,7 +73,7 @@ mod tests {
         indexes.push(Slot(7), 1, 4);
         assert_eq!(*indexes, [(Slot(2), 1), (Slot(3), 3), (Slot(7), 4)]);
         assert_eq!((indexes.slots(Slot(2)), indexes.slots(Slot(3)), indexes.slots(Slot(7))), (1, 4, 1));
-        // Part of it is gone, so all of it is.
+        // Trimming one part trims the whole entry.
         indexes.trim(Slot(4));
         assert_eq!(*indexes, [(Slot(7), 4)]);
         assert_eq!(indexes.slots(Slot(3)), 1);

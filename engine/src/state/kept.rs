@@ -1,8 +1,8 @@
-//! Chosen values that were written again at the end of a log, as recovery finds them.
+//! Recovery of the chosen values that compaction copied to the tail of the WAL.
 //!
-//! When the oldest segment is trimmed, recovery loses what it held of a group, except for these copies. Together with the
-//! state recorded before them (a [base](crate::codec::persist::base_record)) they form the new beginning of the group's log.
-//! Copies come in any order, some of them more than once: the newest one wins.
+//! Once the oldest segment is reclaimed, only these copies of its records remain. Together with the state recorded
+//! before them (a [base](crate::codec::persist::base_record)) they form the new start of the group's log. Copies can
+//! appear in any order and more than once: the newest wins.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,24 +14,24 @@ use synod_wal::index::{Index, Place};
 use crate::state::anchors::{Anchor, Anchors};
 use crate::state::indexes::Indexes;
 
-/// A value that was written again.
+/// A value copied by compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct KeptValue {
     pub(crate) place: Place,
-    /// How many slots the entry that ends with it has.
+    /// The number of slots of the entry that ends with this value.
     pub(crate) slots: u64,
-    /// The index of its first entry; 0: nothing took effect with it.
+    /// The index of the value's first entry; 0 if the value had no effect.
     pub(crate) first_index: u64,
 }
 
-/// All values of one group that were written again, and the states that its log may begin with.
+/// One group's copied values, and the base states from which its log may start.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Kept {
     pub(crate) values: BTreeMap<Slot, KeptValue>,
     pub(crate) bases: BTreeMap<Slot, Anchor>,
 }
 
-/// Where a group's log begins, and what is known about its content.
+/// The start of a group's log and its indexes, which [`Kept::restore`] extends backwards.
 pub(crate) struct Beginning<'a> {
     pub(crate) gone: &'a mut Slot,
     pub(crate) indexes: &'a mut Indexes,
@@ -40,14 +40,14 @@ pub(crate) struct Beginning<'a> {
 }
 
 impl Kept {
-    /// The part of it that matters, regardless of where it is stored.
+    /// The content without WAL locations, for comparison.
     pub(crate) fn digest(&self) -> (Vec<(Slot, u64, u64)>, Vec<Slot>) {
         let values = self.values.iter().map(|(slot, of)| (*slot, of.slots, of.first_index));
         (values.collect(), self.bases.keys().copied().collect())
     }
 
-    /// Extends a group's log back as far as copies reach without a gap, beginning after one of the states. Returns the slot
-    /// up to which all values of the log are copies.
+    /// Extends a group's log backwards through contiguous copies, to the earliest base that they reach. Returns the
+    /// slot up to which all values in the log are copies.
     pub(crate) fn restore(self, uid: u128, log: Beginning<'_>, index: &mut Index) -> Slot {
         if is_any(AnyBug::CopiesAreForgotten) {
             return *log.gone;

@@ -1,8 +1,7 @@
-//! Large entries: those that do not fit in a slot.
+//! Large entries, which do not fit in one slot.
 //!
-//! A large entry is cut into parts, each of which is the value of its own slot. They follow each other in the group's log,
-//! and the entry takes effect with the last one: see [`crate::state::apply`]. How much may wait to be proposed is bounded per
-//! node.
+//! A large entry is split into parts in consecutive slots, and takes effect with the last part: see
+//! [`crate::state::apply`]. A per-node budget limits the bytes waiting to be proposed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,7 +15,7 @@ use crate::api::outcome::{Overload, Rejection};
 pub(crate) struct PartOf {
     /// Counted from 0.
     pub(crate) number: u16,
-    /// How many there are: at least two.
+    /// The number of parts: at least two.
     pub(crate) count: u16,
 }
 
@@ -25,12 +24,11 @@ impl PartOf {
         self.number + 1 == self.count
     }
 
-    /// Both numbers in one.
     pub(crate) fn pack(self) -> u32 {
         u32::from(self.count) << 16 | u32::from(self.number)
     }
 
-    /// Reads back the result of [`PartOf::pack`] for a part of this size; `None` if there can be no such part.
+    /// The inverse of [`PartOf::pack`], for a part of `bytes` bytes; `None` if the part is invalid.
     pub(crate) fn unpack(packed: u32, bytes: u32) -> Option<Self> {
         let part = Self { number: packed as u16, count: (packed >> 16) as u16 };
         let fits = part.number < part.count && (2..=PARTS_MAX).contains(&usize::from(part.count));
@@ -38,10 +36,10 @@ impl PartOf {
     }
 }
 
-/// Which entries are cut, and into parts of which size.
+/// The size limits for splitting entries into parts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cutting {
-    /// Entries with more bytes are cut.
+    /// Larger entries are split.
     pub(crate) entry_bytes_max: usize,
     /// The size of a part; the last one may be smaller.
     pub(crate) part_bytes: usize,
@@ -65,11 +63,11 @@ impl Cutting {
     }
 }
 
-/// The bytes of large entries that wait on a node.
+/// Counts the bytes of a node's pending large entries, for backpressure.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LargeBudget(Arc<AtomicUsize>);
 
-/// Permission for a large entry to wait on a node; it ends when this is dropped.
+/// A reservation in the [`LargeBudget`], released on drop.
 #[derive(Debug)]
 pub(crate) struct LargePermit {
     budget: LargeBudget,
@@ -77,15 +75,14 @@ pub(crate) struct LargePermit {
 }
 
 impl LargeBudget {
-    /// Permission for entries, if they need it.
+    /// Reserves budget for `entries` if they are large.
     ///
     /// # Errors
-    /// When there are too many of them.
+    /// When the budget is exhausted.
     pub(crate) fn admit(&self, entries: &Entries) -> Result<Option<LargePermit>, Rejection> {
         if entries.bytes.len() <= ENTRY_BYTES_MAX { Ok(None) } else { self.take(entries.bytes.len()).map(Some) }
     }
 
-    /// Permission for this many bytes.
     pub(crate) fn take(&self, bytes: usize) -> Result<LargePermit, Rejection> {
         let more = |taken: usize| taken.checked_add(bytes).filter(|sum| *sum <= LARGE_BYTES_MAX);
         match self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more) {

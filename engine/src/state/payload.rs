@@ -1,7 +1,7 @@
-//! The handle on a batch that core and shard carry instead of bytes.
+//! A reference-counted handle to a batch, which the Paxos core and the shard pass around instead of bytes.
 //!
-//! A batch starts out as an open batch or in a receive buffer, and is copied once into the frame of the write-ahead log. From
-//! then on apply, the outboxes and the log's cache only refer to it.
+//! A batch starts in an open batch or a receive buffer, and is copied once, into a WAL frame. From then on the apply
+//! path, the outboxes and the cache refer to that frame.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -12,36 +12,36 @@ use synod_wal::frame::{RecordSpan, SharedFrame};
 use crate::api::batch::Entries;
 use crate::state::large::PartOf;
 
-/// What a slot holds, as encoded in records and messages.
+/// The kinds of value in a slot, as encoded in records and messages.
 pub(crate) const NOOP: u8 = 0;
 pub(crate) const EPOCH_START: u8 = 1;
 pub(crate) const BATCH: u8 = 2;
 pub(crate) const CONFIGURATION: u8 = 3;
-/// A part of a large entry; `entries` says which.
+/// A part of a large entry; the `entries` field says which.
 pub(crate) const PART: u8 = 4;
-/// What a witness keeps of a batch: the same header, and a body with the length and checksum of the batch's.
+/// A witness's stub of a batch: the same header, and a body that holds the original body's length and checksum.
 pub(crate) const BATCH_STUB: u8 = 5;
-/// The same for a part.
+/// A witness's stub of a part.
 pub(crate) const PART_STUB: u8 = 6;
 
 /// Where the bytes of a batch are.
 #[derive(Debug)]
 pub(crate) enum Place {
-    /// In the receive buffer that is being handled right now.
+    /// In the receive buffer that is being processed.
     Received(Range<usize>),
     /// In a batch that was just closed.
     Closed(Entries),
     /// A part of a large entry that is being proposed.
     Part(Rc<Vec<u8>>, Range<usize>),
-    /// In a frame of the write-ahead log.
+    /// In a WAL frame.
     Framed(Rc<SharedFrame>, RecordSpan),
-    /// In memory of its own: read back from the log, or reported in phase 1.
+    /// In its own allocation: read back from the WAL, or reported in phase 1.
     Owned(Box<[u8]>),
-    /// Elsewhere: a witness keeps only this.
+    /// Not on this node: a witness stores only the header.
     Stub,
 }
 
-/// What a batch's record header says about it.
+/// The fields of a batch's record header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct BatchHeader {
     pub(crate) entries: u32,
@@ -51,12 +51,12 @@ pub(crate) struct BatchHeader {
     pub(crate) client: u64,
     /// The first sequence number of the batch in its session.
     pub(crate) sequence: u64,
-    /// Set if it holds a part of an entry instead of entries.
+    /// Set if the batch is one part of a large entry.
     pub(crate) part: Option<PartOf>,
 }
 
 impl BatchHeader {
-    /// How many slots the entries that end in this one take up.
+    /// The number of slots occupied by the entries that end in this batch.
     pub(crate) fn slots(&self) -> u64 {
         self.part.map_or(1, |part| u64::from(part.count))
     }
@@ -68,7 +68,7 @@ struct Inner {
     place: RefCell<Place>,
 }
 
-/// A batch.
+/// A shared handle to a batch.
 #[derive(Clone, Debug)]
 pub(crate) struct Payload(Rc<Inner>);
 
@@ -81,7 +81,7 @@ impl Payload {
         self.0.header
     }
 
-    /// The frame and the record that hold the batch, once it is in the log.
+    /// The WAL frame and record that hold the batch, once it is appended.
     pub(crate) fn framed(&self) -> Option<(Rc<SharedFrame>, RecordSpan)> {
         match &*self.0.place.borrow() {
             Place::Framed(frame, span) => Some((Rc::clone(frame), *span)),
@@ -89,20 +89,20 @@ impl Payload {
         }
     }
 
-    /// Tells where the handle's own memory is, and its size.
+    /// Calls `visit` with the address and size of the handle's allocation, for prefetching.
     pub(crate) fn visit_heap(&self, visit: impl FnOnce(*const u8, usize)) {
-        // The counts lie before the value.
+        // The reference counts precede the value.
         const COUNTS: usize = 2 * size_of::<usize>();
         visit(Rc::as_ptr(&self.0).cast::<u8>().wrapping_sub(COUNTS), COUNTS + size_of::<Inner>());
     }
 
-    /// Where the body is, once it is in the log.
+    /// The address of the body, once it is in a WAL frame.
     pub(crate) fn framed_body(&self) -> Option<*const [u8]> {
         let Place::Framed(frame, span) = &*self.0.place.borrow() else { return None };
         Some(frame.with_bytes(|bytes| &raw const bytes[span.body_start as usize..span.body_end as usize]))
     }
 
-    /// Hands the body to `f`, as one or two pieces. `received` is the receive buffer being handled.
+    /// Passes the body to `f` as one or two slices. `received` is the current receive buffer.
     pub(crate) fn with_parts<R>(&self, received: &[u8], f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match &*self.0.place.borrow() {
             Place::Received(range) => f(&[&received[range.clone()]]),
@@ -116,7 +116,7 @@ impl Payload {
         }
     }
 
-    /// Hands the body to `f` in one piece.
+    /// Passes the body to `f` as one slice.
     pub(crate) fn with_body<R>(&self, f: impl FnOnce(&[u8]) -> R) -> R {
         match &*self.0.place.borrow() {
             Place::Received(_) => unreachable!("a received batch is placed before it is used"),
@@ -130,13 +130,13 @@ impl Payload {
         }
     }
 
-    /// Copies the batch out of the frame that holds it.
+    /// Copies the batch out of its WAL frame.
     pub(crate) fn detach(&self) {
         let body = self.with_body(|body| Box::<[u8]>::from(body));
         self.0.place.replace(Place::Owned(body));
     }
 
-    /// The batch is in the log now. Returns the closed batch's buffers for reuse.
+    /// Points the handle at the batch's copy in a WAL frame. Returns the closed batch's buffers for reuse.
     pub(crate) fn set_framed(&self, frame: Rc<SharedFrame>, span: RecordSpan) -> Option<Entries> {
         match self.0.place.replace(Place::Framed(frame, span)) {
             Place::Closed(entries) => Some(entries),

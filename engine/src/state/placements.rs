@@ -1,9 +1,9 @@
-//! Which nodes hold which groups: the part of a directory that exists once a group was placed on nodes.
+//! Replica placement: which nodes hold which groups. A catalog has this state once a group has been placed on nodes.
 //!
 //! Invariants:
-//! - A node keeps its replica until the group's leader has reported that the newest order is carried out.
-//! - A node that gets a group back begins another *stay*, and is another replica in it. So what it has deleted counts as a
-//!   lost log, whoever has an old directory or an old configuration.
+//! - A node keeps its replica until the group's leader reports that the latest assignment is complete.
+//! - A node that gets a group back starts a new *replica incarnation*, with a different replica id. So the deleted
+//!   replica counts as a lost log, even to nodes with a stale catalog or configuration.
 
 use std::collections::BTreeMap;
 
@@ -16,42 +16,42 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Policy;
 use crate::state::compact;
 
-/// The highest byte of the session of a [`Piece`].
+/// The highest byte of the session field of a [`Piece`].
 const PIECE: u8 = 0xd0;
 const PIECE_BYTES: usize = 14;
-/// No command is longer.
+/// The maximum number of pieces in a command.
 const PIECES_MAX: usize = 16;
-/// Marks the last piece, in the byte that has the piece's number, or the last one's length.
+/// Flags the last piece. The same byte holds the piece's number, or, in the last piece, its length.
 const LAST: u8 = 0x80;
 /// Marks a piece that is a whole command.
 const ONLY: u8 = 0x40;
 
-/// The replica that a log is in a group during a stay. Stay 0 began with the group.
+/// The replica id of a WAL in the given replica incarnation. Incarnation 0 starts with the group.
 pub(crate) fn replica_in(log: ReplicaId, stay: u64) -> ReplicaId {
     if is_any(AnyBug::StaysAreOneReplica) { log } else { ReplicaId(log.0 ^ u128::from(stay) << 32) }
 }
 
-/// An entry of a log about placement. New variants go last.
+/// A placement command in a log. Add new variants at the end: the order is part of the encoding.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Command {
-    /// What a node is now.
+    /// Updates a node's replica id and zone.
     Node { node: NodeId, replica: u128, zone: Option<String> },
-    /// Closes a node to replicas, or opens it.
+    /// Marks a node as drained, so that it gets no replicas, or clears the mark.
     Drain { node: NodeId, drained: bool },
-    /// Creates a group whose founders are these nodes' replicas.
+    /// Creates a group with these nodes as its initial members.
     Make { id: GroupId, phase_2: u16, policy: Policy, nodes: Vec<NodeId> },
-    /// Chooses other nodes for a group that still has this version. None drops it.
+    /// Reassigns a group, if its assignment still has this version. An empty list drops the group.
     Set { id: GroupId, version: u64, policy: Policy, nodes: Vec<NodeId> },
-    /// The nodes of this version are the group's voters, and have its log.
+    /// Completes a replica move: the nodes of this version are the group's voters, and have its log.
     Settle { id: GroupId, version: u64 },
-    /// In the group's own log: from here on, its voters change only towards this version.
+    /// Fences the group's own log: from here on, its voters change only towards this version.
     Follow { version: u64 },
-    /// After a repair: every group that exists is on all nodes again.
+    /// After a repair: puts every existing group on all nodes again.
     Reset,
 }
 
 impl Command {
-    /// The session and sequence of the batches that carry it. Witnesses keep nothing else of a batch.
+    /// Splits the command across batch headers, because witnesses store only the header of a batch.
     pub(crate) fn pieces(&self) -> Vec<Piece> {
         let mut bytes = compact::encode(self);
         let is_only = bytes.len() <= PIECE_BYTES;
@@ -71,7 +71,7 @@ impl Command {
     }
 }
 
-/// As much of a [`Command`] as fits into the header of a batch.
+/// A fragment of a [`Command`] that fits in the session and sequence fields of a batch header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Piece([u8; 16]);
 
@@ -87,31 +87,31 @@ impl Piece {
     }
 }
 
-/// A node that holds a group.
+/// A node that holds a replica of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Holder {
     pub(crate) node: NodeId,
-    /// The version that brought the group there; 0 if it was there from its beginning.
+    /// The replica incarnation: the assignment version that added the node, or 0 for an initial member.
     pub(crate) stay: u64,
 }
 
-/// How far an [`Assignment`] is carried out.
+/// The progress of an [`Assignment`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Stage {
     Settled,
     Moving,
-    /// The group's first move: all nodes still have a replica.
+    /// The group's first replica move is in progress: all nodes still have a replica.
     Everywhere,
 }
 
-/// The nodes of one group.
+/// The nodes assigned to one group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
-    /// The slot of the order.
+    /// The slot of the command that made this assignment.
     pub(crate) version: u64,
     pub(crate) policy: Policy,
     pub(crate) stage: Stage,
-    /// Who should vote; the first should lead.
+    /// The target voters. The first is the preferred leader.
     pub(crate) wanted: Vec<Holder>,
     pub(crate) leaving: Vec<Holder>,
 }
@@ -129,12 +129,12 @@ impl Assignment {
         self.wanted.iter().any(|of| of.node == node)
     }
 
-    /// A node's stay, if it has a replica.
+    /// A node's replica incarnation, if it has a replica.
     pub(crate) fn stay_of(&self, node: NodeId) -> Option<u64> {
         self.holders().find(|of| of.node == node).map(|of| of.stay).or((self.stage == Stage::Everywhere).then_some(0))
     }
 
-    /// Other nodes are wanted, by the order in the slot `version`.
+    /// Sets the target voters, for the command in slot `version`.
     pub(super) fn set(&mut self, version: u64, nodes: &[NodeId]) {
         let holder = |node: &NodeId| Holder { node: *node, stay: self.stay_of(*node).unwrap_or(version) };
         let wanted = nodes.iter().map(holder).collect();
@@ -146,36 +146,36 @@ impl Assignment {
     }
 }
 
-/// Whether a group can have these voters.
+/// Whether `nodes` is a valid voter set: no duplicates, and not too many.
 pub(super) fn are_voters(nodes: &[NodeId]) -> bool {
     nodes.len() <= VOTERS_MAX && nodes.iter().enumerate().all(|(at, node)| !nodes[..at].contains(node))
 }
 
-/// What a directory knows about a node.
+/// A catalog's record of a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct KnownNode {
-    /// The log that founds new groups there.
+    /// The replica id that the node has as an initial member of new groups.
     pub(crate) replica: u128,
     pub(crate) zone: Option<String>,
     pub(crate) drained: bool,
 }
 
-/// The effects of a log's [`Command`]s.
+/// The state built by a log's [`Command`]s.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Placements {
     pub(crate) nodes: BTreeMap<NodeId, KnownNode>,
-    /// A dropped group of the config stays here, without nodes.
+    /// A dropped static group stays here, with no nodes.
     pub(crate) groups: BTreeMap<GroupId, Assignment>,
     /// The group that the last command was about.
     pub(crate) last: GroupId,
     /// See [`Command::Follow`].
     pub(crate) followed: u64,
-    /// The first pieces of a command.
+    /// The pieces of an incomplete command.
     begun: Vec<u8>,
 }
 
 impl Placements {
-    /// Takes the next piece, and gives the command that it completes. One that lacks a piece has no effect.
+    /// Adds the next piece, and returns the command if it is now complete. A command with a missing piece is ignored.
     pub(super) fn join(&mut self, Piece([_, mark, part @ ..]): Piece) -> Option<Command> {
         let mut bytes = std::mem::take(&mut self.begun);
         let number = usize::from(mark & !(LAST | ONLY));
@@ -193,7 +193,7 @@ impl Placements {
         (crc32c::crc32c(command) == u32::from_le_bytes(*crc)).then(|| compact::decode(command))?
     }
 
-    /// Whether the commands up to a slot can have led to this.
+    /// Validates decoded state: whether commands up to `slot` could have produced it.
     pub(super) fn is_possible(&self, slot: u64) -> bool {
         let is_possible = |of: &Assignment| {
             of.version <= slot && are_voters(&of.nodes()) && of.holders().all(|holder| holder.stay <= of.version)

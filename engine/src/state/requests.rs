@@ -1,10 +1,11 @@
-//! The last request of each client that has submitted with a [`RequestId`]: part of the apply state, so equal on every replica.
+//! The deduplication table for [`RequestId`]s: each client's last request. Part of the apply state, so all replicas
+//! agree.
 //!
-//! A request is a batch of its own, whose header has a [`RequestKey`] in the place of session and sequence. It takes effect if its
-//! client is unknown or its sequence is higher than the client's last. Only a command in the log forgets clients.
+//! Each request is its own batch, whose header carries a [`RequestKey`] in the session and sequence fields. It takes
+//! effect if the client is new or the sequence number exceeds the client's last. Only a logged command evicts clients.
 //!
-//! Encoded as words: the number of clients, then for each, by ascending slot, the two words of its key, the slot and the first
-//! index.
+//! Encoded as 64-bit words: the number of clients, then for each, by ascending slot, the two words of its key, the slot
+//! and the first index.
 
 use std::collections::BTreeMap;
 
@@ -16,11 +17,11 @@ use crate::api::batch::Entries;
 use crate::api::limits::REQUEST_CLIENTS_MAX;
 use crate::api::submit::RequestId;
 
-/// The top two bits of a key's client. Sessions have lower numbers, and commands higher ones.
+/// The top two bits of a key's client field. Session ids are lower, and commands higher.
 const TAG: u64 = 0b10;
 const CLIENT_BITS: u32 = 62;
 
-/// A request id as the log has it, with a checksum of the entries as they were submitted.
+/// A request id as stored in the log, with a checksum of the submitted entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct RequestKey {
     client: u64,
@@ -30,7 +31,7 @@ pub(crate) struct RequestKey {
 
 impl RequestKey {
     pub(crate) fn new(id: RequestId, entries: &Entries) -> Self {
-        // Clients that differ only in their low bits, such as counted ones, never share a number.
+        // Client ids that differ only in their low bits, such as counters, never collide.
         let high = mix(mix((id.client >> 64) as u64).wrapping_add(id.client as u64 >> CLIENT_BITS));
         let client = TAG << CLIENT_BITS | (id.client as u64 ^ high) & ((1 << CLIENT_BITS) - 1);
         Self { client, sequence: id.sequence, checksum: entries.with_parts(body_crc) }
@@ -42,7 +43,7 @@ impl RequestKey {
         (client >> CLIENT_BITS == TAG).then_some(key)
     }
 
-    /// The session and sequence of its batch.
+    /// The session and sequence fields of the batch header.
     pub(crate) fn header(self) -> (u64, u64) {
         (self.client, u64::from(self.sequence) << 32 | u64::from(self.checksum))
     }
@@ -55,18 +56,18 @@ fn mix(number: u64) -> u64 {
     number ^ number >> 31
 }
 
-/// What a group knows about a request.
+/// The result of looking a request up in the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Standing {
-    /// Its client is unknown.
+    /// The client is new.
     First,
-    /// It follows its client's request at this index.
+    /// The request is newer than the client's last one, which is at this index.
     Follows(u64),
-    /// It has taken effect at this slot and index.
+    /// A retry of the request that took effect at this slot and index.
     Repeated(Slot, u64),
-    /// Its id has taken effect with other entries.
+    /// The id already took effect with different entries.
     Reused,
-    /// A later request of its client has taken effect.
+    /// A later request of the client has taken effect.
     Outdated,
 }
 
@@ -111,8 +112,8 @@ impl Requests {
         }
     }
 
-    /// Records the request in `slot`, unless it takes no effect. A full table takes no further client: to displace another
-    /// would let that client's request take effect twice.
+    /// Records the request in `slot` if it takes effect. A full table rejects new clients: evicting a client could let
+    /// its request take effect twice.
     pub(crate) fn append(&mut self, key: RequestKey, slot: Slot, first_index: u64) -> Result<(), Standing> {
         match self.standing(key) {
             Standing::First if self.len() < REQUEST_CLIENTS_MAX => {}
@@ -126,7 +127,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Forgets the clients whose last request is in this slot or before.
+    /// Evicts the clients whose last request is at or before `slot`.
     pub(crate) fn forget_through(&mut self, slot: Slot) {
         while let Some(oldest) = self.by_slot.first_entry().filter(|oldest| *oldest.key() <= slot) {
             self.slots.remove(&oldest.remove().key.client);
@@ -141,7 +142,7 @@ impl Requests {
         [self.len() as u64].into_iter().chain(self.by_slot.iter().flat_map(words))
     }
 
-    /// Reads back [`Requests::numbers`]; `None` if they cannot belong to a state at `slot` with this next index.
+    /// Decodes the table; `None` if it is invalid for a state at `slot` with this next index.
     pub(crate) fn take(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let count = numbers.next().filter(|count| *count <= REQUEST_CLIENTS_MAX as u64)?;
         let (mut requests, mut before) = (Self::default(), (0, 0));

@@ -1,12 +1,12 @@
-//! The client sessions of a group: opened and ended by log entries only, so the same on every replica.
+//! A group's client sessions, for deduplication. Only log entries open and end them, so all replicas agree.
 //!
-//! Sans-IO and without a clock: it is part of the apply state. A session's id is the slot of the entry that opened it, so a
-//! group never gives the same id twice. Within a session only the next sequence number takes effect. Earlier ones are
-//! duplicates, answered with their position while that is remembered; an ended session stays unknown for ever.
+//! The table is part of the apply state, so it has no I/O and no clock. A session's id is the slot that opened it, so
+//! ids are never reused. Within a session only the next sequence number takes effect. Earlier ones are duplicates, and
+//! get their original position while it is cached. An ended session stays unknown permanently.
 //!
-//! Bounds: at most [`SESSIONS_MAX`] sessions; for each the positions of its last [`POSITIONS_MAX`] batches, and for all
-//! together at most [`EARLIER_POSITIONS_MAX`] besides each session's last. Encoded, a session with one position takes about
-//! 12 bytes and at most 56; a whole table takes at most [`SESSIONS_BYTES_MAX`](crate::api::limits::SESSIONS_BYTES_MAX).
+//! Limits: [`SESSIONS_MAX`] sessions; the positions of the last [`POSITIONS_MAX`] batches per session; and
+//! [`EARLIER_POSITIONS_MAX`] positions in total besides each session's last. A session with one position encodes to
+//! about 12 bytes, at most 56; the table to at most [`SESSIONS_BYTES_MAX`](crate::api::limits::SESSIONS_BYTES_MAX).
 
 mod codec;
 pub(crate) mod command;
@@ -20,39 +20,38 @@ use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_MAX};
 use crate::marks::{Mark, mark};
 use command::Command;
 
-/// No sequence, slot or index is above this, so counting up never overflows.
+/// The upper bound of sequence numbers, slots and indexes, so that increments never overflow.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
 
-/// Where a batch of a session took effect.
+/// The log position at which a session's batch took effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Position {
-    /// How many entries: together with the later batches this gives the sequence numbers.
+    /// The entry count. The batch's sequence numbers are derived from it and the later batches' counts.
     entries: u64,
     slot: u64,
     first_index: u64,
 }
 
-/// One session.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Session {
-    /// The last sequence that took effect; 0 before the first.
+    /// The last sequence number that took effect; 0 before the first.
     last: u64,
-    /// The slot where it was last used: opened, appended to or repeated.
+    /// The slot of the last use: open, append or retry.
     used: u64,
     /// The last batches, oldest first; the newest ends at `last`.
     positions: VecDeque<Position>,
 }
 
-/// What became of a batch in its session.
+/// The result of checking a batch against its session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Judgement {
-    /// It takes effect.
+    /// The batch has the next sequence number, and takes effect.
     Next,
-    /// It took effect before, at this slot with this first index if that is still known.
+    /// The batch already took effect, at this slot and first index if they are still cached.
     Duplicate(Option<(Slot, u64)>),
-    /// Its sequence number does not follow on.
+    /// The sequence number is out of order.
     Gap,
-    /// There is no such session now.
+    /// The session has ended or never existed.
     Unknown,
 }
 
@@ -60,14 +59,13 @@ pub(crate) enum Judgement {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Sessions {
     by_id: BTreeMap<u64, Session>,
-    /// Sessions by the slot where each was last used. A slot uses at most one session.
+    /// Session ids by slot of last use. A slot uses at most one session.
     by_use: BTreeMap<u64, u64>,
-    /// The sessions of remembered batches other than each session's last, by slot.
+    /// Session ids by slot, for all cached positions except each session's last.
     earlier: BTreeMap<u64, u64>,
 }
 
 impl Sessions {
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -87,7 +85,7 @@ impl Sessions {
         self.by_id.get(&id).is_some_and(|session| end <= session.last)
     }
 
-    /// Carries out a command in `slot`.
+    /// Applies the command chosen in `slot`.
     pub(crate) fn command(&mut self, slot: Slot, command: Command) {
         match command {
             Command::Open { sessions_max } => {
@@ -111,13 +109,12 @@ impl Sessions {
                     self.end(*id);
                 }
             }
-            // These do not concern sessions.
             Command::Keep(_) | Command::ForgetRequests { .. } => {}
         }
     }
 
-    /// Judges the batch in `slot`, with `entries` entries from `sequence` on, and records it. If it takes effect, its first
-    /// entry gets `first_index`.
+    /// Checks and records the batch in `slot`, which has `entries` entries from `sequence` on. If it takes effect, its
+    /// first entry gets `first_index`.
     pub(crate) fn append(
         &mut self,
         id: u64,
@@ -150,7 +147,7 @@ impl Sessions {
         }
     }
 
-    /// Remembers a session's newest batch, and forgets old ones beyond the limits.
+    /// Caches the position of a session's newest batch, and evicts old positions beyond the limits.
     fn remember(&mut self, id: u64, position: Position) {
         let session = self.by_id.get_mut(&id).expect("the caller has it");
         if let Some(previous) = session.positions.back() {
@@ -171,7 +168,6 @@ impl Sessions {
         }
     }
 
-    /// Forgets a session, if it exists.
     fn end(&mut self, id: u64) {
         let Some(session) = self.by_id.remove(&id) else { return };
         self.by_use.remove(&session.used);
@@ -182,8 +178,7 @@ impl Sessions {
 }
 
 impl Session {
-    /// The slot of the sequence numbers from `first` to `last`, and the index of the first, if one remembered batch has them
-    /// all.
+    /// The slot and first index of the sequence numbers `first..=last`, if a single cached batch contains them all.
     fn position_of(&self, first: u64, last: u64) -> Option<(Slot, u64)> {
         let mut end = self.last;
         for position in self.positions.iter().rev() {

@@ -1,4 +1,4 @@
-//! A directory that places groups on nodes: what its commands do, and the bytes of its state.
+//! Replica placement in the catalog: applying its commands, and encoding a catalog that has placements.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +11,12 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::state::compact;
 use crate::state::placements::{Assignment, Command, Holder, Placements, Stage, are_voters};
 
-/// The version of the bytes of placements.
+/// The version of the placement encoding.
 pub(crate) const VERSION: u64 = 1;
-/// Stands where the first release expects a count, which it therefore refuses.
+/// Takes the position of the group count, so that the first release rejects this encoding.
 pub(super) const COMPACT: u64 = 1 << 63 | VERSION;
 
-/// Numbers above this are written once, in a table: the halves of the same few replica ids stand in every group.
+/// Words above this are stored once, in a table, because every group repeats the halves of the same few replica ids.
 const SMALL_MAX: u64 = 1 << 32;
 
 impl GroupDirectory {
@@ -24,22 +24,22 @@ impl GroupDirectory {
         self.placements.as_deref()
     }
 
-    /// The nodes of a group; `None` if it is on all.
+    /// The nodes assigned to a group; `None` if it is on all nodes.
     pub(crate) fn assignment(&self, id: GroupId) -> Option<&Assignment> {
         self.placements()?.groups.get(&id)
     }
 
-    /// The slot of the last order that said which nodes hold a group.
+    /// The slot of the last command that set a group's nodes.
     pub(crate) fn version_of(&self, id: GroupId) -> u64 {
         self.assignment(id).map_or_else(|| self.find(id).map_or(0, |(slot, _)| slot.0), |of| of.version)
     }
 
-    /// Whether a group is being dropped, or is one of the config and was.
+    /// Whether a group is being dropped, or is a dropped static group.
     pub(crate) fn is_ending(&self, id: GroupId) -> bool {
         self.find(id).is_some_and(|(_, made)| made.ending) || self.assignment(id).is_some_and(|of| of.wanted.is_empty())
     }
 
-    /// In a group's own state: see [`Command::Follow`].
+    /// The placement version that this group follows: see [`Command::Follow`].
     pub(crate) fn followed(&self) -> u64 {
         self.placements().map_or(0, |all| all.followed)
     }
@@ -101,7 +101,7 @@ impl GroupDirectory {
         birth.genesis()?.with_phase_2(phase_2).map(|_| birth)
     }
 
-    /// The state as numbers, if it has placements: [`COMPACT`], a length in bytes, and these bytes, padded with zeros.
+    /// Encodes a catalog that has placements: [`COMPACT`], a length in bytes, and those bytes, zero-padded.
     pub(super) fn compact_numbers(&self) -> Option<Vec<u64>> {
         let placements = self.placements()?;
         let (mut large, mut places) = (Vec::new(), BTreeMap::new());

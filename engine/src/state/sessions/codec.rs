@@ -1,9 +1,10 @@
 //! The encoding of sessions: compact, since every summary of a group contains them.
 //!
-//! `[sessions u64][bytes u64]`, then the bytes, padded with zeros to whole words. A session is a run of numbers, 7 bits per
-//! byte, lowest first: its id minus the previous one; its last sequence number; the state's slot minus that of its last use;
-//! how many positions follow, newest first. A position is: its number of entries; its slot, counted back from the last use or
-//! the next newer position; its first index, counted back from the state's next one or that of the newer position.
+//! `[sessions u64][bytes u64]`, then the bytes, zero-padded to a multiple of 8. A session is a sequence of LEB128
+//! varints: its id minus the previous id; its last sequence number; the state's slot minus the slot of its last use;
+//! the number of positions, which follow newest first. A position is: its entry count; its slot, counted back from the
+//! last use or the next newer position; its first index, counted back from the state's next index or the newer
+//! position's.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,7 +14,7 @@ use super::{NUMBER_MAX, Position, Session, Sessions};
 use crate::api::limits::{EARLIER_POSITIONS_MAX, POSITIONS_MAX, SESSIONS_BYTES_MAX, SESSIONS_MAX};
 
 impl Sessions {
-    /// Appends the bytes of the sessions in a state at `slot` whose next index is `next_index`.
+    /// Appends the encoded table, for a state at `slot` whose next index is `next_index`.
     pub(crate) fn encode(&self, slot: Slot, next_index: u64, out: &mut Vec<u8>) {
         let mut bytes = Vec::new();
         let mut id_before = 0;
@@ -37,13 +38,13 @@ impl Sessions {
         out.extend_from_slice(&bytes);
     }
 
-    /// Reads back what [`Sessions::encode`] wrote; `None` if it cannot belong to such a state.
+    /// The inverse of [`Sessions::encode`]; `None` if the table is invalid for such a state.
     pub(crate) fn decode(slot: Slot, next_index: u64, numbers: &mut impl Iterator<Item = u64>) -> Option<Self> {
         let (count, length) = (numbers.next()?, numbers.next()?);
         if count > SESSIONS_MAX as u64 || length > SESSIONS_BYTES_MAX as u64 {
             return None;
         }
-        // It grows only with the data that is there, not with the announced length.
+        // Do not preallocate: the declared length is untrusted.
         let mut bytes = Vec::new();
         for _ in 0..length.div_ceil(8) {
             bytes.extend_from_slice(&numbers.next()?.to_le_bytes());
@@ -58,7 +59,7 @@ impl Sessions {
             id = id.checked_add(take(&mut bytes)?).filter(|next| *next > id)?;
             let session = Session::decode(slot, next_index, &mut bytes)?;
             let oldest = session.positions.front().map_or(session.used, |position| position.slot);
-            // A session is opened by its own slot, and used and appended to only after it.
+            // A session's id is the slot that opened it, so all uses come later.
             if session.used < id || (!session.positions.is_empty() && oldest <= id) {
                 return None;
             }
@@ -93,7 +94,7 @@ impl Session {
             let (entries, back) = (take(bytes)?, take(bytes)?);
             let position_slot = newer_slot.checked_sub(back).filter(|of| *of < newer_slot || at == 0)?;
             let first_index = newer_index.checked_sub(take(bytes)?)?;
-            // Its entries come before those of the newer one, and each has a sequence number.
+            // A batch's entries precede those of the newer batch, and each has a sequence number.
             if entries == 0 || entries > newer_index - first_index || first_index == 0 {
                 return None;
             }
@@ -105,7 +106,7 @@ impl Session {
     }
 }
 
-/// Appends a number.
+/// Appends a varint.
 fn put(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -114,7 +115,7 @@ fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Reads a number, accepting only the form that [`put`] writes.
+/// Reads a varint, accepting only the canonical form that [`put`] writes.
 fn take(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..63).step_by(7) {

@@ -1,14 +1,14 @@
-//! The log entries that open and end sessions, and the one that sets how long a group's log keeps its entries.
+//! Logged commands that open and end sessions, expire request ids, and set log retention.
 //!
-//! A command is a batch of one empty entry in a session that no client can have. Its header contains everything, so that a
-//! replica which reads only headers carries it out too. It has no index and is not delivered.
+//! A command is a batch of one empty entry with a reserved session id. The header holds the whole command, so a replica
+//! that reads only headers can apply it too. It has no index, and the state machine never sees it.
 
 use synod_core::Slot;
 
 use crate::api::keep::Keep;
 use crate::state::payload::{BATCH, PART};
 
-/// The numbers from here on are [request ids](crate::state::requests), and then commands.
+/// Session ids end here. Above come [request ids](crate::state::requests), then commands.
 const SESSIONS_END: u64 = 1 << 63;
 const COMMANDS_FROM: u64 = 3 << 62;
 const OPEN: u64 = u64::MAX;
@@ -17,35 +17,26 @@ const EXPIRE: u64 = u64::MAX - 2;
 const KEEP: u64 = u64::MAX - 3;
 const FORGET_REQUESTS: u64 = u64::MAX - 4;
 
-/// A change to a group's sessions or request ids, or to how long its log keeps entries.
+/// A change to a group's sessions, request ids or log retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Command {
     /// Opens a session. If there would then be more than `sessions_max`, the least recently used ones end.
     Open {
-        /// The limit in the config of the leader that proposes it.
+        /// The limit configured on the proposing leader.
         sessions_max: u64,
     },
     /// Ends one session, if it exists.
-    Close {
-        /// Its id.
-        session: u64,
-    },
+    Close { session: u64 },
     /// Ends all sessions that were not used after this slot.
-    Expire {
-        /// The slot.
-        unused_since: Slot,
-    },
-    /// Sets how the group's log keeps its entries from now on. Nodes that do not know this command ignore it.
+    Expire { unused_since: Slot },
+    /// Sets the group's log retention. Nodes that do not know this command ignore it.
     Keep(Keep),
-    /// Forgets the request ids that took effect up to a slot.
-    ForgetRequests {
-        /// The slot.
-        through: Slot,
-    },
+    /// Expires the request ids that took effect up to this slot.
+    ForgetRequests { through: Slot },
 }
 
 impl Command {
-    /// The session and sequence of the batch that encodes this command.
+    /// The session and sequence fields of the batch that encodes this command.
     pub(crate) fn header(self) -> (u64, u64) {
         match self {
             Self::Open { sessions_max } => (OPEN, sessions_max),
@@ -69,17 +60,17 @@ impl Command {
     }
 }
 
-/// Whether a value holds users' entries: a batch or a part of one, in a session or not, and not a command.
+/// Whether a value holds user entries (a batch or a part of a large entry) rather than a command.
 pub(crate) fn is_of_users(flags: u8, client: u64) -> bool {
     matches!(flags, BATCH | PART) && !is_command(client)
 }
 
-/// Whether a batch with this number in the place of a session is a command, to sessions or to a directory.
+/// Whether this session field denotes a session command or a catalog command.
 pub(crate) fn is_command(client: u64) -> bool {
     client >= COMMANDS_FROM
 }
 
-/// Whether a number can be a client's session at all.
+/// Whether `id` is in the range of client session ids.
 pub(crate) fn is_session(id: u64) -> bool {
     (1..SESSIONS_END).contains(&id)
 }

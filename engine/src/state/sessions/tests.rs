@@ -1,4 +1,4 @@
-//! What sessions promise, rule by rule.
+//! Tests of the session guarantees, one rule at a time.
 
 use proptest::prelude::*;
 
