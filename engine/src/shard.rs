@@ -1,12 +1,14 @@
-//! One core's event machine: its groups, its log, its outboxes.
+//! One core's share of a node: its groups, its WAL and its outboxes.
 //!
-//! Sans-IO: events go in (a peer's bytes, a disk's answer, a proposal, a tick), each with the shard's clock; disk operations
-//! and outboxes come out, and the driver carries them out. Events only feed the shard. After them comes one turn,
-//! [`Shard::complete`] and then [`Shard::flush`], which flushes once: it applies, lets producers refill, closes batches, starts
-//! as many log frames as are allowed, and packs what peers get into wire frames.
+//! Sans-IO: the driver feeds in events (peer bytes, disk completions, proposals, ticks) with the current time, and
+//! carries out the resulting disk operations and sends. After each set of events it runs one *turn*:
+//! [`Shard::complete`] applies chosen slots and lets producers refill; [`Shard::flush`] closes batches, starts as many
+//! WAL frames as allowed, and packs messages for peers into wire frames.
 //!
-//! Invariants: a vote leaves only once the frame with its record, and every frame before it, is durable; an entry is reported
-//! committed only once it is applied here; a log frame is filled in the order in which its records were made.
+//! Invariants:
+//! - A vote is sent only after the WAL frame with its record, and every earlier frame, is durable.
+//! - An entry is reported committed only after it is applied on this node.
+//! - A group's records are appended, and become durable, in sequence order: `durable <= appended`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -141,13 +143,13 @@ use transfer::Transfers;
 use trim::Retention;
 use trim_orders::TrimOrder;
 
-/// What a shard is made of.
+/// The inputs of [`Shard::new`].
 pub(crate) struct Parts<'a> {
-    /// The other nodes.
+    /// The ids of the other nodes.
     pub(crate) peers: Vec<u64>,
-    /// Records how far the peers' logs were seen.
+    /// Tracks the highest WAL frame of each peer that a received vote depends on.
     pub(crate) seen: Arc<Seen>,
-    /// Including the shard's directories.
+    /// Includes the shard's catalog groups.
     pub(crate) groups: Vec<Group>,
     pub(crate) maker: Maker,
     pub(crate) writer: Writer,
@@ -158,53 +160,51 @@ pub(crate) struct Parts<'a> {
     pub(crate) retain_bytes: u64,
     pub(crate) index_bytes_max: usize,
     pub(crate) expiry: Expiry,
-    /// How long proposals may wait.
+    /// Limits on how long proposals may queue.
     pub(crate) admission: Admission,
-    /// When checkpoints are taken.
     pub(crate) checkpoints: CheckpointPolicy,
-    /// How fast chosen values are fetched; without a limit, as fast as they come.
+    /// Rate limit for catch-up; `None` is unlimited.
     pub(crate) catch_up_limit: Option<Rate>,
-    /// By how much the nodes' clocks may drift apart.
+    /// The assumed bound on clock drift between nodes.
     pub(crate) clock_drift_percent: u64,
-    /// This node.
     pub(crate) node: u64,
-    /// This shard's number, and how many shards the node has.
+    /// This shard's number, and the node's shard count.
     pub(crate) shard: (usize, usize),
     pub(crate) shard_map: ShardMap,
-    /// Where all groups of the node are.
+    /// The current shard of every group on the node.
     pub(crate) placement: Arc<Placement>,
-    /// What the node has recorded about groups that were moved.
+    /// The node's persisted records of migrated groups.
     pub(crate) moved: &'a [MovedGroup],
 }
 
-/// What the driver must know or do besides disk operations and outboxes.
+/// A request from the shard to its driver, other than a disk operation or a send.
 #[derive(Debug)]
 pub(crate) enum Notice {
-    /// A peer knows introductions that are new to this node.
+    /// A peer sent node registrations that this node has not persisted yet.
     Heard(Vec<Introduction>),
-    /// Close this connection: it sent something invalid, or does not take its replies.
+    /// Close this connection: the other end sent invalid data or is not reading.
     Close(u64),
-    /// A client's request that goes by mail, perhaps to another shard: connection, request id, request.
+    /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
     Forward(u64, u64, ClientRequest),
-    /// For another shard of the node, about a group that is moving.
+    /// Deliver a migration message to another shard of this node.
     Pass(usize, Pass),
 }
 
-/// How long a stopping shard waits for proposals in flight, and for its log to be written.
+/// How long a stopping shard waits for in-flight proposals and WAL writes.
 pub(crate) const STOP_NS: u64 = 1_000_000_000;
 
-/// The moment at which a shard was told to stop.
+/// The shard's state when shutdown began.
 #[derive(Default)]
 struct Stop {
     began_ns: u64,
-    /// The newest frame at that time.
+    /// The id of the newest WAL frame at that time.
     last_frame: u64,
 }
 
 pub(crate) struct Shard {
     pub(crate) groups: Vec<Group>,
     by_uid: FxHashMap<u128, u32>,
-    /// The place of each configured group, at its `id` divided by the node's number of shards.
+    /// The index in `groups` of each static group, keyed by its id divided by the node's shard count.
     by_id: Vec<Option<u32>>,
     pub(crate) made: MadeGroups,
     pub(crate) peers: Vec<Peer>,
@@ -232,19 +232,20 @@ pub(crate) struct Shard {
     interest: Interest,
     sleepers: Sleepers,
     pub(crate) feeding: Feeding,
-    /// Groups in which something is chosen and not applied.
+    /// Groups with slots that are chosen but not yet applied.
     chosen: Vec<u32>,
-    /// Groups that are not [settled](announcements): those that every beat looks at, and those that wait until a time.
+    /// Groups that are not [quiescent](announcements): those checked on every maintenance tick, and those with a
+    /// deadline.
     beating: Vec<u32>,
     lingering: VecDeque<(u64, u32)>,
-    /// With more of them, they are treated as many.
+    /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     pub(crate) unsettled_max: usize,
-    /// With fewer groups, none is [fetched ahead](prefetch).
+    /// With fewer groups than this, [prefetching](prefetch) is off.
     pub(crate) prefetch_min: usize,
     reads: Reads,
-    /// Groups whose voters are being changed.
+    /// Groups with a membership change in progress.
     changing: Vec<u32>,
-    /// Durable frames whose values may still be in memory, oldest first: (group, last slot).
+    /// The values of each submitted WAL frame that may still be in memory, oldest frame first: (group, last slot).
     cached: VecDeque<Vec<(u32, Slot)>>,
     memory: Memory,
     pub(crate) large: Large,
@@ -261,26 +262,26 @@ pub(crate) struct Shard {
     pub(crate) placing: Placing,
     beat_due_ns: u64,
     stock: Stock,
-    /// The log has got a new segment since the last beat.
+    /// The WAL has opened a new segment since the last maintenance tick.
     rolled: bool,
     random: u64,
-    /// Why this shard must stop.
+    /// The fatal error that stops this shard.
     fatal: Option<String>,
     pub(crate) own_log: OwnLog,
     pub(crate) formats: FormatGuard,
     seen: Arc<Seen>,
-    /// When each group's idle sessions may end.
+    /// Tracks when each group's idle sessions expire.
     expiry: Expiry,
     stopping: bool,
     stop: Stop,
-    /// The listener, which is told what happens to the groups.
+    /// The embedder's event listener.
     pub(crate) events: Option<OnEvent>,
     points: Points,
     transfers: Transfers,
     trim_orders: Vec<TrimOrder>,
     drift: Drift,
     timeouts: Timeouts,
-    /// Before this time no promise leaves: this voter may have been bound to a leader when the process last ended.
+    /// No promise is sent before this time: a lease granted before the restart may still be valid.
     promises_from_ns: u64,
 }
 
@@ -374,7 +375,7 @@ impl Shard {
         shard
     }
 
-    /// Opens the log. Elections begin once it is open.
+    /// Opens the WAL. Elections begin once it is open.
     pub(crate) fn start(&mut self, spares: usize) {
         self.measures.started_ns = self.now_ns;
         self.wait_before_voting();
@@ -386,19 +387,19 @@ impl Shard {
         }
     }
 
-    /// The place of a group of this shard.
+    /// The index in `groups` of the group with this id, if it is on this shard.
     pub(crate) fn group_at(&self, id: GroupId) -> Option<u32> {
         if self.shard_map.shard(id) != self.shard.0 {
             return self.moves.guest(id);
         }
-        // Its home is not its number, so in `by_id` it could fall on a group of the config.
+        // A dynamic group's home is not its id, so in `by_id` it could collide with a static group.
         if id > self.shard_map.groups {
             return self.made.place(id);
         }
         self.by_id.get((id / self.shard.1 as u64) as usize).copied().flatten()
     }
 
-    /// The place of the group with this uid. If it was found `earlier` and is still there, that saves the search.
+    /// The index of the group with this uid. A still valid `earlier` result saves the hash lookup.
     fn find_uid(&self, uid: u128, earlier: Option<u32>) -> Option<u32> {
         let earlier = earlier.filter(|at| {
             let group = &self.groups[*at as usize];
@@ -408,14 +409,14 @@ impl Shard {
         earlier.or_else(|| self.by_uid.get(&uid).copied())
     }
 
-    /// Notes the place of a group of the config that is at home here.
+    /// Records the index of a static group whose home is this shard.
     fn enter_configured(&mut self, id: GroupId, at: u32) {
         let place = (id / self.shard.1 as u64) as usize;
         self.by_id.resize(self.by_id.len().max(place + 1), None);
         self.by_id[place] = Some(at);
     }
 
-    /// The place of a group or of a directory, for callers that look at or change its voters.
+    /// Like [`Shard::group_at`], but also finds catalog groups. For callers that read or change membership.
     pub(crate) fn electorate_at(&self, id: GroupId) -> Option<u32> {
         directory_number(id).map_or_else(|| self.group_at(id), |number| self.made.directory(number))
     }
@@ -431,9 +432,9 @@ impl Shard {
         range.start + self.random % (range.end - range.start)
     }
 
-    // ---- the core's actions ----
+    // ---- actions of the Paxos core ----
 
-    /// Passes an event to a group's replica and carries out what the replica asks for. `received` is the receive buffer that
+    /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
     /// holds the event's values.
     fn act(&mut self, at: u32, received: &[u8], event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>)) {
         if self.is_gone(at) || self.groups[at as usize].still {
@@ -499,7 +500,7 @@ impl Shard {
             Action::Follows { ballot } => {
                 let peer = self.peer_of(at, ballot.member);
                 if let Some(peer) = peer {
-                    // This leader was heard from just now.
+                    // A message from this leader has just arrived.
                     self.peer_lives(peer);
                 }
                 let group = &mut self.groups[at as usize];
@@ -518,7 +519,7 @@ impl Shard {
         }
     }
 
-    /// Appends a record to the frame that is being filled.
+    /// Appends a record to the open WAL frame.
     fn persist(
         &mut self,
         at: u32,
@@ -559,8 +560,8 @@ impl Shard {
             && let Some((frame, _)) = payload.framed()
             && self.frames.filling.iter().any(|filling| std::rc::Rc::ptr_eq(&filling.frame, &frame))
         {
-            // A new leader adopts a value that was appended again just now, and appends it at its own ballot. It cannot be
-            // copied out of a frame that is still being filled.
+            // A new leader is re-proposing, at its own ballot, a value that was just re-appended. A value cannot be
+            // copied out of a frame that is still open.
             payload.detach();
         }
         let (filling, span) = match payload {
@@ -604,7 +605,7 @@ impl Shard {
         group.last_frame = filling;
     }
 
-    /// Sends an Accept, as a reference to the log frame if its batch is in one.
+    /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
     fn send_accept(&mut self, at: u32, to: MemberId, message: Message<Payload>) {
         let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
         let Message::Accept { value, .. } = &message else { unreachable!("only an Accept comes here") };
@@ -621,10 +622,10 @@ impl Shard {
             }
         };
         let Some(peer) = self.peer_of(at, to) else {
-            // Its node was never met, or has another replica by now.
+            // The voter's node has never connected, or now runs a different replica.
             return self.groups[at as usize].replica.disconnected(to);
         };
-        // A frame that is still being filled cannot be sent, and nothing may overtake it.
+        // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
         if let Some(filling) = self.frames.filling.back_mut() {
             filling.sends.push((peer as u16, part));
         } else if !self.peers[peer].push_bulk(part, now_us) {
@@ -645,14 +646,14 @@ impl Shard {
         }
     }
 
-    /// The shard must stop, for this reason.
+    /// Stops the shard with a fatal error.
     pub(crate) fn fail(&mut self, reason: String) {
         self.fatal = Some(reason);
     }
 
     // ---- events ----
 
-    /// A whole frame from a peer has arrived.
+    /// Handles a complete wire frame from a peer.
     pub(crate) fn on_peer_frame(&mut self, connection: u64, kind: u8, body: &[u8]) {
         let Some(at) = self.peers.iter().position(|p| p.connection == Some(connection)) else { return };
         self.peers[at].heard_ns = self.now_ns;
@@ -695,7 +696,7 @@ impl Shard {
                 if header.uid == wire::placement::GREETING {
                     self.on_greeting(peer);
                 }
-                // Not one of ours, but that never proves that the group is gone.
+                // The group is unknown here, which does not prove that it was dropped.
                 continue;
             };
             let member = self.address(at, peer);
@@ -710,7 +711,7 @@ impl Shard {
                 Incoming::Message(message) if !self.has_disk_for(at, &message) => {}
                 Incoming::Vote(vote, _) if self.withholds_vote(at, peer, &vote) => {}
                 Incoming::Message(message) => {
-                    // With its memory full, a shard takes no more values; the sender sends them again.
+                    // Backpressure: drop values while memory is full. The sender retransmits them.
                     if self.has_memory_for(at, &message) {
                         let progress = Progress::of(&message, &header);
                         self.note_answer(at, progress, range.len());
@@ -727,7 +728,7 @@ impl Shard {
                     self.note_successor(at, &vote);
                     self.act(at, body, |r, out| r.receive_vote(member, vote, out));
                 }
-                // What a witness knows about the slots it has trimmed is no help to a replica that lacks their entries.
+                // A witness's apply state is useless to a replica that lacks the trimmed entries.
                 Incoming::State(_) if self.replica_of(at, peer).is_witness() => {}
                 Incoming::State(state) => self.install(at, peer, state),
                 Incoming::Checkpoint(message) => self.on_checkpoint_message(at, peer, message),
@@ -764,7 +765,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Time has passed.
+    /// Runs timers and periodic work.
     pub(crate) fn tick(&mut self) {
         self.forwarding.tick();
         self.sleepers.wake(self.now_ns);
@@ -798,7 +799,7 @@ impl Shard {
         self.mark_quiet_log();
     }
 
-    /// Looks after groups that lead without a quorum, or whose voters lack something.
+    /// The maintenance tick: leaders without a quorum, commit announcements, and reclaiming memory and WAL space.
     fn beat_groups(&mut self) {
         self.leave_lost_groups();
         self.announce();
@@ -809,7 +810,7 @@ impl Shard {
         self.step_trims();
     }
 
-    /// The disk has answered.
+    /// Handles a disk completion.
     pub(crate) fn on_disk(&mut self, done: DiskDone) -> Result<(), WalError> {
         if let DiskDone::Read { request, result } = done {
             if let Some(purpose) = self.reads.under_way.remove(&request) {
@@ -874,28 +875,28 @@ impl Shard {
         }
     }
 
-    // ---- what others ask ----
+    // ---- queries and shutdown ----
 
-    /// The node that leads a group, if this one knows it.
+    /// The node that leads a group, if known.
     pub(crate) fn leader_of(&self, at: u32) -> Option<u64> {
         let replica = &self.groups[at as usize].replica;
         Some(replica.configuration().voter(replica.leader()?.member)?.node)
     }
 
-    /// The node is stopping: no more proposals are taken.
+    /// Begins shutdown: new proposals are rejected.
     pub(crate) fn stop(&mut self) {
         self.stopping = true;
         self.stop = Stop { began_ns: self.now_ns, last_frame: self.frames.newest() };
     }
 
-    /// Whether a shard that is stopping has answered its proposals, and has written what it held when it was told to stop.
-    /// Readers may have seen that, and beside a witness it may be the only other copy. What arrives later is not waited for:
-    /// under load it would never end.
+    /// Whether a stopping shard has completed its proposals and persisted all records appended before shutdown began.
+    /// Readers may have seen those records, and with a witness they may be the only other copy. Later records are not
+    /// awaited: under load shutdown would never finish.
     pub(crate) fn may_end(&mut self) -> bool {
         self.is_idle() && (self.frames.waits(self.stop.last_frame).is_none() || is_any(AnyBug::StopsWriteNothing))
     }
 
-    /// Gives up all leadership, because the node is stopping. Everything that waits gets an answer.
+    /// Steps down in all groups for shutdown, and fails all pending requests.
     pub(crate) fn resign_all(&mut self) {
         for at in 0..self.groups.len() as u32 {
             self.act(at, &[], |r, out| r.quorum_lost(out));
@@ -907,7 +908,7 @@ impl Shard {
         self.fail_trims();
     }
 
-    /// Drops everything, so that callers still waiting for an answer learn that none will come.
+    /// Drops all pending requests, so that their callers see that no response will come.
     pub(crate) fn abandon(&mut self) {
         self.proposals.completions.clear();
         self.reads.under_way.clear();
@@ -933,10 +934,10 @@ impl Shard {
 
     // ---- the turn ----
 
-    /// The first half of a turn, after the events: applies what is chosen, answers its proposers, lets producers refill.
+    /// The first half of a turn: applies chosen slots, responds to their proposers, and lets producers refill.
     ///
     /// # Errors
-    /// The reason why this shard must stop: a state machine has failed.
+    /// The fatal error that stops this shard, such as a failed state machine.
     pub(crate) fn complete(&mut self) -> Result<(), String> {
         self.resume_deferred();
         self.apply_chosen();
@@ -956,24 +957,23 @@ impl Shard {
         self.lend_machines();
         self.step_transfers();
         if !self.proposals.completions.is_empty() {
-            // A node that stops has refused proposals for which no quorum will remain.
+            // A stopping node has just rejected proposals that can no longer reach a quorum.
             self.deliver_completions();
         }
         Ok(())
     }
 
-    /// Whether proposals were answered since the last [`Shard::flush`].
+    /// Whether any proposal completed since the last [`Shard::flush`].
     pub(crate) fn has_answered(&self) -> bool {
         self.proposals.completed > 0
     }
 
-    /// Whether another turn has something to do even if no event arrives: the last turn left work over so as not to hold up
-    /// others.
+    /// Whether the last turn deferred work for fairness, so that another turn is needed even without an event.
     pub(crate) fn wants_turn(&self) -> bool {
         self.large.goes_on() || self.forwarding.wants_turn() && self.proposals.refill.wait(self.now_ns).is_none()
     }
 
-    /// The second half of a turn: closes batches, starts frames, fills outboxes. The driver has read its clock again by now.
+    /// The second half of a turn: closes batches, starts WAL frames, fills outboxes. `now_ns` is a fresh clock reading.
     pub(crate) fn flush(&mut self, now_ns: u64) {
         let completed = std::mem::take(&mut self.proposals.completed);
         if completed > 0 {
@@ -1005,21 +1005,21 @@ impl Shard {
         }
     }
 
-    // ---- the log ----
+    // ---- the WAL ----
 
-    /// Memory taken by the slots' places and first indexes, in bytes.
+    /// Estimated memory for the slots' WAL locations and first entry indexes, in bytes.
     fn index_bytes(&self) -> usize {
         self.index.memory_bytes() / 3 * 5
     }
 }
 
-/// Splits a record that was read back from the log into its header and its body.
+/// Splits a record read from the WAL into its header and body.
 fn record_of(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
     let header = RecordHeader::decode(record).ok()?;
     Some((header, record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + header.body_len as usize)?))
 }
 
-/// Like [`record_of`], for a record that holds a value. One that was copied to the log's end reads as a learned value.
+/// Like [`record_of`], for a record that holds a value. A compaction copy is returned as a learned value.
 fn read_back(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
     let (header, body) = record_of(record)?;
     match header.kind {

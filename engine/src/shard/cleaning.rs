@@ -1,13 +1,16 @@
-//! Copies what still counts in the oldest segment to the log's end, so that the segment can go.
+//! Segment compaction: copies the oldest segment's live records to the tail of the WAL, so that it can be reclaimed.
 //!
-//! Groups share segments, and these go whole, oldest first. Without copies an idle group would either hold on to everything its
-//! neighbours write or lose its own entries, and so would a group whose reader is idle. What is copied are a group's chosen
-//! values and, before them, the state left by the values that are no longer kept. A start puts the copies before the rest of
-//! the log (`crate::state::kept`).
+//! Groups share segments, which are reclaimed whole, oldest first. Without compaction, an idle group or reader would
+//! either pin everything its neighbors write or lose its entries. Compaction copies a group's chosen values, preceded
+//! by a *base*: the apply state before the first of them. Recovery orders the copies before the rest of the log
+//! (`crate::state::kept`).
 //!
-//! Invariants: the index points to a copy only once it is durable, and the segment goes only then, so a crash at any time
-//! leaves one whole copy. While there is room, copies are made only where little of what they free still counts, and a disk that
-//! works is left to others for at least three quarters of the time.
+//! Invariants:
+//! - The index points to a copy only once it is durable, and the segment is reclaimed only after that, so a crash
+//!   always leaves one complete copy.
+//! - At most one batch of copies is in flight.
+//! - Unless space is short, compaction runs only where little is live, and uses at most a quarter of a healthy disk's
+//!   time.
 
 use std::collections::VecDeque;
 
@@ -26,30 +29,30 @@ use crate::marks::{Mark, mark};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
 
-/// Bytes of records that are copied at a time, though always at least one record.
+/// The byte limit of a compaction batch. A batch has at least one record.
 const LOT_BYTES: u64 = 128 << 10;
-/// Records that are copied at a time.
+/// The record limit of a compaction batch.
 const LOT_RECORDS: usize = 1024;
-/// How many bytes the log must have written for each byte that is copied, the copy included. Otherwise groups that all keep
-/// their entries would be copied round and round in a log in which nothing is freed.
+/// Bounds write amplification: the WAL must write this many bytes, including the copy, per byte copied. Otherwise
+/// groups that retain all entries would be copied endlessly without freeing anything.
 const COST: i64 = 3;
-/// The longest pause after a lot. One that seems to have taken hours was cut in two by a machine that slept or a disk that
-/// hung, and the log would fill during a pause to match.
+/// The longest pause between batches. A batch can appear to take hours if the host was suspended or the disk stalled,
+/// and the WAL would fill during a proportional pause.
 const PAUSE_NS_MAX: u64 = 1_000_000_000;
-/// How long to wait before the next try after a copy failed.
+/// The retry delay after a failed copy.
 const AGAIN_NS: u64 = 5_000_000_000;
 
-/// A group that still needs part of the segment.
+/// The copy plan for one group with live records in the segment.
 #[derive(Clone, Copy, Debug)]
 struct Copying {
     at: u32,
     uid: u128,
-    /// The slot after which its log is to begin, the next index at that point, and the bytes written up to there.
+    /// The slot after which the group's log will begin, with the next index and the bytes written at that slot.
     base: (Slot, u64, u64),
     /// The next slot to copy, and the last one.
     next: Slot,
     to: Slot,
-    /// Its base is already being copied.
+    /// The base record is already in a batch.
     begun: bool,
     bytes: u64,
 }
@@ -57,33 +60,33 @@ struct Copying {
 /// A record to copy.
 #[derive(Clone, Copy, Debug)]
 enum Item {
-    /// The group's state at its new beginning. It is read from the log, unless nothing came before or the log no longer has it.
+    /// The group's apply state at the new start of its log. `is_read` is false if the WAL has no record of that state.
     Base { at: u32, uid: u128, base: (Slot, u64, u64), is_read: bool },
     /// A chosen value, and the index of the first entry that took effect with it, or 0.
     Value { at: u32, uid: u128, slot: Slot, first_index: u64 },
 }
 
-/// The records that are being copied.
+/// The compaction batch in flight.
 #[derive(Debug)]
 struct Lot {
     items: Vec<Item>,
-    /// Groups whose copy is complete with this lot, and up to which slot.
+    /// Groups whose copy this batch completes, each with its last copied slot.
     ended: Vec<(u32, u128, Slot)>,
     since_ns: u64,
-    /// The last frame with a copy; `None` while the records are being read.
+    /// The last WAL frame with a copy; `None` while the records are being read.
     frame: Option<u64>,
 }
 
-/// What is being copied.
+/// The state of compaction.
 #[derive(Debug, Default)]
 pub(super) struct Cleaning {
     generation: u64,
     queue: VecDeque<Copying>,
     lot: Option<Lot>,
-    /// The places of copies that may not be durable yet.
+    /// The WAL locations of copies that may not be durable yet.
     placed: Vec<(u32, Tracked, RecordPlace, u64)>,
     again_ns: u64,
-    /// What the log has written, minus [`COST`] times what was copied: see [`Shard::is_worth_copying`].
+    /// Bytes written to the WAL, minus [`COST`] times the bytes copied: see [`Shard::is_worth_copying`].
     credit: i64,
 }
 
@@ -92,17 +95,17 @@ impl Cleaning {
         self.lot.is_some() || !self.queue.is_empty()
     }
 
-    /// Whether copying may begin now but could not yet at `before_ns`.
+    /// Whether compaction is idle and its pause ended after `before_ns`.
     pub(super) fn has_rested(&self, before_ns: u64, now_ns: u64) -> bool {
         !self.is_any() && (before_ns + 1..=now_ns).contains(&self.again_ns)
     }
 
-    /// The log has filled a segment, and has `live` bytes.
+    /// Earns credit for a filled segment, capped at the WAL's `live` bytes.
     pub(super) fn segment_filled(&mut self, bytes: u64, live: u64) {
         self.credit = (self.credit + bytes as i64).min(live as i64);
     }
 
-    /// A group no longer exists.
+    /// Drops the pending copies of a removed group.
     pub(super) fn forget(&mut self, at: u32) {
         self.queue.retain(|of| of.at != at);
         self.placed.retain(|(of, ..)| *of != at);
@@ -124,7 +127,7 @@ impl Shard {
         group.names.uid == uid && group.kind != GroupKind::Gone && !group.still
     }
 
-    /// Begins to copy what must stay of the oldest segment, if that is worth it. `stay`: the groups that keep the segment.
+    /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
     pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, stay: &[u32], window: Window) {
         if self.cleaning.is_any() || self.now_ns < self.cleaning.again_ns || self.moves.is_any() || self.stopping {
             return;
@@ -148,7 +151,7 @@ impl Shard {
         };
         let base = match group.last_states(may_begin).max_by_key(|of| of.slot) {
             Some(of) => (of.slot, of.next_index, of.written),
-            // The group has no summary of its beginning.
+            // The group has no summary at the start of its log.
             None => (group.gone, group.first_index(), group.beginning().1),
         };
         let next = base.0.next();
@@ -163,14 +166,14 @@ impl Shard {
     fn is_worth_copying(&self, oldest: SegmentInfo, plan: &VecDeque<Copying>, window: Window) -> bool {
         let bytes: u64 = plan.iter().map(|of| of.bytes).sum();
         let total = self.writer.bytes_live();
-        // All of this is copied once in the time that it takes to replace the whole log.
+        // These bytes are copied once per full turnover of the WAL.
         let stays: u64 = plan.iter().map(|of| self.groups[of.at as usize].live_bytes(|_| false)).sum();
         let is_replaced = 4 * stays <= total && 0 <= self.cleaning.credit;
         let is_full =
             total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some() || self.is_shrinking();
         let fits = self.writer.starved().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
-        // An order waits for a copy that lets its group's log begin later, however little that frees.
+        // A trim request waits for any copy that advances the start of its group's log, however little that frees.
         let is_awaited =
             plan.iter().any(|of| of.base.0 > self.groups[of.at as usize].gone && self.has_trim_order(of.at));
         fits && (is_little
@@ -178,7 +181,7 @@ impl Shard {
             || (is_full || self.trim_is_ordered(oldest.generation)) && self.compaction_frees(window))
     }
 
-    /// Continues copying. Called on ticks.
+    /// Advances compaction. Called on every tick.
     pub(super) fn clean(&mut self) {
         if !self.cleaning.is_any() {
             return;
@@ -190,7 +193,7 @@ impl Shard {
         }
     }
 
-    /// The copies are durable: from now on the index points to them.
+    /// Once the batch's copies are durable, points the index at them.
     fn end_lot(&mut self) {
         let Some(Lot { frame: Some(frame), since_ns, .. }) = self.cleaning.lot else { return };
         if self.frames.waits(frame).is_some() {
@@ -231,7 +234,7 @@ impl Shard {
         while let Some(mut of) = self.cleaning.queue.pop_front() {
             let Copying { at, uid, base, to, .. } = of;
             if !self.is_copied(at, uid) || self.groups[at as usize].gone > base.0 {
-                // Its log has moved on, or the group is gone: it is considered again at the next look.
+                // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
             }
             let group = &self.groups[at as usize];
@@ -253,7 +256,7 @@ impl Shard {
                     places.push(place.record());
                     items.push(Item::Value { at, uid, slot, first_index: group.index_at(slot) });
                 }
-                // The states in between go along, so that part of what was copied can be trimmed.
+                // Copy intermediate states too, so that a prefix of the copies can be trimmed later.
                 let passed = group.anchor_at(slot).filter(|of| slot < to && of.place.generation <= generation);
                 if let Some(of) = passed {
                     bytes += u64::from(of.place.bytes);
@@ -290,7 +293,7 @@ impl Shard {
         self.cleaning.again_ns = self.now_ns + AGAIN_NS;
     }
 
-    /// The records to copy were read.
+    /// Appends the copies once their records have been read.
     pub(super) fn on_clean_read(&mut self, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some(items) = self.cleaning.lot.as_mut().map(|lot| std::mem::take(&mut lot.items)) else { return };
         let mut records = result.into_iter();
@@ -316,7 +319,7 @@ impl Shard {
         }
     }
 
-    /// Appends one record again, and returns the id of its frame.
+    /// Appends the copy of one record, and returns the id of its WAL frame.
     fn copy(&mut self, item: Item, record: Option<&[u8]>) -> Result<u64, String> {
         let (at, header, body, noted) = match item {
             Item::Base { at, uid, base: (slot, next_index, written), .. } => {
@@ -345,7 +348,7 @@ impl Shard {
         Ok(filling.id)
     }
 
-    /// A frame has been given its place in the log. Notes where those of its records are that must be found again.
+    /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
     pub(super) fn note_places(
         &mut self,
         noted: &[(u32, Tracked, synod_wal::frame::RecordSpan)],

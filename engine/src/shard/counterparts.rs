@@ -1,10 +1,12 @@
-//! Which shard of another node has a group.
+//! Finds the shard of another node that hosts a group.
 //!
-//! A shard has one peer on a node with as many shards as its own. On any other it has one for each shard that has a home in
-//! common with it. A group's *counterpart* on a node is the peer that has the group's home.
+//! A shard has one peer on a node with the same shard count. On any other node it has one peer per shard with which it
+//! shares a group home. A group's *counterpart* on a node is the peer that owns the group's home.
 //!
-//! Invariant: a group has at most one counterpart on a node, and no other peer counts in it. Replica ids would not ensure
-//! that: all logs that were copied from one have the same.
+//! Invariants:
+//! - A group has at most one counterpart per node, and ignores all other peers. Replica ids alone would not ensure
+//!   that: all WALs resharded from one WAL share them.
+//! - A node's active peers all have the same shard count; retired peers have no shard and no connection.
 
 use rustc_hash::FxHashMap;
 use synod_core::planted::{AnyBug, is_any};
@@ -15,13 +17,14 @@ use super::{Notice, Shard};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
-/// Votes and reads name their peer in 16 bits. Nodes that are introduced later need room too.
+/// Votes and reads store a peer index in 16 bits. This leaves headroom for nodes registered later.
 const PEERS_MAX: usize = 1 << 15;
 
-/// The other nodes. Each keeps its place for as long as the process lives: the core addresses learners by it.
+/// The other nodes. A node's index is stable for the life of the process, because the Paxos core addresses learners by
+/// it.
 #[derive(Default)]
 pub(super) struct Nodes {
-    /// By place: its peers, and those left over from another number of shards.
+    /// By node index: the node's active peers, and its retired peers, whose entries are reused.
     peers: Vec<Vec<usize>>,
     spare: Vec<Vec<usize>>,
     places: FxHashMap<NodeId, usize>,
@@ -36,7 +39,7 @@ impl Nodes {
         self.places.get(&node).copied()
     }
 
-    /// The peers on the node at this place.
+    /// The active peers of the node with this index.
     pub(super) fn peers(&self, place: usize) -> &[usize] {
         self.peers.get(place).map_or(&[], Vec::as_slice)
     }
@@ -47,7 +50,7 @@ impl Shard {
         ShardOf { shard: self.shard.0, shards: self.shard.1 }
     }
 
-    /// Adds a node. Until it connects, it is taken to have as many shards as this one.
+    /// Adds a node. Until it connects, it is assumed to have this node's shard count.
     pub(super) fn add_node(&mut self, node: NodeId, granted: Granted) {
         let place = self.nodes.len();
         self.nodes.places.insert(node, place);
@@ -61,7 +64,8 @@ impl Shard {
         self.nodes.place(node).into_iter().flat_map(|place| self.nodes.peers(place)).map(|peer| &self.peers[*peer])
     }
 
-    /// Whether a peer is where its node has a group. A guest has no counterpart on a node with another number of shards.
+    /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
+    /// count.
     pub(super) fn is_counterpart(&self, at: u32, peer: &Peer) -> bool {
         peer.shard.is_some_and(|ShardOf { shard, shards }| {
             let home = self.groups[at as usize].names.home;
@@ -71,7 +75,7 @@ impl Shard {
         })
     }
 
-    /// A group's counterpart on the node at this place.
+    /// A group's counterpart on the node with this index.
     pub(super) fn counterpart(&self, at: u32, place: usize) -> Option<usize> {
         self.nodes.peers(place).iter().copied().find(|peer| self.is_counterpart(at, &self.peers[*peer]))
     }
@@ -86,13 +90,13 @@ impl Shard {
         self.peers.iter().filter(move |peer| self.is_counterpart(at, peer))
     }
 
-    /// The connected nodes that have another number of shards than this one, with that number; some more than once.
+    /// Connected nodes with a different shard count, and that count. May contain duplicates.
     pub(super) fn other_sizes(&self) -> impl Iterator<Item = (NodeId, usize)> {
         let connected = self.peers.iter().filter(|peer| peer.connection.is_some());
         connected.filter_map(|peer| Some((peer.node, peer.shard?.shards))).filter(|(_, shards)| *shards != self.shard.1)
     }
 
-    /// The peer for a shard that has connected.
+    /// The peer index for a shard that has just connected.
     pub(super) fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<usize> {
         let place = self.nodes.place(node)?;
         if self.peers_on(node).any(|peer| peer.shard.is_some_and(|of| of.shards != shard.shards)) {
@@ -105,7 +109,7 @@ impl Shard {
         self.nodes.peers(place).iter().copied().find(|peer| self.peers[*peer].shard == Some(shard))
     }
 
-    /// A node has another number of shards than was thought. Whatever is known of it is of an earlier process.
+    /// Replaces a node's peers when its shard count turns out to differ. Their state belongs to an earlier process.
     fn resize_node(&mut self, node: NodeId, place: usize, shards: usize) {
         let needed = self.peers_on(node).any(|peer| peer.needed);
         self.retire_peers(place);
@@ -122,7 +126,7 @@ impl Shard {
         }
     }
 
-    /// A node is no member any more. Its index stays taken, without peers.
+    /// Removes a node. Its index is not reused.
     pub(super) fn remove_node(&mut self, node: NodeId) {
         if let Some(place) = self.nodes.place(node) {
             self.retire_peers(place);

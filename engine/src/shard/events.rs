@@ -1,4 +1,4 @@
-//! What a listener is told: who leads the groups and who votes in them, their checkpoints, peers and the disk.
+//! Events for the embedder's listener: leadership, membership, checkpoints, peers and disk health.
 
 use std::sync::Arc;
 
@@ -11,62 +11,63 @@ use crate::api::outcome::{Epoch, GroupId, NodeId};
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Event {
-    /// The group has another leader, or none is known. This node is reported as leader once it takes proposals.
+    /// The group's leader changed, or became unknown. This node is reported as leader only once it accepts proposals.
     LeaderChanged {
         /// The group.
         group: GroupId,
-        /// The leader, where one is known.
+        /// The leader, if known.
         leader: Option<NodeId>,
-        /// Its epoch.
+        /// The leader's epoch.
         epoch: Option<Epoch>,
     },
-    /// Another configuration governs the group.
+    /// The group's membership changed.
     ConfigurationChanged {
         /// The group.
         group: GroupId,
-        /// Counts the changes.
+        /// The configuration's version, which grows with each change.
         version: u64,
         /// The nodes that vote.
         voters: Vec<NodeId>,
         /// Whether this node's replica is one of the voters.
         votes: bool,
     },
-    /// The group was made at run time, and now has a replica on this node. Not reported again at a start.
+    /// A dynamic group was created and has a replica on this node. Not repeated after a restart.
     GroupMade {
         /// The group.
         group: GroupId,
     },
-    /// The group was dropped, and this node has nothing left of it.
+    /// The group was dropped, and its replica on this node was deleted.
     GroupDropped {
         /// The group.
         group: GroupId,
     },
-    /// The group is moving here from other nodes. Its replica is empty at first, and catches up.
+    /// A replica of the group is moving to this node. It starts empty and catches up.
     GroupArrived {
         /// The group.
         group: GroupId,
     },
-    /// The group has moved to other nodes, and this one has nothing left of it.
+    /// The group moved to other nodes, and its replica on this node was deleted.
     GroupLeft {
         /// The group.
         group: GroupId,
     },
-    /// This node has a newer durable checkpoint of the group, taken from its own state machine.
+    /// This node took and persisted a checkpoint of the group's state machine.
     CheckpointTaken {
         /// The group.
         group: GroupId,
-        /// The last index that it covers.
+        /// The last index that the checkpoint covers.
         index: u64,
     },
-    /// The group's state machine was restored from another node's checkpoint, because the log no longer had what it lacked.
+    /// The group's state machine was restored from another node's checkpoint, because the entries it needed were
+    /// trimmed.
     CheckpointInstalled {
         /// The group.
         group: GroupId,
-        /// The last index that it covers.
+        /// The last index that the checkpoint covers.
         index: u64,
     },
-    /// Another node's replica of the group has applied something different from this one, up to a slot that both have applied:
-    /// one node's memory or disk has changed it. A replica that differs from most voters stops.
+    /// This replica and another node's have diverged at or before a slot that both applied: one node's memory or disk
+    /// is corrupt. A replica that differs from a majority of voters stops.
     ReplicasDiffer {
         /// The group.
         group: GroupId,
@@ -75,74 +76,72 @@ pub enum Event {
         /// The other node.
         node: NodeId,
     },
-    /// A group has come from another shard of this node.
+    /// The group migrated from another shard of this node.
     GroupMoved {
         /// The group.
         group: GroupId,
-        /// The shard that it is on now.
+        /// The group's new shard.
         shard: usize,
     },
-    /// A shard has connected to its counterparts on another node for the first time, or hears from them again after
-    /// [`PeerLost`](Event::PeerLost).
+    /// A shard connected to another node for the first time, or reached it again after [`PeerLost`](Event::PeerLost).
     PeerConnected {
         /// The shard.
         shard: usize,
         /// The other node.
         node: NodeId,
     },
-    /// Another node's shard has been silent for so long that others take over the groups that it led. Its groups may still have
-    /// a quorum.
+    /// Another node's shard timed out, so the groups it led elect new leaders. Its groups may still have a quorum.
     PeerLost {
         /// The shard.
         shard: usize,
         /// The other node.
         node: NodeId,
     },
-    /// There is no room for a shard's log to grow: its groups refuse proposals until there is.
+    /// The disk has no space for the shard's WAL to grow. Its groups reject proposals until space is freed.
     DiskFull {
         /// The shard.
         shard: usize,
     },
-    /// A shard's log has reached `wal_mib_max`, and this group keeps it from being trimmed: proposals are refused. Reported
-    /// again every minute while it lasts.
+    /// The shard's WAL has reached `wal_mib_max` and this group prevents trimming, so proposals are rejected. Repeated
+    /// every minute while the condition lasts.
     LogFull {
         /// The shard.
         shard: usize,
         /// The group, or the first of several.
         group: GroupId,
-        /// Why the log is kept, in words.
+        /// Why the WAL cannot be trimmed, for humans.
         why: String,
     },
-    /// Entries of a group that keeps a [window](crate::Keep::Window) have gone from this node's log without having been read
-    /// here. Reported at most once an hour per group, for everything that went since the last report.
+    /// Entries left a group's retention [window](crate::Keep::Window) and were deleted without being read on this node.
+    /// Reported at most once an hour per group, covering all such entries since the last report.
     EntriesUnread {
         /// The group.
         group: GroupId,
-        /// The index of the first of them.
+        /// The first unread index.
         first: u64,
-        /// The index of the last.
+        /// The last unread index.
         last: u64,
     },
-    /// There is room again after [`DiskFull`](Event::DiskFull).
+    /// Disk space is available again after [`DiskFull`](Event::DiskFull).
     DiskHasRoom {
         /// The shard.
         shard: usize,
     },
-    /// A shard's log has been syncing much more slowly than the logs of other nodes for seconds. The shard hands the groups
-    /// that it leads over to them.
+    /// The shard's WAL has synced much more slowly than other nodes' for several seconds. The shard transfers
+    /// leadership of its groups to those nodes.
     DiskSlow {
         /// The shard.
         shard: usize,
     },
-    /// The disk keeps up again after [`DiskSlow`](Event::DiskSlow).
+    /// Sync latency is back to normal after [`DiskSlow`](Event::DiskSlow).
     DiskRecovered {
         /// The shard.
         shard: usize,
     },
 }
 
-/// Is called with events, on the threads of the shards, in the order in which they happen to each group and shard. It must not
-/// block: to act on an event, it hands it to a thread of its own, or uses a [`Handle`](crate::Handle) without waiting.
+/// An event listener. It is called on the shards' threads, in order for each group and shard, and must not block: pass
+/// the event to another thread, or use a [`Handle`](crate::Handle) without waiting.
 pub type OnEvent = Arc<dyn Fn(&Event) + Send + Sync>;
 
 impl Shard {
@@ -152,11 +151,11 @@ impl Shard {
         }
     }
 
-    /// Reports a leader that the listener does not know yet. Costs nothing without a listener.
+    /// Reports a leader change to the listener, if there is one.
     pub(super) fn tell_leader(&mut self, at: u32) {
         let Some(listener) = &self.events else { return };
         let group = &self.groups[at as usize];
-        // Usually nothing has changed.
+        // Fast path: no change.
         if group.told_leader == group.replica.leader() {
             return;
         }
@@ -170,7 +169,7 @@ impl Shard {
         self.measures.leader_changes += u64::from(leader.is_some());
     }
 
-    /// The ballot of the group's leader. This node counts as leader only if it takes proposals.
+    /// The ballot of the group's leader. This node counts as leader only once it accepts proposals.
     fn leading_ballot(&self, at: u32) -> Option<Ballot> {
         let replica = &self.groups[at as usize].replica;
         let ballot = replica.leader()?;

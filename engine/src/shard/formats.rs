@@ -1,10 +1,10 @@
-//! Keeps earlier releases from misreading what a shard stores.
+//! Downgrade protection: keeps earlier releases from misreading a shard's data.
 //!
-//! - Data that release 3b0b169, or an earlier version of a state machine, cannot read has a [`Format`]. The format is recorded
-//!   in the data directory before the data is written.
-//! - The first release, bb8ef8d, ignores the commands that set a group's retention and placement. It would trim entries that
-//!   the group has promised to keep, or vote in a group that has left the node. It accepts every `meta` file that 3b0b169
-//!   accepts, so a log with such commands gets a *fence* instead: a record that bb8ef8d refuses and later releases ignore.
+//! - Data that release 3b0b169, or an earlier version of a state machine, cannot read has a [`Format`]. The format is
+//!   recorded in the data directory before the data is written.
+//! - The first release, bb8ef8d, ignores retention and placement commands: it would trim retained entries, or vote in a
+//!   group that has left the node. It accepts every `meta` file that 3b0b169 accepts, so a WAL with such commands gets
+//!   a *fence* instead: a record that bb8ef8d rejects and later releases ignore.
 
 use std::sync::Arc;
 
@@ -20,20 +20,20 @@ use crate::state::formats::{of_header, of_state};
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::sessions::command::{Command, is_command, is_session};
 
-/// The uid in a fence. No group has it.
+/// The uid of a fence record. No group has this uid.
 pub(crate) const FENCE_UID: u128 = 0;
 
 /// Durably records a format in the node's data directory.
 pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send + Sync>;
 
-/// What a shard has done to keep earlier releases out.
+/// A shard's downgrade protection state.
 #[derive(Default)]
 pub(crate) struct FormatGuard {
     /// `None` without a data directory, as in the simulator.
     record: Option<RecordFormat>,
-    /// A format could not be recorded: no further frame may be written.
+    /// Recording a format failed: no further WAL frame may be written.
     failed: bool,
-    /// Each segment begins with a fence.
+    /// The open segment has a fence, and every later segment gets one.
     fenced: bool,
 }
 
@@ -48,8 +48,8 @@ impl FormatGuard {
 }
 
 impl Shard {
-    /// Records a format in the data directory, unless it is there already. If that fails, the shard stops before it writes
-    /// another frame.
+    /// Records a format in the data directory, if it is new. On failure the shard stops before writing another WAL
+    /// frame.
     pub(crate) fn require_format(&mut self, format: Format) {
         if let Some(Err(error)) = self.formats.record.as_ref().map(|record| record(format)) {
             self.formats.failed = true;
@@ -57,13 +57,14 @@ impl Shard {
         }
     }
 
-    /// Records the formats of a group's state machine as it is after a restore.
+    /// Records the formats that a group's state machine needs after a restore.
     pub(crate) fn require_formats_of_state(&mut self, at: u32) {
         let formats = self.groups[at as usize].machine.as_ref().map(|machine| machine.formats_of_state());
         formats.into_iter().flatten().for_each(|format| self.require_format(format));
     }
 
-    /// Called before a record is appended to the log. `received` is the receive buffer that holds its value.
+    /// Records the formats and fence that a record needs, before it is appended. `received` is the buffer with its
+    /// value.
     #[inline]
     pub(super) fn guard_record(&mut self, at: u32, record: &Record<Payload>, received: &[u8]) {
         match record {
@@ -105,9 +106,9 @@ impl Shard {
         needed.into_iter().for_each(|format| self.require_format(format));
     }
 
-    /// Called when a segment is opened: the one with the previous fence may be reclaimed.
+    /// Repeats the fence in a newly opened segment, because the segment with the previous fence may be reclaimed.
     pub(super) fn fence_segment(&mut self) {
-        // A summary with placements needs no fence: the first release refuses it.
+        // A summary with placements needs no fence: the first release rejects it.
         let is_needed = std::mem::take(&mut self.formats.fenced);
         self.fence_if(is_needed || self.groups.iter().any(|group| group.apply.keep.is_some()));
     }
@@ -121,7 +122,8 @@ impl Shard {
     }
 }
 
-/// Like [`Formats::take_needed`] for each entry of a batch, whose body is in one piece, or split after the entries' ends.
+/// Calls [`Formats::take_needed`] for each entry of a batch. `parts` is the whole body, or its offset table and its
+/// data.
 fn take_needed_by_batch(unused: &mut Formats, parts: &[&[u8]], needed: &mut Vec<Format>) {
     let batch = match parts {
         [head, bytes] => Ok(Batch::of_parts(head, bytes)),

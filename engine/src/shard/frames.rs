@@ -1,7 +1,9 @@
-//! The frames of a shard's log on their way to the disk: those being filled, those in flight, and what waits for each.
+//! WAL frames (write batches) that are not yet durable, and the votes that wait for them.
 //!
-//! Invariants: frames are appended to the log in the order in which they were filled; a vote leaves only once the frame with
-//! its group's last record at that time is durable, and so all frames before it.
+//! Invariants:
+//! - Frame ids are consecutive, and frames are submitted and become durable in id order.
+//! - Only the newest frame accepts records.
+//! - A vote is sent only after the frame with its group's last record, and thus every earlier frame, is durable.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -16,32 +18,32 @@ use super::links::Part;
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// The smallest buffer that a frame starts with; it grows as records come.
+/// The minimum initial size of a frame's buffer, which grows on demand.
 const FRAME_BYTES_MIN: usize = 4 << 10;
 
-/// A value that a frame holds, for the log's index.
+/// A value in a WAL frame, to be entered into the WAL index.
 #[derive(Debug)]
 pub(crate) struct Held {
     pub(crate) group: u32,
     pub(crate) slot: Slot,
     pub(crate) ballot: Ballot,
     pub(crate) span: RecordSpan,
-    /// It has entries of users, which count towards what a group's log keeps.
+    /// The value has user entries, which count towards the group's retention.
     pub(crate) counts: bool,
 }
 
-/// A record whose place must be noted, for the group at this place in the shard.
+/// A record whose WAL location must be remembered.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Tracked {
     /// The group's state after a slot: an [anchor](crate::state::anchors::Anchor).
     State { slot: Slot, next_index: u64, written: u64 },
-    /// The same, written again before copied values.
+    /// The same state, rewritten by compaction ahead of the values it copies.
     Base { slot: Slot, next_index: u64, written: u64 },
-    /// A copy of a chosen value.
+    /// A compaction copy of a chosen value.
     Copy { slot: Slot, ballot: Ballot },
 }
 
-/// A frame that is being filled, or is full and waits for its turn.
+/// A WAL frame that is open for records, or is full and waits to be submitted.
 #[derive(Debug)]
 pub(crate) struct Filling {
     pub(crate) id: u64,
@@ -49,24 +51,24 @@ pub(crate) struct Filling {
     pub(crate) waits: Waits,
     pub(crate) held: Vec<Held>,
     pub(crate) tracked: Vec<(u32, Tracked, RecordSpan)>,
-    /// What goes to peers once the frame is sealed: (peer, part).
+    /// Records to send once the frame is sealed: (peer, records).
     pub(crate) sends: Vec<(u16, Part)>,
-    /// Whether this frame is only a mark: it has no records.
+    /// Whether this is an empty marker frame: see [`Frames::push_mark`].
     pub(crate) mark: bool,
 }
 
-/// What waits for a frame to be durable.
+/// Work that waits for a WAL frame to become durable.
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
-    /// The last record of each group in the frame.
+    /// The sequence number of each group's last record in the frame.
     pub(crate) marks: Vec<(u32, RecordSeq)>,
-    /// Votes: (peer, group, vote).
+    /// (peer, group, vote).
     pub(crate) votes: Vec<(u16, u32, Vote<Payload>)>,
 }
 
 impl Waits {
-    /// Adds a vote. While a disk hangs, candidates and leaders ask again and again, so votes that newer ones replace are
-    /// dropped before the list grows.
+    /// Queues a vote. While the disk is stalled, candidates and leaders keep retrying, so superseded votes are dropped
+    /// before the list reallocates.
     pub(crate) fn push_vote(&mut self, peer: u16, group: u32, vote: Vote<Payload>) {
         if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN + self.marks.len() {
             self.drop_replaced();
@@ -81,7 +83,7 @@ impl Waits {
         let mut kept: Vec<_> = std::mem::take(&mut self.votes).into_iter().rev().collect();
         kept.retain(|(peer, group, vote)| match vote {
             Vote::Promise { .. } => seen.insert((*peer, *group, 0)),
-            // Reports follow their promise, so the last ones come before it here.
+            // Reports follow their promise, so in reverse order the newest reports precede any promise.
             Vote::Report { .. } => !seen.contains(&(*peer, *group, 0)),
             Vote::Accepted { .. } => seen.insert((*peer, *group, 1)),
             Vote::Prepare { .. } => seen.insert((*peer, *group, 2)),
@@ -90,16 +92,16 @@ impl Waits {
         if kept.len() < before {
             mark(Mark::VotesReplaced);
         }
-        // Room for as many again, so that this is rarely needed.
+        // Double the capacity to amortize this scan.
         kept.reserve(kept.len());
         self.votes = kept;
     }
 }
 
-/// A list is left alone unless it has so many more votes than the frame has records.
+/// Superseded votes are dropped only once the votes outnumber `Waits::marks` by this many.
 const VOTES_MIN: usize = 256;
 
-/// A frame in flight.
+/// A submitted WAL frame that is not yet durable.
 #[derive(Debug)]
 pub(crate) struct Flying {
     pub(crate) id: u64,
@@ -108,7 +110,7 @@ pub(crate) struct Flying {
     pub(crate) waits: Waits,
 }
 
-/// All frames that are not durable yet.
+/// All WAL frames that are not yet durable.
 #[derive(Debug)]
 pub(crate) struct Frames {
     pool: BufPool,
@@ -123,17 +125,17 @@ impl Frames {
         Self { pool, frame_bytes_max, filling: VecDeque::new(), flying: VecDeque::new(), next_id: 1 }
     }
 
-    /// Bytes in buffers that are in use: by frames on their way, and by those that the log's cache still refers to.
+    /// Bytes of buffers in use, by pending frames and by cached values.
     pub(crate) fn bytes_in_use(&self) -> usize {
         self.pool.in_use_bytes()
     }
 
-    /// Bytes of records that wait for a frame to start.
+    /// Bytes in frames that are not yet submitted.
     pub(crate) fn bytes_filling(&self) -> usize {
         self.filling.iter().map(|f| f.frame.with_bytes(<[u8]>::len)).sum()
     }
 
-    /// Whether a record with such a body would go into the frame that is being filled.
+    /// Whether a record with a body of this length fits into the open frame.
     pub(crate) fn fits(&self, body_len: usize) -> bool {
         self.filling.back().is_none_or(|f| {
             let used = f.frame.with_bytes(<[u8]>::len);
@@ -141,7 +143,7 @@ impl Frames {
         })
     }
 
-    /// The frame that takes the next record, with room for it.
+    /// The frame for the next record, opened or grown as needed.
     fn room(&mut self, body_len: usize) -> &mut Filling {
         let need = record_bytes(body_len);
         if self.filling.is_empty() || !self.fits(body_len) {
@@ -168,7 +170,7 @@ impl Frames {
         filling
     }
 
-    /// Appends a record to the frame that is being filled.
+    /// Appends a record to the open frame.
     pub(crate) fn push(&mut self, header: &RecordHeader, body: &[&[u8]]) -> (&mut Filling, RecordSpan) {
         let filling = self.room(header.body_len as usize);
         let span = filling.frame.push(header, body);
@@ -176,12 +178,12 @@ impl Frames {
         (filling, span)
     }
 
-    /// Makes a frame without records: it says how far the log was durable before it.
+    /// Queues an empty marker frame, which records how far the WAL was durable before it.
     pub(crate) fn push_mark(&mut self) {
         self.room(0).mark = true;
     }
 
-    /// A group is gone: nothing waits for its records any more.
+    /// Drops all pending work of a removed group.
     pub(crate) fn forget_group(&mut self, at: u32) {
         self.filling.iter_mut().for_each(|filling| {
             filling.held.retain(|held| held.group != at);
@@ -199,7 +201,7 @@ impl Frames {
         self.next_id - 1
     }
 
-    /// What waits for the frame `id`; `None` when it is durable.
+    /// The work that waits for frame `id`; `None` once the frame is durable.
     pub(crate) fn waits(&mut self, id: u64) -> Option<&mut Waits> {
         if let Some(flying) = self.flying.iter_mut().find(|f| f.id == id) {
             return Some(&mut flying.waits);

@@ -1,4 +1,9 @@
-//! A group as its shard holds it: the replica, its open batches, its proposals in flight, its applied state.
+//! A shard's state for one group: the replica, open batches, in-flight proposals and apply state.
+//!
+//! Invariants:
+//! - `durable <= appended`.
+//! - A batch of a session, or with a large entry, is never shared with other proposals.
+//! - The WAL keeps every slot after `gone`.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -37,28 +42,28 @@ use crate::state::apply::ApplyState;
 use crate::state::indexes::Indexes;
 use crate::state::payload::Payload;
 
-/// Who learns what became of a proposal.
+/// Where to deliver a proposal's outcome.
 pub(crate) enum Reply {
-    /// A producer on the shard, by its number; the tag identifies the run.
+    /// A producer on this shard, by number. The run's tag identifies the proposal.
     Local(u32),
     /// A client's request: connection and request id.
     Client(u64, u64),
     /// A caller of [`Handle::propose`](crate::Handle::propose).
     Awaited(Completer<Outcome>),
-    /// Anyone else.
+    /// Any other caller.
     Callback(Box<dyn FnOnce(Outcome) + Send>),
-    /// Anyone else who waits for the state machine's answer to a single entry.
+    /// A caller that waits for the state machine's response to a single entry.
     Executed(Box<dyn FnOnce(Result<Executed, ProposeError>) + Send>),
-    /// Like that, for several entries.
+    /// A caller that waits for the state machine's responses to several entries.
     ExecutedBatch(Box<dyn FnOnce(Result<ExecutedBatch, ProposeError>) + Send>),
-    /// A submitter, on this node or another, that has had this leader propose.
+    /// A submitter, on any node, that forwarded the proposal to this leader.
     Forwarded(Box<Forwarded>),
-    /// A submitter that waits for this replica's answers.
+    /// A submitter that waits for the responses of this replica's state machine.
     Watched(Box<Watched>),
 }
 
 impl Reply {
-    /// Tells a proposer outside the shard that nothing was proposed.
+    /// Reports a rejection to a proposer outside the shard.
     pub(crate) fn refuse(self, rejection: Rejection) {
         match self {
             Self::Awaited(caller) => caller.complete(Err(rejection.into())),
@@ -72,25 +77,25 @@ impl Reply {
     }
 }
 
-/// One proposer's run of entries within a batch.
+/// Consecutive entries of one proposer within a batch.
 pub(crate) struct Run {
     pub(crate) reply: Reply,
     pub(crate) tag: u64,
     pub(crate) count: u32,
     pub(crate) submitted_ns: u64,
-    /// The ordered handle that it came through.
+    /// The id of the `Proposer` (ordered handle) that submitted the entries.
     pub(crate) handle: Option<u64>,
 }
 
-/// The runs of a batch. Where there are many groups, most batches have one.
+/// The runs of a batch. With many groups, most batches have only one.
 pub(crate) type Runs = SmallVec<[Run; 1]>;
 
-/// A batch that still takes entries.
+/// A batch that still accepts entries.
 #[derive(Default)]
 pub(crate) struct OpenBatch {
     pub(crate) entries: Entries,
     pub(crate) runs: Runs,
-    /// A batch of a session has no other entries.
+    /// Session id and sequence number. A session's batch holds no other entries.
     pub(crate) session: Option<(u64, u64)>,
     pub(crate) opened_ns: u64,
     /// A large entry, which has the batch to itself.
@@ -98,23 +103,23 @@ pub(crate) struct OpenBatch {
 }
 
 impl OpenBatch {
-    /// How many bytes it counts for in the queue.
+    /// The bytes that the batch counts for in the proposal queue.
     pub(crate) fn weight(&self) -> usize {
         self.large.as_deref().map_or(self.entries.body_bytes() - 4, LargeEntry::weight)
     }
 
-    /// The most bytes that its next slot's body can have.
+    /// An upper bound on the body size of the batch's next slot.
     pub(crate) fn next_bytes(&self) -> usize {
         self.large.as_deref().map_or(self.entries.body_bytes(), LargeEntry::weight)
     }
 
-    /// Whether a part of it is in a slot already.
+    /// Whether a part of the batch's large entry has already been proposed.
     pub(crate) fn has_begun(&self) -> bool {
         self.large.as_deref().is_some_and(LargeEntry::has_begun)
     }
 }
 
-/// A batch that this leader has proposed and that is not applied yet.
+/// A batch that this leader has proposed but not yet applied.
 pub(crate) struct Pending {
     pub(crate) slot: Slot,
     pub(crate) origin: Ballot,
@@ -128,24 +133,24 @@ pub(crate) struct Pending {
 /// How a group came to exist.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GroupKind {
-    /// It is in the config.
+    /// A static group, declared in the config.
     Configured,
-    /// It is the directory of groups made at run time.
+    /// A catalog: the replicated list of dynamic groups.
     Directory,
-    /// It was made by an order in this slot of its directory.
+    /// A dynamic group, created by the command in this slot of its catalog.
     Made(Slot),
-    /// There is no group: only a place.
+    /// A vacant entry in `Shard::groups`.
     Gone,
 }
 
 impl GroupKind {
-    /// That of a group made by the order in this slot, or of the config if that is 0.
+    /// The kind of a group created in this catalog slot; slot 0 means a static group.
     pub(crate) fn of(made: Slot) -> Self {
         if made == Slot::ZERO { Self::Configured } else { Self::Made(made) }
     }
 
-    /// Marks the ids of sessions, so that a group made again under the same number knows none of its predecessor's. A session's
-    /// id is its slot, with the order that made the group in the upper bits.
+    /// The prefix of the group's session ids, so that a group re-created under the same id rejects its predecessor's
+    /// sessions. A session id is the slot that opened it, with the group's creation slot in the upper bits.
     pub(crate) fn session_mark(self) -> u64 {
         match self {
             Self::Made(slot) => (slot.0 & ((1 << 22) - 1)) << 40,
@@ -153,58 +158,58 @@ impl GroupKind {
         }
     }
 
-    /// Whether users see it.
+    /// Whether this is a user group: static or dynamic.
     pub(crate) fn is_visible(self) -> bool {
         matches!(self, Self::Configured | Self::Made(_))
     }
 }
 
-/// The part of a group that does not change.
+/// A group's immutable identifiers.
 #[derive(Clone, Debug)]
 pub(crate) struct GroupNames {
-    /// Its number, or a directory's name.
+    /// The group's number, or a catalog's reserved id.
     pub(crate) id: GroupId,
     pub(crate) uid: u128,
-    /// What places it on a shard: see [`crate::api::shard_map`].
+    /// The key that maps the group to a shard: see [`crate::api::shard_map`].
     pub(crate) home: u64,
 }
 
-/// Entries that a replica lacks, and the peers that say they have trimmed them.
+/// Entries that a replica lacks, and the peers that report having trimmed them.
 #[derive(Default, Debug)]
 pub(crate) struct Lacking {
-    /// The first of them.
+    /// The first missing index.
     pub(crate) from: u64,
-    /// When a peer first said so.
+    /// When a peer first reported it trimmed.
     pub(crate) since_ns: u64,
-    /// The peers that do not have the first of them.
+    /// The peers that have trimmed `from`.
     pub(crate) without: BTreeSet<usize>,
-    /// The lowest index at which any of those peers' logs begins.
+    /// The lowest first index among those peers' logs.
     pub(crate) nearest: u64,
 }
 
-/// The fields are laid out by who uses them, so that a loop over many groups [fetches](super::prefetch) only a part of each.
+/// Fields are ordered by use, so that a loop over many groups [prefetches](super::prefetch) only part of each.
 #[repr(C, align(64))]
 pub(crate) struct Group {
-    // For proposals.
+    // Used by proposals.
     pub(crate) open: VecDeque<OpenBatch>,
     pub(crate) open_bytes: usize,
-    /// It is being handed over to another node.
+    /// The leadership transfer in progress.
     pub(crate) transfer: Option<Transfer>,
 
-    // For every event.
+    // Used by every event.
     pub(crate) names: GroupNames,
-    /// Disk space that the log has used for its values, as [`Anchor::written`](crate::state::anchors::Anchor) counts it, and up
-    /// to which slot.
+    /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
+    /// counts them.
     pub(crate) written: u64,
     pub(crate) counted: Slot,
     pub(crate) kind: GroupKind,
-    /// It is being dropped: it takes no proposals.
+    /// The group is being dropped and rejects proposals.
     pub(crate) ending: bool,
-    /// The machine may replace or refuse entries before they are proposed.
+    /// The state machine may rewrite or reject entries before they are proposed.
     pub(crate) prepares: bool,
-    /// Whether `unused_formats` has any.
+    /// Caches `!unused_formats.is_empty()`.
     pub(crate) has_unused_formats: bool,
-    /// It is about to leave for another shard: it neither sends nor receives.
+    /// Frozen for migration to another shard: the group neither sends nor receives.
     pub(crate) still: bool,
     /// In the shard's list of groups with open batches.
     pub(crate) dirty: bool,
@@ -212,122 +217,122 @@ pub(crate) struct Group {
     pub(crate) chosen: bool,
     /// In the shard's list of groups that [linger](super::announcements).
     pub(crate) lingers: bool,
-    /// A read for the machine is under way.
+    /// A WAL read for the state machine is in flight.
     pub(crate) feeding: bool,
     pub(crate) election: Election,
-    /// In the shard's list of groups that the next beat looks at, with the beats since it was put there.
+    /// If the next maintenance tick checks the group: the number of ticks since it was listed.
     pub(crate) beats: Option<u32>,
-    /// The beats that found it busy.
+    /// The number of maintenance ticks that found the group busy.
     pub(crate) busy_beats: u32,
     pub(crate) timer: (Timer, Option<u64>),
-    /// Its place among the shard's timers: at its deadline or before.
+    /// The time of its entry in the shard's timer queue: at or before its deadline.
     pub(crate) timer_queued: Option<u64>,
-    /// The leader that the listener was last told about.
+    /// The leader last reported to the event listener.
     pub(crate) told_leader: Option<synod_core::Ballot>,
     pub(crate) appended: RecordSeq,
     pub(crate) durable: RecordSeq,
-    /// The frame with the group's last record.
+    /// The id of the WAL frame with the group's last record.
     pub(crate) last_frame: u64,
-    /// The last slot with a record.
+    /// The highest slot with a WAL record.
     pub(crate) last_recorded: Slot,
-    /// The lowest slot that got another record in a frame that may not be durable, and the last such frame. Until that is
-    /// durable, the value cannot be read back.
+    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
+    /// cannot be read back until that frame is durable.
     pub(crate) recorded_again: Option<(Slot, u64)>,
     pub(crate) pending: VecDeque<Pending>,
     pub(crate) replica: Replica<Payload>,
 
-    // For applying.
+    // Used when applying.
     pub(crate) apply: ApplyState,
     pub(crate) machine: Option<Box<dyn StateMachine>>,
-    /// The index that the machine gets next.
+    /// The next index to deliver to the state machine.
     pub(crate) machine_next: u64,
-    /// The machine's work for apply threads, once it has had any.
+    /// The state machine's queue for apply threads, allocated on first use.
     pub(crate) queue: Option<Box<ApplyQueue>>,
-    /// The machine's answers for proposers that wait for them.
+    /// The state machine's responses for waiting proposers.
     pub(crate) answers: Arc<Answers>,
-    /// The machine's formats that no entry has needed since the start.
+    /// The state machine's formats that no entry has needed since startup.
     pub(crate) unused_formats: Formats,
-    /// The first slot of a large entry that is being put together for it.
+    /// The first slot of the large entry being reassembled for the state machine.
     pub(crate) gathers_from: Option<Slot>,
-    /// Entries that took effect and are still in the log.
+    /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
     pub(crate) agreement: Agreement,
-    /// Outcomes that are reported once the machine has passed their indexes.
+    /// Outcomes deferred until the state machine has applied their indexes.
     pub(crate) held: VecDeque<(u64, Run, Outcome)>,
     pub(crate) waiters: Vec<ReadRequest>,
     pub(crate) checkpoints: GroupCheckpoints,
 
-    // Seldom used.
-    /// The machine got the entries before this index from its own data or from a checkpoint, and gave no answers to them.
+    // Rarely used.
+    /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
     pub(crate) fed_from: u64,
-    /// Entries that others have trimmed and that this replica lacks.
+    /// Entries that peers have trimmed and this replica lacks.
     pub(crate) lacking: Lacking,
-    /// How its replica asks for what it lacks.
+    /// The state of the replica's catch-up requests.
     pub(crate) asking: Asking,
-    /// A change of its voters under way.
+    /// The membership change in progress.
     pub(crate) change: Option<Box<PendingChange>>,
-    /// The peer whose leadership this replica follows.
+    /// The peer that this replica follows as leader.
     pub(crate) follows: Option<usize>,
-    /// Slots up to here are gone from the log.
+    /// Slots up to and including this one have been removed from the WAL.
     pub(crate) gone: Slot,
-    /// Where its log can begin: at its summaries, and before the copies at the log's end.
+    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
-    /// All values up to here were copied to the log's end.
+    /// Compaction has copied all values up to this slot.
     pub(crate) kept_to: Slot,
-    /// A cached result: for a segment and the copies up to a slot, the last slot whose copy is in that segment.
+    /// Caches `Shard::last_old_copy`: (segment generation, last copied slot, result).
     pub(crate) old_copy: Cell<Option<(u64, Slot, Slot)>>,
-    /// Segments older than this hold nothing of it.
+    /// Segments before this generation hold no records of the group.
     pub(crate) begins: u64,
-    /// Entries before this index were trimmed: they may go.
+    /// Entries before this index were trimmed on request and may be reclaimed.
     pub(crate) trimmed: u64,
-    /// What readers have read, and what went unread.
+    /// Tracks entries that were reclaimed without being read.
     pub(crate) unread: Unread,
-    /// The number of the move that brought it into this log; 0 if it has always been in it.
+    /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
     pub(crate) arrival: u64,
-    /// Which of its [stays](crate::state::placements) on this node this is.
+    /// The replica's [incarnation](crate::state::placements) on this node.
     pub(crate) stay: u64,
-    /// Its nodes, unless it is on all.
+    /// The group's placement; `None` if it is on all nodes.
     pub(crate) placed: Option<Box<Placed>>,
-    /// It makes no promise before this time, as it was bound to a leader on its old shard.
+    /// No promise is sent before this time: a lease granted on the group's previous shard may still be valid.
     pub(crate) promises_from_ns: u64,
     pub(crate) elections: u64,
-    /// How many more times its election is begun early, because this node would like to lead it.
+    /// How many more elections start early because this node is the preferred leader.
     pub(crate) early_tries: u32,
-    /// Reads that wait for confirmation of the leadership or for an index.
+    /// Linearizable reads that wait for leadership confirmation or for their read index.
     pub(crate) points: Vec<PointRead>,
-    /// The leader to which this voter has bound the group.
+    /// This voter's lease promise to a leader.
     pub(crate) binding: Option<Binding>,
-    /// What voters have confirmed, if this replica leads.
+    /// The lease state, if this replica leads.
     pub(crate) tenure: Tenure,
-    /// Set if a user has sent the group here: the boot of the node that prefers it at that time, as far as it was known.
+    /// Set if a user transferred leadership here: the last known boot id of the preferred leader at that time.
     pub(crate) sent_here: Option<u64>,
-    /// In the shard's list of groups that another node prefers to lead.
+    /// In the shard's list of groups led here although another node is preferred.
     pub(crate) stray: bool,
-    /// The node that should lead it if possible; 0 for none.
+    /// The preferred leader's node; 0 for none.
     pub(crate) preferred: u64,
 }
 
-/// What a group has under way: see [`Group::under_way`].
+/// A group's unfinished work: see [`Group::under_way`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct UnderWay {
-    /// Proposals whose proposers have no answer yet.
+    /// Proposals without a reported outcome.
     pub(crate) proposals: bool,
     /// Waiting readers.
     pub(crate) reads: bool,
-    /// An order to change its voters or to hand it over.
+    /// A membership change or a leadership transfer.
     pub(crate) orders: bool,
-    /// Something that is not yet durable or has not yet reached the machine, or a checkpoint.
+    /// Records not yet durable, entries not yet applied, or a checkpoint in progress.
     pub(crate) state: bool,
 }
 
 impl Group {
-    /// What is unfinished. Whether a group may move or be deleted depends on this, and the simulator checks that an idle shard
-    /// has forgotten none of it.
+    /// The group's unfinished work. It decides whether the group may migrate or be deleted, and the simulator checks
+    /// that an idle shard has none.
     ///
-    /// Each field is named, so that the compiler asks what a new one means here. If others wait for it, it must also be given
-    /// up in [`Shard::retire`](super::Shard::retire) and when the group [stands still](super::moving), and be looked after in
-    /// `Shard::tick`.
+    /// The pattern names every field, so that a new field must be classified here. Work that callers wait for must also
+    /// be failed in [`Shard::retire`](super::Shard::retire) and when the group is [frozen](super::moving), and be
+    /// driven by `Shard::tick`.
     pub(crate) fn under_way(&self) -> UnderWay {
         let Self {
             open,
@@ -343,10 +348,10 @@ impl Group {
             feeding,
             checkpoints,
             queue,
-            // Finished together with feeding the machine.
+            // Covered by `feeding`.
             gathers_from: _,
             answers: _,
-            // What it is.
+            // Identity and settings.
             names: _,
             kind: _,
             ending: _,
@@ -358,7 +363,7 @@ impl Group {
             stay: _,
             placed: _,
             still: _,
-            // What it has, and where in the log.
+            // Replicated state and WAL bookkeeping.
             replica: _,
             apply: _,
             machine: _,
@@ -380,13 +385,13 @@ impl Group {
             begins: _,
             trimmed: _,
             unread: _,
-            // Whether it is in the shard's lists, which are checked separately.
+            // Membership in the shard's lists, which are checked separately.
             dirty: _,
             beats: _,
             lingers: _,
             busy_beats: _,
             stray: _,
-            // Who leads it, and what its replica requests on its own.
+            // Leadership, and requests that the replica makes on its own.
             timer: _,
             timer_queued: _,
             election: _,
@@ -494,18 +499,18 @@ impl Group {
         }
     }
 
-    /// What to record about a summary that is being written now.
+    /// The anchor for a summary written now.
     pub(crate) fn anchor(&self) -> Tracked {
         let (slot, next_index) = (self.apply.settled_slot(), self.apply.next_index);
         Tracked::State { slot, next_index, written: self.written }
     }
 
-    /// A summary of the group's votes as a record: header and body.
+    /// The group's summary, encoded as a record header and body.
     pub(crate) fn summary(&self) -> (RecordHeader, Vec<u8>) {
         self.votes().encode(self.names.uid)
     }
 
-    /// A summary of the group's votes.
+    /// The group's summary: promise, commit index, apply state and unchosen slots.
     pub(crate) fn votes(&self) -> Summary {
         let log = self.replica.log();
         let accepted = (log.chosen().0 + 1..=log.last().0)
@@ -521,39 +526,39 @@ impl Group {
         }
     }
 
-    /// Whether it is on chosen nodes, by this node's directory or by its own log.
+    /// Whether the group is placed on specific nodes, according to this node's catalog or the group's own log.
     pub(crate) fn is_placed(&self) -> bool {
         self.placed.is_some() || self.apply.directory.followed() > 0
     }
 
-    /// The first index that can still be read here.
+    /// The first index that is still readable on this node.
     pub(crate) fn first_index(&self) -> u64 {
         self.indexes.front().map_or(self.apply.next_index, |(_, index)| *index)
     }
 
-    /// The last index that a restart finds without the log: in the machine, or in a checkpoint.
+    /// The last index that survives a restart without the WAL: in the state machine's storage or in a checkpoint.
     pub(crate) fn restored_index(&self) -> u64 {
         self.durable_index().max(self.checkpoints.index())
     }
 
-    /// The last index that its machine holds durably.
+    /// The last index that the state machine has persisted.
     pub(crate) fn durable_index(&self) -> u64 {
         let lent = || self.queue.as_deref().map_or(0, ApplyQueue::durable_index);
         self.machine.as_ref().map_or_else(lent, |machine| machine.durable_index())
     }
 
-    /// The last slot whose entries the local consumers no longer need.
+    /// The last slot whose entries the state machine no longer needs.
     pub(crate) fn consumed(&self) -> Slot {
         match self.has_machine() {
             false => self.apply.slot,
             true => {
                 let mut next = self.restored_index() + 1;
                 if self.machine_next >= self.first_index() {
-                    // What the machine is being fed from the log is needed until it has it, whatever a restart would restore.
+                    // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
                     next = next.min(self.machine_next);
                 }
                 let after = self.indexes.partition_point(|(_, first)| *first < next);
-                // The last slot before the first one that was not seen completely.
+                // The slot before the first one that is not fully consumed.
                 match self.indexes.get(after) {
                     Some((slot, first)) if *first == next => Slot(slot.0 - 1),
                     _ if next >= self.apply.next_index => self.apply.slot,
@@ -564,14 +569,15 @@ impl Group {
         }
     }
 
-    /// Values up to this slot may leave memory when too much is in use. Those after it belong to a large entry that is being
-    /// put together, or are not complete yet.
+    /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
+    /// is incomplete or being reassembled.
     pub(crate) fn spare(&self) -> Slot {
         let settled = self.apply.settled_slot();
         self.gathers_from.map_or(settled, |first| settled.min(first.prev()))
     }
 
-    /// Notes which proposers wait for the machine's answers to the entries of a slot. The first of these has the index `first`.
+    /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
+    /// index.
     pub(crate) fn expect_answers(&mut self, slot: Slot, origin: Ballot, first: u64) {
         let Some(pending) = self.pending.front().filter(|of| (of.slot, of.origin) == (slot, origin)) else { return };
         let mut index = first;
@@ -583,8 +589,8 @@ impl Group {
         }
     }
 
-    /// The batch that can take `entries` more entries of `bytes` in total, in a session or not; a new one if the last has no
-    /// room.
+    /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
+    /// or cannot be shared.
     pub(crate) fn batch_for(
         &mut self,
         (entries, bytes): (usize, usize),
@@ -604,7 +610,7 @@ impl Group {
     }
 }
 
-/// Has an empty queue begin at the start of its memory again, so that it keeps to the same cache lines.
+/// Resets an empty queue to the start of its buffer, so that it keeps using the same cache lines.
 pub(super) fn rewind<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
         queue.clear();

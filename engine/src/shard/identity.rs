@@ -1,8 +1,8 @@
-//! Who is at the other end, and who votes.
+//! Maps peers to group members, and installs a peer's apply state in place of trimmed slots.
 //!
-//! A connection belongs to one log of a peer, known by its id, and to the replicas that the groups in it are. A group's
-//! configuration says under which number such a replica votes. A replica that it does not name is addressed as a learner, and
-//! none of its votes count.
+//! A connection belongs to one WAL of a peer, and thus to one replica of each group in that WAL. A group's
+//! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
+//! votes do not count.
 
 use synod_core::{Configuration, MemberId, ReplicaId};
 use synod_wal::ops::DiskError;
@@ -18,24 +18,24 @@ use crate::data_dir::peers::Genesis;
 use crate::state::apply::ApplyState;
 use crate::state::placements::replica_in;
 
-/// How long a replica asks for entries that some peers have trimmed, before it takes over their effects and leaves a gap in its
-/// log.
+/// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
+/// and leaves a gap in its log.
 const ASK_FOR_ENTRIES_NS: u64 = 5_000_000_000;
 
 impl Shard {
-    /// How a group addresses the replica that a peer's connection belongs to.
+    /// The member id by which a group addresses a peer's replica.
     pub(super) fn address(&self, at: u32, peer: usize) -> MemberId {
         let configuration = self.groups[at as usize].replica.configuration();
         configuration.member_of(self.replica_of(at, peer)).unwrap_or_else(|| MemberId::learner(self.peers[peer].place))
     }
 
-    /// Which replica a group is in the log that a peer's connection belongs to.
+    /// The id of a group's replica on a peer.
     pub(super) fn replica_of(&self, at: u32, peer: usize) -> ReplicaId {
         self.replica_on(at, &self.peers[peer])
     }
 
-    /// Like [`Shard::replica_of`]. A guest's replica is unknown until the peer has announced it: the rules cover only groups at
-    /// home here.
+    /// Like [`Shard::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
+    /// rules cover only groups whose home is this shard.
     pub(super) fn replica_on(&self, at: u32, peer: &Peer) -> ReplicaId {
         if !self.is_counterpart(at, peer) {
             return ReplicaId(0);
@@ -45,12 +45,12 @@ impl Shard {
         replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
     }
 
-    /// Whether the replicas of this node keep votes only.
+    /// Whether this node is a witness: its replicas store votes but no entries.
     pub(crate) fn is_witness(&self) -> bool {
         self.made.maker.config.is_witness(self.node)
     }
 
-    /// The peer that a group addresses as `member`, if its connection belongs to exactly that replica.
+    /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
     pub(super) fn peer_of(&self, at: u32, member: MemberId) -> Option<usize> {
         if let Some(place) = member.learner_peer() {
             return self.counterpart(at, place);
@@ -59,9 +59,9 @@ impl Shard {
         self.peer_on(at, voter.node).filter(|peer| self.replica_of(at, *peer) == voter.replica)
     }
 
-    /// The founders of one of the cluster's first shards are known: the first voters of all its groups, this node's first
-    /// replica among them. Called once, when the shard is made or when contact with the last founder was mutual; they never
-    /// change. A group whose founders are unknown does not vote.
+    /// Sets the initial voters, including this node's first replica, of all groups of one of the cluster's original
+    /// shards. Called once: when the shard is created, or after mutual contact with the last initial member. A group
+    /// does not vote until its initial members are known.
     pub(crate) fn found(&mut self, first_shard: usize, genesis: &Genesis) {
         let mut founders = genesis.clone();
         founders.sort_unstable();
@@ -110,8 +110,8 @@ impl Shard {
         }
     }
 
-    /// A peer's replica without a vote has caught up with this leader. It gets the vote of the replica that its node had
-    /// before, which no longer exists.
+    /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
+    /// exists.
     pub(super) fn give_vote(&mut self, at: u32, learner: MemberId) {
         let Some(place) = learner.learner_peer().and_then(|node| self.counterpart(at, node)) else { return };
         if !self.is_current(at, place) {
@@ -120,8 +120,7 @@ impl Shard {
         self.propose_change(at, Some(place));
         let (node, replica) = (self.peers[place].node, self.replica_of(at, place));
         let group = &self.groups[at as usize];
-        // If too few voters answer, nobody could be elected under the new configuration. Until enough do, the others go on
-        // without this one.
+        // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
         let next = group.replica.configuration().replace(node, replica).filter(|next| self.works(at, next));
         if let Some(next) = next {
             tracing::info!(group = group.names.id, node, %replica, "a new replica has caught up: it is given a vote");
@@ -131,10 +130,10 @@ impl Shard {
         }
     }
 
-    // ---- what was trimmed ----
+    // ---- state transfer for trimmed slots ----
 
-    /// Sends a peer the effects of a group's slots that are gone here. It gets the slots after those as they are, if the log
-    /// keeps them for anybody.
+    /// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
+    /// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
     pub(super) fn send_state(&mut self, at: u32, peer: u16) {
         let group = &self.groups[at as usize];
         let is_kept = self.keep_of(group).is_some() && !self.replica_of(at, peer as usize).is_witness();
@@ -168,10 +167,10 @@ impl Shard {
         self.peers[peer as usize].push_bulk(Part::Owned(record), now_us);
     }
 
-    /// Takes over the effects of slots that were trimmed elsewhere and are missing here.
+    /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
     pub(super) fn install(&mut self, at: u32, peer: usize, state: ApplyState) {
         let sharers = self.sharers(at);
-        // A machine that is behind still needs this log. The replica asks again.
+        // A lagging state machine still needs the current log. The replica will retry.
         let is_behind =
             self.is_applying(at) && self.groups[at as usize].machine_next < self.groups[at as usize].apply.next_index;
         let group = &mut self.groups[at as usize];
@@ -179,7 +178,7 @@ impl Shard {
         if !group.replica.can_install(state.slot) || is_restored || is_behind {
             return;
         }
-        // Where this replica begins to lack entries. A peer whose own log begins later does not have them; another may.
+        // The first index that this replica lacks. If this peer has trimmed it, another peer may still have it.
         let begins = if group.has_machine() { group.machine_next } else { group.apply.next_index };
         if begins < state.next_index && !group.replica.is_witness() {
             let now_ns = self.now_ns;
@@ -197,7 +196,7 @@ impl Shard {
                     return;
                 }
                 if group.placed.is_some() && !group.replica.votes() {
-                    // The group goes on where it is, and so do this node's other groups.
+                    // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
                     if is_news {
                         tracing::error!(
                             group = group.names.id,
@@ -217,13 +216,13 @@ impl Shard {
             }
             let is_new =
                 |placed: &&Placed| group.stay > 0 && placed.assignment.wants(self.node) && !group.replica.votes();
-            // Not for ever: it may have a vote that it does not know of, without which there is no leader.
+            // Bound the wait: this replica may be a voter without knowing it, and be needed to elect a leader.
             if group.placed.as_deref().filter(is_new).is_some_and(|placed| !placed.may_skip(without))
                 && now_ns < since_ns + 6 * ASK_FOR_ENTRIES_NS
             {
                 return;
             }
-            // Readers of this log would find a gap, so peers that may have the entries are asked first, but not for ever.
+            // Installing leaves a gap for readers, so first try the peers that may have the entries, up to a timeout.
             let may_have = |at: usize| self.peers[at].connection.is_some() && !is_without(at);
             if now_ns < since_ns + ASK_FOR_ENTRIES_NS && sharers.into_iter().any(may_have) {
                 return;
@@ -236,11 +235,11 @@ impl Shard {
         self.install_state(at, state);
     }
 
-    /// Like [`Shard::install`], for a replica whose state machine needs nothing more, or will be given it.
+    /// Like [`Shard::install`], but unconditional: the state machine needs no skipped entry, or gets a checkpoint.
     pub(super) fn install_state(&mut self, at: u32, mut state: ApplyState) {
         self.cancel_queued_checkpoint(at);
         let group = &mut self.groups[at as usize];
-        // A checkpoint does not contain it, nor does the state of a peer with an older release.
+        // Checkpoints, and states from older releases, lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
         if !group.has_machine() {

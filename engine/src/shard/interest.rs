@@ -1,9 +1,10 @@
-//! Followers at which somebody waits hear of each commit at once.
+//! Sends commit notifications (*hints*) at once to followers with waiting readers.
 //!
-//! Otherwise a follower hears with the next Accept, or when the group has been quiet for two beats. One with a waiting reader
-//! tells its leader, whose hints then go out for a while. A forwarded entry or read says the same.
+//! Normally a follower learns the commit index from the next Accept, or after two idle maintenance ticks. A follower
+//! with a waiting reader subscribes to its leader's hints for a limited time. Forwarding an entry or a read also
+//! subscribes.
 //!
-//! Invariant: nothing relies on a hint. A follower that misses one hears later.
+//! Invariant: hints only reduce latency. A follower that misses one learns the commit index later.
 
 use std::collections::BTreeMap;
 
@@ -12,17 +13,17 @@ use crate::codec::wire;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::marks::{Mark, mark};
 
-/// How long a leader sends hints after it was asked. A follower asks again after half of that.
+/// The duration of a subscription. A follower renews it after half this time.
 const INTEREST_NS: u64 = 1_000_000_000;
 
-/// Until when, by group and peer.
+/// Expiry times, by group and peer.
 type Periods = BTreeMap<(u32, usize), u64>;
 
 #[derive(Default)]
 pub(super) struct Interest {
-    /// The followers that get hints from here.
+    /// The followers subscribed to this shard's leaders.
     followers: Periods,
-    /// The leaders that need not be asked again.
+    /// This shard's subscriptions to leaders, until their renewal is due.
     leaders: Periods,
     sweep_ns: u64,
 }
@@ -37,7 +38,7 @@ impl Interest {
 }
 
 impl Shard {
-    /// Asks a group's leader for hints, if a reader waits here for a value that may be chosen by now.
+    /// Subscribes to the leader's hints if a local reader waits for a value that may already be chosen.
     pub(super) fn show_interest(&mut self, at: u32) {
         if self.reads.waiters + self.points.waiting() == 0 {
             return;
@@ -52,12 +53,12 @@ impl Shard {
         }
     }
 
-    /// Somebody waits at this peer for the group's next commits.
+    /// Subscribes a peer to a group's hints.
     pub(super) fn note_interest(&mut self, at: u32, peer: usize) {
         self.interest.followers.insert((at, peer), self.now_ns + INTEREST_NS);
     }
 
-    /// More of a group is chosen.
+    /// Sends hints to a group's subscribers after its commit index has advanced.
     pub(super) fn hint_interested(&mut self, at: u32) {
         let mut from = 0;
         while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((at, from)..(at + 1, 0)).next() {
@@ -68,7 +69,7 @@ impl Shard {
         }
     }
 
-    /// Tells a voter what is chosen, if this replica leads.
+    /// Sends a voter the commit index, if this replica leads.
     pub(super) fn hint_now(&mut self, at: u32, peer: usize) {
         let group = &self.groups[at as usize];
         let votes = self.address(at, peer).learner_peer().is_none();

@@ -1,8 +1,8 @@
-//! Nodes that are introduced while the shard runs: each becomes one more peer, after those that are there already.
-//! Nodes that are forgotten lose their peers.
+//! Nodes registered at run time. A registered node gets a new peer; a forgotten node's peers are retired.
 //!
-//! Invariants: a peer keeps its place for as long as the process lives, so whatever refers to a peer by its place stays right;
-//! as with any peer, the groups' configurations say whether the replicas of a new one vote.
+//! Invariants:
+//! - Peer indexes are stable for the life of the process.
+//! - Registration grants no vote: only a group's configuration does.
 
 mod fences;
 mod forgetting;
@@ -17,12 +17,12 @@ use crate::config::Member;
 use crate::config::introductions::Introduction;
 use fences::Fences;
 
-/// The nodes that this shard knows besides the members of the config.
+/// The nodes registered at run time.
 #[derive(Debug)]
 pub(crate) struct Introduced {
-    /// The nodes of the config, including this one: introductions do not change them.
+    /// The nodes in the config, including this one. Registrations do not override them.
     configured: Vec<NodeId>,
-    /// All introductions and tombstones that the node has durably recorded.
+    /// All registrations and tombstones that the node has persisted.
     list: Vec<Introduction>,
     fences: Fences,
 }
@@ -34,7 +34,7 @@ impl Introduced {
 }
 
 impl Shard {
-    /// The node has durably recorded these introductions: they are all that it knows.
+    /// Applies the node's complete, persisted list of registrations.
     pub(crate) fn introduce(&mut self, list: Vec<Introduction>) {
         let configured = |of: &&Introduction| self.introduced.configured.contains(&of.node);
         let others: Vec<Introduction> =
@@ -53,12 +53,12 @@ impl Shard {
         (0..self.peers.len()).for_each(|peer| self.send_introductions(peer));
     }
 
-    /// All introductions that the node knows, except those of forgotten nodes.
+    /// All registrations, excluding forgotten nodes.
     pub(crate) fn introductions(&self) -> Vec<Introduction> {
         self.introduced.list.iter().filter(|of| !of.is_tombstone()).copied().collect()
     }
 
-    /// From now on the node is a member, in the role in which it was introduced.
+    /// Adds a registered node as a member, or updates its address and role.
     fn take_in(&mut self, of: Introduction) {
         let Introduction { node, address, witness, .. } = of;
         let config = &mut self.made.maker.config;
@@ -71,12 +71,13 @@ impl Shard {
             return;
         }
         config.members.push(Member { node, address });
-        // Epochs of different processes must differ.
+        // Lease epochs must differ between processes.
         let granted = Granted::starting_at(self.draw(0..u64::MAX));
         self.add_node(node, granted);
     }
 
-    /// The members have changed: replicas without a vote may ask the new ones, and groups may prefer other leaders.
+    /// Updates all groups after the set of nodes changed: learners may query new nodes, and preferred leaders may
+    /// change.
     fn regroup(&mut self) {
         self.made.maker.peers = self.nodes.len();
         for at in 0..self.groups.len() as u32 {
@@ -100,16 +101,16 @@ impl Shard {
         }
     }
 
-    // ---- from node to node ----
+    // ---- gossip ----
 
-    /// Tells a peer everything that the node knows. One shard does that for all.
+    /// Sends a peer all registrations. Shard 0 does this for the whole node.
     pub(super) fn send_introductions(&mut self, peer: usize) {
         if self.shard.0 == 0 && !self.introduced.list.is_empty() {
             self.push_frame(peer, INTRODUCTIONS, &introductions::encode(&self.introduced.list));
         }
     }
 
-    /// A peer says which introductions it knows. The node records them durably before they count.
+    /// Handles a peer's registrations. They take effect only after the node has persisted them.
     pub(super) fn on_introductions(&mut self, body: &[u8]) -> Result<(), Malformed> {
         let heard = introductions::decode(body)?;
         let known = |of: &Introduction| self.introduced.list.contains(of);

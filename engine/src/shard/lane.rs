@@ -1,13 +1,14 @@
-//! Heartbeats and their answers as datagrams, beside the connection to a peer: they need not wait for what is queued there.
+//! UDP heartbeats: heartbeats and their acknowledgements bypass the queue of the peer's TCP connection.
 //!
-//! Off unless the driver has a socket for them. A shard that has one says so in its heartbeats over the connection. If the
-//! peer's shard has one too, it then *offers* a lane over the same connection: its port, and a token that it draws for this
-//! connection. (A release without lanes ignores the former, so it never gets the latter.) From then on heartbeats go both over
-//! the connection and as datagrams until a datagram is answered; while datagrams are answered, they are enough.
+//! Enabled only if the driver has a UDP socket, which the shard then advertises in its TCP heartbeats. A peer that also
+//! has one responds over TCP with an *offer*: its port and a random token for this connection. (Releases without UDP
+//! ignore the advertisement, and never get an offer.) Heartbeats then use both TCP and UDP until a datagram is
+//! acknowledged, and UDP alone while datagrams keep being acknowledged.
 //!
-//! Invariants: a lane ends with its connection, as this end sees it, and nothing with its token is accepted after that; only
-//! what arrives over the connection shows that the connection is alive, so a heartbeat goes there at least once in
-//! [`STREAM_NS`]; whatever arrived as a datagram could as well have arrived over the connection, late or twice.
+//! Invariants:
+//! - A UDP channel ends with its connection, and its token is rejected from then on.
+//! - Only TCP traffic proves the connection alive, so a heartbeat uses TCP at least once per [`STREAM_NS`].
+//! - Every datagram is equivalent to a delayed or duplicated TCP message.
 
 use std::net::SocketAddr;
 
@@ -20,22 +21,22 @@ use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat, LANE, Malformed, T
 use crate::marks::{Mark, mark};
 use crate::metrics::Datagrams;
 
-/// How often a heartbeat goes over the connection even though datagrams are enough: the connection may be half open.
+/// The interval of TCP heartbeats while UDP works. They detect a half-open connection.
 const STREAM_NS: u64 = 1_000_000_000;
 
 const _: () = assert!(2 * STREAM_NS < super::peers::PEER_SILENT_NS);
 
-/// Draws a token that nobody can guess, never 0.
+/// Generates an unguessable, nonzero token.
 pub(crate) type DrawToken = Box<dyn FnMut() -> u128>;
 
-/// How a peer's frame has arrived.
+/// The transport over which a heartbeat arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Way {
     Connection,
     Datagram,
 }
 
-/// A datagram that the driver is to send to the node at the other end of a connection.
+/// A datagram for the driver to send to the host at the other end of `connection`.
 #[derive(Clone, Debug)]
 pub(crate) struct Parcel {
     pub(crate) connection: u64,
@@ -43,51 +44,51 @@ pub(crate) struct Parcel {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// The lane beside one connection.
+/// The UDP channel of one connection.
 #[derive(Debug)]
 pub(crate) struct PeerLane {
     lane: Lane,
-    /// When a heartbeat last went over the connection.
+    /// When a heartbeat was last sent over TCP.
     streamed_ns: u64,
-    /// The node's log already says that datagrams get no answer.
+    /// The warning about unacknowledged datagrams has been logged.
     told: bool,
 }
 
-/// What all lanes of a shard share.
+/// The state shared by a shard's UDP channels.
 #[derive(Default)]
 pub(crate) struct Lanes {
-    /// The driver's socket, if it has one: its port, and how tokens are drawn.
+    /// The port of the driver's UDP socket, if any, and the token generator.
     socket: Option<(u16, DrawToken)>,
-    /// What to send in this turn.
+    /// Datagrams to send in this turn.
     pub(crate) outgoing: Vec<Parcel>,
     counts: Datagrams,
 }
 
 impl Lanes {
-    /// The driver receives datagrams at this port.
+    /// Enables UDP heartbeats. The driver receives datagrams on `port`.
     pub(crate) fn open(&mut self, port: u16, draw_token: DrawToken) {
         self.socket = Some((port, draw_token));
     }
 
-    /// What heartbeats over a connection say about whether this shard takes datagrams.
+    /// The value by which heartbeats advertise UDP support.
     pub(super) fn announcement(&self) -> u64 {
         if self.socket.is_some() { TAKES_DATAGRAMS } else { 0 }
     }
 }
 
 impl Shard {
-    /// Where another node listens.
+    /// Another node's listen address.
     pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         self.made.maker.config.members.iter().find(|member| member.node == node).map(|member| member.address)
     }
 
-    /// How many datagrams were sent and received, and how many peers they reach now.
+    /// Datagram counters, and the number of peers currently reachable by UDP.
     pub(crate) fn datagrams(&self) -> Datagrams {
         let carries = |peer: &&super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.carries());
         Datagrams { peers: self.peers.iter().filter(carries).count(), ..self.lanes.counts }
     }
 
-    /// Tells a peer that takes datagrams where this shard receives them, once per connection.
+    /// Sends a peer this shard's UDP port and a token, once per connection.
     pub(super) fn offer_lane(&mut self, peer: usize) {
         let Some((port, draw_token)) = &mut self.lanes.socket else { return };
         if self.peers[peer].lane.is_none() {
@@ -97,7 +98,7 @@ impl Shard {
         }
     }
 
-    /// A peer has said where it receives datagrams.
+    /// Handles a peer's offer of a UDP port and token.
     pub(super) fn on_lane_offer(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
         let offer = LaneOffer::decode(body).ok_or(Malformed("the offer of a lane"))?;
         self.offer_lane(peer);
@@ -107,7 +108,7 @@ impl Shard {
         Ok(())
     }
 
-    /// A datagram has arrived, from anywhere. Returns whether it was of use.
+    /// Handles a datagram from an untrusted source. Returns whether it was accepted.
     pub(crate) fn on_datagram(&mut self, bytes: &[u8]) -> bool {
         let taken = Datagram::decode(bytes).ok().and_then(|datagram| self.take_datagram(&datagram));
         if taken.is_none() {
@@ -117,7 +118,7 @@ impl Shard {
         taken == Some(true)
     }
 
-    /// `None` if it is not from a peer or makes no sense; `Some(false)` if it came too late.
+    /// Returns `None` if the token is unknown or the datagram is malformed, and `Some(false)` if it is stale.
     fn take_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
         let of_peer = |peer: &super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.token() == datagram.token);
         let peer = self.peers.iter().position(of_peer)?;
@@ -140,7 +141,7 @@ impl Shard {
         Some(true)
     }
 
-    /// Sends a question by datagram if there is a lane, and over the connection unless the datagram is enough.
+    /// Sends a heartbeat by UDP if possible, and by TCP unless UDP alone suffices.
     pub(super) fn push_question(&mut self, peer: usize, body: &[u8]) {
         let asked = self.push_datagram(peer, HEARTBEAT, body);
         let now_ns = self.now_ns;
@@ -158,14 +159,14 @@ impl Shard {
         self.push_frame(peer, HEARTBEAT, body);
     }
 
-    /// Answers a question the way it came.
+    /// Acknowledges a heartbeat over the transport on which it arrived.
     pub(super) fn push_answer(&mut self, peer: usize, body: &[u8], way: Way) {
         if way == Way::Connection || !self.push_datagram(peer, HEARTBEAT_ACK, body) {
             self.push_frame(peer, HEARTBEAT_ACK, body);
         }
     }
 
-    /// Returns false if the peer takes no datagrams.
+    /// Queues a datagram. Returns false if the peer has no UDP channel.
     fn push_datagram(&mut self, peer: usize, kind: u8, body: &[u8]) -> bool {
         let peer = &mut self.peers[peer];
         let (Some(connection), Some(of)) = (peer.connection, &mut peer.lane) else { return false };
@@ -175,7 +176,8 @@ impl Shard {
         true
     }
 
-    /// A peer has answered over the connection, so it is well. If it has answered no datagrams, they do not get through.
+    /// Called on a TCP acknowledgement, which shows that the peer is up. Warns once if its datagrams are not getting
+    /// through.
     pub(super) fn note_silent_lane(&mut self, peer: usize) {
         let peer = &mut self.peers[peer];
         if let Some(of) = &mut peer.lane

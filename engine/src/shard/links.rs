@@ -1,4 +1,9 @@
-//! The connections of a shard: what goes out to each peer, and when each was last heard from.
+//! Per-peer state: the connection, its send queues, and liveness timestamps. A *peer* is one shard of another node.
+//!
+//! Invariants:
+//! - Nothing is queued for a peer without a connection.
+//! - Bulk records are sent in order; control records and acknowledgements may overtake them.
+//! - `bulk_bytes` is the total length of `bulk`.
 
 use std::rc::Rc;
 
@@ -15,7 +20,7 @@ use crate::api::shard_map::{Names, ShardOf};
 use crate::codec::wire::placement::Profile;
 use crate::codec::wire::{ACKS, Ack, RECORDS};
 
-/// A sealed frame of the log as an outbox refers to it.
+/// An outbox's zero-copy reference to a sealed WAL frame.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameRef(pub(crate) Rc<SharedFrame>);
 
@@ -25,10 +30,10 @@ impl AsRef<[u8]> for FrameRef {
     }
 }
 
-/// A run of records that goes to a peer in order.
+/// Consecutive records to send to a peer, in order.
 #[derive(Clone, Debug)]
 pub(crate) enum Part {
-    /// Records in a frame of the log.
+    /// A byte range of a WAL frame.
     Shared(Rc<SharedFrame>, u32, u32),
     /// Records encoded for this peer.
     Owned(Vec<u8>),
@@ -46,67 +51,67 @@ impl Part {
 /// The outbox of one connection.
 pub(crate) type Outgoing = Outbox<FrameRef>;
 
-/// One peer's shard.
+/// One shard of another node.
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) node: u64,
-    /// The node's place among the other nodes.
+    /// The node's index in `Shard::nodes`.
     pub(crate) place: usize,
-    /// Which of the node's shards it is; none if it is left over from another number of them.
+    /// The peer's shard number and count; `None` if retired because its node was resharded or removed.
     pub(crate) shard: Option<ShardOf>,
-    /// The id of the log that the connection belongs to; 0 before the first.
+    /// The id of the peer's WAL; 0 before the first connection.
     pub(crate) log: u128,
-    /// Which replicas the groups in that log are.
+    /// The replica ids of the groups in that WAL.
     pub(crate) names: Names,
-    /// Its stays in groups that have moved to its node, by uid.
+    /// The incarnations of replicas that have moved to the peer's node, by group uid.
     pub(crate) stays: FxHashMap<u128, u64>,
-    /// What it said on its last connection, if its release can place groups.
+    /// The profile from the peer's last connection, if its release supports placement.
     pub(crate) profile: Option<Profile>,
-    /// When it was asked for that.
+    /// When the profile was requested.
     pub(crate) greeted_ns: u64,
-    /// Whether this shard has a use for a connection, and whether the peer has.
+    /// Whether this shard needs the connection, and whether the peer does.
     pub(crate) needed: bool,
     pub(crate) needs: bool,
-    /// When one of them last had.
+    /// When either side last needed the connection.
     pub(crate) needed_ns: u64,
-    /// Whether there was a connection since the start.
+    /// Whether the peer has connected since startup.
     pub(crate) met: bool,
-    /// Its disk has no room for more of its log.
+    /// The peer reports a full disk.
     pub(crate) disk_full: bool,
-    /// Up to where votes that came from this peer rest on its log.
+    /// The last frame of the peer's WAL that its votes depend on.
     pub(crate) log_end: u64,
-    /// The connection, while there is one.
     pub(crate) connection: Option<u64>,
-    /// Which start of the peer's process the connection belongs to.
+    /// Identifies the peer's process: changes when the peer restarts.
     pub(crate) boot: u64,
     pub(crate) outbox: Outgoing,
-    /// If both ends take datagrams: the lane beside the connection.
+    /// The UDP heartbeat channel, if both ends support one.
     pub(crate) lane: Option<PeerLane>,
     /// When anything last arrived over the connection.
     pub(crate) heard_ns: u64,
-    /// When a heartbeat last arrived. Only that shows that the peer's clock, timers and log are running, so that it may lead.
+    /// When a heartbeat last arrived. Only heartbeats prove that the peer's clock, timers and WAL work, so that it can
+    /// lead.
     pub(crate) beat_ns: u64,
-    /// When the latest of these was sent, on the peer's clock.
+    /// When the newest heartbeat was sent, on the peer's clock.
     pub(crate) beat_sent_ns: u64,
-    /// When to ask for its support again.
+    /// When to send the next heartbeat, which renews the peer's lease grant.
     pub(crate) heartbeat_due_ns: u64,
-    /// When the peer last answered a heartbeat.
+    /// When the peer last acknowledged a heartbeat.
     pub(crate) answered_ns: u64,
-    /// How long that answer took.
+    /// The round-trip time of that heartbeat.
     pub(crate) round_trip_ns: Option<u64>,
-    /// Whether its silence has been noticed.
+    /// The failure detector considers the peer down.
     pub(crate) lost: bool,
-    /// A frame did not fit into the outbox: the groups' cursors wait until there is room.
+    /// Backpressure: the outbox overflowed, and replication to the peer pauses until it drains.
     pub(crate) full: bool,
-    /// The peer does not even take small messages: the connection must be closed.
+    /// Even a control message did not fit into the outbox: the connection must be closed.
     pub(crate) stuck: bool,
-    /// Why its connection is to be closed, in words.
+    /// Why the connection is being closed, for the operator.
     pub(crate) fault: Option<&'static str>,
-    /// What this voter grants the peer's leaders.
+    /// This shard's lease grant to the peer's leaders.
     pub(crate) granted: Granted,
-    /// What the peer's voters grant the leaders here.
+    /// The peer's lease grant to this shard's leaders.
     pub(crate) support: Support,
-    /// Since when it has been well, as far as this node can tell; it may lie in the future.
+    /// Since when the peer has appeared healthy; may be in the future.
     pub(crate) well_ns: u64,
     pub(crate) fitness: Fitness,
     control: Vec<u8>,
@@ -115,20 +120,20 @@ pub(crate) struct Peer {
     bulk_bytes: usize,
 }
 
-/// What a peer said about its shard in the handshake.
+/// A peer's handshake.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PeerHello {
     pub(crate) shard: ShardOf,
-    /// Identifies the start of its process.
+    /// Identifies the peer's process: changes when the peer restarts.
     pub(crate) boot: u64,
-    /// The id of its log.
+    /// The id of the peer's WAL.
     pub(crate) log: u128,
-    /// Which replicas its groups are.
+    /// The replica ids of the peer's groups.
     pub(crate) names: Names,
-    /// Up to which frame of this node's present log it has seen votes rest on it; 0 if it has seen none.
+    /// The last frame of this shard's current WAL that votes seen by the peer depend on; 0 for none.
     pub(crate) seen: u64,
-    /// Set if it has seen votes rest on more of a log of an earlier era than was copied: where the copied log ended, and how
-    /// far the peer has seen.
+    /// Set if the peer has seen votes from before a resharding that were not copied: (last frame copied, last frame
+    /// seen).
     pub(crate) lost: Option<(u64, u64)>,
 }
 
@@ -182,7 +187,7 @@ impl Peer {
         self.stays.get(&uid).copied().unwrap_or(0)
     }
 
-    /// Forgets what was on its way, as the connection is gone.
+    /// Resets the connection state and drops all queued messages.
     pub(crate) fn disconnect(&mut self) {
         self.connection = None;
         self.lane = None;
@@ -197,7 +202,7 @@ impl Peer {
         self.bulk_bytes = 0;
     }
 
-    /// Queues a small record; it may overtake bulk ones. Nothing is queued while there is no connection.
+    /// Queues a control record, which may overtake bulk records. Dropped if there is no connection.
     pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>), now_us: u64) {
         if self.connection.is_some() {
             append(&mut self.control);
@@ -207,7 +212,7 @@ impl Peer {
         }
     }
 
-    /// Queues an acknowledgement, which rests on this shard's log up to `log_end`.
+    /// Queues an acknowledgement that depends on this shard's WAL up to frame `log_end`.
     pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64, now_us: u64) {
         if self.connection.is_some() {
             ack.append(&mut self.acks);
@@ -217,7 +222,7 @@ impl Peer {
         }
     }
 
-    /// Queues records that must arrive in order. Returns false if the outbox has no room for them, or there is no connection.
+    /// Queues records that must arrive in order. Returns false if the outbox is full or there is no connection.
     pub(crate) fn push_bulk(&mut self, part: Part, now_us: u64) -> bool {
         if self.connection.is_none() || self.full {
             return false;
@@ -226,7 +231,7 @@ impl Peer {
             return false;
         }
         self.bulk_bytes += part.len();
-        // Records that are adjacent in the log go as one piece.
+        // Merge records that are adjacent in the WAL frame.
         if let (Some(Part::Shared(frame, _, end)), Part::Shared(next, start, next_end)) = (self.bulk.last_mut(), &part)
             && Rc::ptr_eq(frame, next)
             && end == start
@@ -238,7 +243,7 @@ impl Peer {
         true
     }
 
-    /// Bytes that are not in a wire frame yet.
+    /// Queued bytes that are not yet in a wire frame.
     #[cfg(feature = "simulation")]
     pub(crate) fn unsent_bytes(&self) -> usize {
         self.control.len() + self.acks.len() + self.bulk_bytes
@@ -281,7 +286,7 @@ impl Peer {
 
     /// Packs everything that was queued in this turn into wire frames. Returns false if the outbox has just become full.
     ///
-    /// `log_end` is how far this shard's log is durable: all acknowledgements rest on it.
+    /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
     pub(crate) fn flush(&mut self, now_us: u64, log_end: u64) -> bool {
         if self.connection.is_none() {
             return true;
@@ -293,7 +298,7 @@ impl Peer {
     }
 }
 
-/// The header of a frame of records, which carry their own checksums.
+/// The header of a wire frame of records, which carry their own checksums.
 fn self_checked(body_len: usize) -> [u8; FRAME_HEADER_BYTES] {
     FrameHeader::of_self_checked(RECORDS, 0, body_len).encode()
 }

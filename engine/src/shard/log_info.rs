@@ -1,4 +1,4 @@
-//! What a shard reports about its groups' logs: what they hold, for how long, and which readers need them.
+//! Answers client queries about groups' logs: their extent, retention and readers.
 
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 
@@ -10,7 +10,7 @@ use crate::api::reads::ReadError;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace};
 use crate::client::protocol::SHARDS;
 
-/// How much of a reply a log or a reader takes up, without its name.
+/// An upper bound on the encoded size of one log or reader in a response, excluding its name.
 const TOLD_BYTES: usize = 128;
 const _: () = assert!(
     (GROUPS_TOLD_MAX + PINS_MAX) * (TOLD_BYTES + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
@@ -18,7 +18,7 @@ const _: () = assert!(
 );
 
 impl Shard {
-    /// Answers a request that needs neither the disk nor another node.
+    /// Handles a request that needs neither the disk nor another node.
     pub(super) fn tell_of_logs(&mut self, asked: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *asked {
             LogRequest::Logs { group, after } => {
@@ -36,8 +36,7 @@ impl Shard {
                 let places = if group >= SHARDS { self.read_after(after) } else { self.place_of(group)? };
                 let mut readers = Vec::new();
                 for at in places {
-                    // A group's readers are reported together: the next request, for what comes after this group, gets those of
-                    // the next groups.
+                    // A page never splits a group's readers, because the next request resumes after a group id.
                     if readers.len() >= GROUPS_TOLD_MAX {
                         break;
                     }
@@ -79,7 +78,7 @@ impl Shard {
         }
     }
 
-    /// The place of a group or directory; none if there is no such group.
+    /// The index of a group or catalog; empty if there is no such group.
     fn place_of(&self, group: GroupId) -> Result<Vec<u32>, ReadError> {
         match (self.electorate_at(group), self.not_readable_here(group)) {
             (None, ReadError::Moving) => Err(ReadError::Moving),
@@ -87,7 +86,7 @@ impl Shard {
         }
     }
 
-    /// The places of the groups that have readers and higher numbers than `after`, in the order of their numbers.
+    /// The indexes of the groups with cursors and ids above `after`, sorted by id.
     fn read_after(&self, after: GroupId) -> Vec<u32> {
         let number = |at: u32| self.groups[at as usize].names.id;
         let is_read = |at: &u32| number(*at) > after && self.readers(*at).next().is_some();

@@ -1,7 +1,9 @@
-//! The memory for a shard's values: what may come in, and what leaves first.
+//! Memory limits for a shard's values: backpressure and cache eviction.
 //!
-//! Values are in the buffers of the frames that hold their records. A buffer is free once nothing refers to it: what is applied
-//! leaves, the rest stays.
+//! Values live in the buffers of the WAL frames that hold their records. A buffer is freed when its last value is
+//! evicted.
+//!
+//! Invariant: a value is evicted only after it is applied and can be read back from the WAL.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Message, Slot};
@@ -12,10 +14,10 @@ use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// How much memory a shard's values may take, in bytes.
+/// Memory limits for a shard's values, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Memory {
-    /// Applied values that are kept for peers and readers.
+    /// The cache of applied values, for peers and readers.
     pub(crate) cache_bytes: usize,
     /// See [`SHARD_WINDOW_BYTES`].
     pub(crate) window_bytes: usize,
@@ -36,7 +38,7 @@ impl Memory {
         }
     }
 
-    /// An eighth of the limits, and less of what may be in flight; the cache stays as it is.
+    /// Reduced limits that make the simulator reach them. The cache size is unchanged.
     #[cfg(feature = "simulation")]
     pub(crate) fn tight(self) -> Self {
         Self {
@@ -47,34 +49,34 @@ impl Memory {
         }
     }
 
-    /// A size that all buffers together never reach.
+    /// The buffer pool's capacity, which backpressure keeps out of reach.
     pub(crate) fn pool_bytes(&self) -> usize {
         4 * self.cache_bytes + 2 * UNAPPLIED_BYTES_MAX
     }
 
-    /// Above this many bytes in use, only the values that [`REPLACED_BYTES_MAX`] is for are accepted.
+    /// Above this usage, only values covered by [`REPLACED_BYTES_MAX`] are accepted.
     pub(crate) fn full_bytes(&self) -> usize {
         self.cache_bytes + self.unapplied_bytes
     }
 }
 
-/// Log frames whose values a witness keeps in memory.
+/// The number of WAL frames whose values a witness caches.
 const WITNESS_FRAMES_MAX: usize = 256;
-/// What the cache holds of values that nobody seems to want. Memory that is used again soon stays in the processor's caches,
-/// and each new huge page holds up a commit while the system clears it.
+/// The cache size while no reader or follower needs the cache. Promptly reused memory stays in the CPU cache, and each
+/// new huge page delays a commit while the kernel zeroes it.
 const UNWANTED_BYTES_MAX: usize = 4 << 20;
-/// How long after a read of the log the whole cache is used.
+/// How long the full cache size applies after a log read.
 const WANTED_NS: u64 = 10_000_000_000;
 
 impl Shard {
-    /// Whether proposals are refused for lack of memory.
+    /// Whether proposals are rejected for lack of memory.
     pub(super) fn memory_full(&self) -> bool {
         self.frames.bytes_in_use() > self.memory.full_bytes()
     }
 
-    /// Whether there is memory for the value that a message brings. Values that make a log longer are the first to wait. A
-    /// value that replaces another, or that is chosen and so leaves memory soon, may use a reserve: without it, a memory full
-    /// of values not known to be chosen would stay full.
+    /// Whether there is memory for a message's value. Values that extend the log are dropped first. A value that
+    /// replaces another, or is chosen and thus soon evictable, may use a reserve: otherwise memory full of unchosen
+    /// values could never drain.
     pub(super) fn has_memory_for(&self, at: u32, message: &Message<Payload>) -> bool {
         let longer = match message {
             Message::Accept { slot, .. } => *slot > self.groups[at as usize].replica.log().last(),
@@ -85,18 +87,18 @@ impl Shard {
         self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
     }
 
-    /// Lets values leave memory, oldest first, while there are more than the cache may hold.
+    /// Evicts values, oldest first, while the cache is over its limit.
     pub(super) fn release_cache(&mut self) {
-        // A witness's values are not in buffers, so the bytes in use do not show them.
+        // A witness's values use no buffers, so they are limited by frame count.
         let frames_max = if self.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
         while let Some(oldest) = self.cached.front() {
             let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
             if !is_full && !self.is_unwanted(oldest) {
                 return;
             }
-            // The parts of a large entry stay until it has been put together, while there is room.
+            // The parts of a large entry stay until reassembled, unless memory is nearly full.
             let applied = |(at, slot): &(u32, Slot)| *slot <= self.groups[*at as usize].spare();
-            // Values in frames that are not durable yet stay, and so do those that are not applied.
+            // Values stay until they are durable and applied.
             let durable = self.cached.len() > self.frames.flying.len() || is(Bug::ValuesLeaveEarly);
             if !durable || !oldest.iter().all(applied) {
                 return;
@@ -107,12 +109,13 @@ impl Shard {
         }
     }
 
-    /// Somebody reads the log, so others may soon.
+    /// Enables the full cache size for a while: one log read predicts more.
     pub(super) fn want_cache(&mut self) {
         self.reads.cache_wanted_until_ns = self.now_ns + WANTED_NS;
     }
 
-    /// Whether the oldest frame's values may leave a cache that has room: nobody reads, and no voter waits for them from here.
+    /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
+    /// leader.
     fn is_unwanted(&self, held: &[(u32, Slot)]) -> bool {
         let is_everywhere = |(at, slot): &(u32, Slot)| {
             let replica = &self.groups[*at as usize].replica;
@@ -123,7 +126,7 @@ impl Shard {
             && held.iter().all(is_everywhere)
     }
 
-    /// When memory is nearly full: lets applied values go even if older frames hold values that are not chosen.
+    /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
     pub(super) fn release_cache_behind(&mut self) {
         if self.frames.bytes_in_use() <= self.memory.cache_bytes + self.memory.unapplied_bytes / 2 {
             return;

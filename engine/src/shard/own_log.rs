@@ -1,4 +1,8 @@
-//! Whether this shard's own log can be trusted: a peer may know of votes that it has lost.
+//! Detects that this shard's WAL has lost votes, by comparing its end with what peers have seen.
+//!
+//! Invariants:
+//! - After startup no vote is sent until every peer has connected or [`VOTE_WAIT_NS`] has passed.
+//! - The WAL is durable at least up to `recovered_end`.
 
 use std::collections::BTreeMap;
 
@@ -8,23 +12,22 @@ use synod_core::planted::{AnyBug, Bug, is, is_any};
 use super::Shard;
 use crate::state::payload::Payload;
 
-/// After a start no vote leaves for this long, unless all peers were met before then.
+/// How long votes are withheld after startup, unless all peers connect sooner.
 pub(super) const VOTE_WAIT_NS: u64 = 1_000_000_000;
-/// A log to which nothing was written for this long gets a mark at its end.
+/// A marker frame is appended after the WAL has been idle this long.
 const QUIET_NS: u64 = 100_000_000;
 
-/// What a shard knows about the end of its log.
 #[derive(Debug)]
 pub(crate) struct OwnLog {
-    /// The log has lost votes: no replica in it may vote again under its id.
+    /// The WAL has lost votes: its replicas must never vote again under their current ids.
     pub(crate) suspect: bool,
-    /// Where it ended when this process started.
+    /// The sequence number of the WAL's last frame at startup.
     pub(super) recovered_end: u64,
-    /// Before this time no vote leaves unless all peers have been met: one of them may know that votes were lost.
+    /// Votes are withheld until this time, or until all peers have connected.
     pub(super) votes_from_ns: Option<u64>,
-    /// When the last frame was started, and whether it was a mark.
+    /// When the last frame was submitted, and whether it was a marker.
     pub(super) quiet_since: (u64, bool),
-    /// The last announcement of each group that came before votes could leave, by uid, with its connection.
+    /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
     deferred: BTreeMap<u128, (u64, Message<Payload>)>,
 }
 
@@ -35,8 +38,8 @@ impl OwnLog {
 }
 
 impl Shard {
-    /// Whether votes may leave. After a start they may only once all peers were met or some time has passed, since a peer may
-    /// know of votes that this log has lost.
+    /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
+    /// votes.
     pub(super) fn may_vote(&mut self) -> bool {
         let Some(from) = self.own_log.votes_from_ns else { return true };
         if self.now_ns >= from || self.peers.iter().all(|peer| peer.met || peer.shard.is_none()) {
@@ -45,8 +48,8 @@ impl Shard {
         self.own_log.votes_from_ns.is_none()
     }
 
-    /// A message came before votes could leave. An idle group's leader announces itself once per connection: another voter would
-    /// find the leader by campaigning, but a witness never does that.
+    /// Saves a commit announcement received while votes are withheld. An idle leader announces itself only once per
+    /// connection. Other voters would discover it by campaigning, but a witness never campaigns.
     pub(super) fn defer_announcement(&mut self, uid: u128, peer: usize, message: Message<Payload>) {
         let is_needed = self.is_witness() && !is_any(AnyBug::WitnessesMissTheirLeader);
         if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, self.peers[peer].connection) {
@@ -54,7 +57,7 @@ impl Shard {
         }
     }
 
-    /// Passes the deferred announcements on, once votes may leave.
+    /// Delivers the deferred announcements once votes may be sent.
     pub(super) fn take_announcements(&mut self) {
         if self.own_log.deferred.is_empty() || !self.may_vote() {
             return;
@@ -72,8 +75,8 @@ impl Shard {
         self.own_log.votes_from_ns = Some(self.now_ns + VOTE_WAIT_NS);
     }
 
-    /// A peer has seen votes of this replica that rest on its log up to `seen`. What it says at the first contact is about
-    /// earlier processes, so what this one has written since does not count.
+    /// Stops the shard if a peer has seen votes that depend on WAL frame `seen` and the WAL ends earlier. On `first`
+    /// contact the peer reports on earlier processes, so frames written since startup do not count.
     pub(super) fn check_own_log(&mut self, node: u64, seen: u64, first: bool) {
         let end = if first { self.own_log.recovered_end } else { self.writer.durable_through() };
         if seen > end && !is(Bug::LogEndIsNotChecked) {
@@ -86,7 +89,7 @@ impl Shard {
         }
     }
 
-    /// A peer has seen votes that rest on a log of an earlier era, beyond what was copied from it.
+    /// Stops the shard if a peer has seen votes from before a resharding that were not copied into this WAL.
     pub(super) fn check_past_log(&mut self, node: u64, lost: Option<(u64, u64)>) {
         if let Some((end, seen)) = lost {
             self.own_log.suspect = true;
@@ -98,7 +101,7 @@ impl Shard {
         }
     }
 
-    /// A peer's votes rest on its log up to `log_end`: that log must never come back shorter.
+    /// Records that a peer's votes depend on its WAL up to frame `log_end`: that WAL must never come back shorter.
     pub(super) fn note_log_end(&mut self, peer: usize, log_end: u64) {
         let peer = &mut self.peers[peer];
         if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
@@ -107,8 +110,8 @@ impl Shard {
         }
     }
 
-    /// Writes one more frame once the shard has gone quiet. It says that the frame before it is durable, so that a last frame
-    /// that has rotted can be told from a torn one.
+    /// Appends a marker frame once the shard is idle. The marker proves that the previous frame was durable, so
+    /// recovery can distinguish corruption of that frame from a torn write.
     pub(super) fn mark_quiet_log(&mut self) {
         let due = self.quiet_mark_ns().is_some_and(|due| self.now_ns >= due);
         if due && self.frames.flying.is_empty() && self.frames.filling.is_empty() {
@@ -116,7 +119,7 @@ impl Shard {
         }
     }
 
-    /// When that is due, if nothing else is written first.
+    /// When the marker frame is due, unless another frame is written first.
     pub(super) fn quiet_mark_ns(&self) -> Option<u64> {
         let (since, marked) = self.own_log.quiet_since;
         (!marked).then_some(since + QUIET_NS + 1)

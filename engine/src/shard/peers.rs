@@ -1,4 +1,4 @@
-//! Peers that come, fall silent and go, and what their groups are told of it.
+//! The failure detector: tracks peers connecting, timing out and disconnecting, and notifies their groups.
 
 use synod_core::Replica;
 use synod_transport::frame::encode_frame;
@@ -8,25 +8,25 @@ use super::links::PeerHello;
 use super::{Notice, Shard};
 use crate::marks::{Mark, mark};
 
-/// Durations of the failure detector, in nanoseconds, before they are [scaled](super::timeouts).
+/// The failure detector's timeouts, before [scaling](super::timeouts).
 ///
-/// A peer that was silent this long counts as gone.
+/// A peer is considered down after this long without a heartbeat.
 pub(super) const PEER_LOST_NS: u64 = 600_000_000;
-/// A connection on which nothing arrived for this long, not even a heartbeat, is half open: it is closed and dialled again.
+/// A connection that receives nothing for this long is presumed half-open, and is closed and redialed.
 pub(super) const PEER_SILENT_NS: u64 = 3_000_000_000;
-/// A peer counts as gone this long after its connection broke.
+/// A peer is considered down this long after its connection breaks.
 const PEER_BROKEN_NS: u64 = 100_000_000;
 
 impl Shard {
-    /// A connection to a peer's shard is up.
+    /// Handles a completed handshake with a peer.
     pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, peer: PeerHello) {
         let PeerHello { shard, boot, log, names, seen, lost } = peer;
         let Some(at) = self.peer_for(node, shard) else { return self.notices.push(Notice::Close(connection)) };
-        // A directory that replaces a lost one counts its starts anew, so it may be at the same one.
+        // Compare the WAL id too: a replacement data directory restarts the boot count, which may then coincide.
         let is_known = self.peers[at].boot != 0;
         if is_known && (self.peers[at].boot, self.peers[at].log) != (boot, log) {
             mark(Mark::PeerRestarted);
-            // It no longer leads what it led before.
+            // A restarted peer has lost its leaderships.
             self.peer_lost(at);
             self.void_support(at);
         }
@@ -39,7 +39,7 @@ impl Shard {
         peer.connection = Some(connection);
         peer.boot = boot;
         if peer.log != log {
-            // A different log, with its own sequence numbers.
+            // A different WAL has its own sequence numbers.
             (peer.log, peer.log_end) = (log, 0);
         }
         peer.names = names;
@@ -49,7 +49,7 @@ impl Shard {
         peer.answered_ns = self.now_ns;
         peer.well_ns = self.now_ns;
         peer.fitness.update(None, self.now_ns);
-        // Leaders here are waiting for its support.
+        // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
         peer.heartbeat_due_ns = self.now_ns;
         self.greet(at);
         self.send_names(at);
@@ -57,7 +57,7 @@ impl Shard {
         (0..self.groups.len() as u32).for_each(|group| self.connect(group, at));
     }
 
-    /// Tells a group that what it sends to this peer arrives.
+    /// Notifies a group's replica that a peer is reachable.
     pub(super) fn connect(&mut self, at: u32, peer: usize) {
         if self.is_counterpart(at, &self.peers[peer]) {
             let member = self.address(at, peer);
@@ -65,7 +65,7 @@ impl Shard {
         }
     }
 
-    /// Tells a group that is new here, or has not listened for a while, which peers are connected.
+    /// Notifies a new or unfrozen group of all connected peers.
     pub(super) fn connect_group(&mut self, at: u32) {
         for peer in 0..self.peers.len() {
             if self.peers[peer].connection.is_some() {
@@ -74,7 +74,7 @@ impl Shard {
         }
     }
 
-    /// A connection to a peer or a client is gone.
+    /// Handles a closed peer or client connection.
     pub(crate) fn disconnected(&mut self, connection: u64) {
         if self.clients.remove(connection) {
             return;
@@ -88,7 +88,7 @@ impl Shard {
         self.pause_peer(at);
     }
 
-    /// Nothing sent to this peer now will arrive.
+    /// Notifies all replicas that a peer is unreachable.
     pub(super) fn pause_peer(&mut self, peer: usize) {
         for at in 0..self.groups.len() as u32 {
             let member = self.address(at, peer);
@@ -96,7 +96,7 @@ impl Shard {
         }
     }
 
-    /// A peer is there, or is heard from again.
+    /// Marks a peer as up.
     pub(super) fn peer_lives(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         let node = peer.node;
@@ -106,7 +106,7 @@ impl Shard {
         }
     }
 
-    /// A peer is silent: it counts as gone.
+    /// Marks a peer as down.
     pub(super) fn lose_peer(&mut self, at: usize) {
         mark(Mark::PeerLost);
         let was_whole = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
@@ -135,7 +135,7 @@ impl Shard {
         }
     }
 
-    /// Finds peers that have been silent for too long.
+    /// Applies the heartbeat and connection timeouts.
     pub(super) fn find_silent_peers(&mut self) {
         for at in 0..self.peers.len() {
             if !self.peers[at].lost && self.now_ns > self.peers[at].beat_ns + self.timeouts.scaled(PEER_LOST_NS) {
@@ -148,7 +148,7 @@ impl Shard {
                 self.peers[at].fault = Some("it is silent, though connected");
                 self.peers[at].heard_ns = self.now_ns;
                 self.notices.push(Notice::Close(connection));
-                // Its heartbeats may have arrived by datagram, but those alone do not entitle it to lead for ever.
+                // UDP heartbeats may still arrive, but a peer without a working connection must not remain leader.
                 if !self.peers[at].lost {
                     self.lose_peer(at);
                 }

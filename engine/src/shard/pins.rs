@@ -1,9 +1,12 @@
-//! Readers that need a group's log: what they have pinned stays.
+//! Pins: readers' claims that keep a suffix of a group's log from being trimmed.
 //!
-//! A reader's *place* is a pin that never expires. Invariant: the log is trimmed only up to the place that is durable. So a
-//! start never finds a place before the log's beginning because the reader had moved on since it was recorded.
+//! A reader's *cursor* is a pin that never expires. A *hold* is a client's pin, for example for an export: it is not
+//! persisted, has a short lease, and is dropped before the WAL fills.
 //!
-//! A *hold* is a pin for a client, such as an export. It is not stored, has a short lease, and gives way before the log is full.
+//! Invariants:
+//! - The log is trimmed only up to a cursor's durable position, so a restart never finds the cursor before the log's
+//!   start.
+//! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
 
 use super::Shard;
 use crate::api::outcome::GroupId;
@@ -12,36 +15,36 @@ use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::data_dir::pins::NotedPin;
 use crate::marks::{Mark, mark};
 
-/// How many readers may pin a group's log.
+/// The limit on pins per group.
 pub(super) const PINS_MAX: usize = 64;
-/// How many of them may be holds: clients that only read must not crowd out named readers.
+/// The limit on holds per group, so that read-only clients cannot crowd out named readers.
 const HOLDS_MAX: usize = 16;
 const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
 
-/// A reader that needs the log.
+/// A reader's claim on a group's log from `index` on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pin {
     pub(super) index: u64,
-    /// When it expires unless it is renewed; `None` for a reader's place, which never does.
+    /// When the pin expires unless renewed; `None` for a cursor.
     until_ns: Option<u64>,
-    /// False for a new reader's place until it is durable.
+    /// False for a new cursor until it is durable.
     pub(super) is_noted: bool,
     is_hold: bool,
 }
 
-/// A step in setting a reader's place. It takes two steps, and between them the place is made durable.
+/// A step in updating a cursor. The new position is persisted between `Hold` and `MoveOn`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum PlaceStep {
-    /// Keep the log from this index on, and still from the earlier place on if there is one.
+    /// Pin the log from this index, or from the previous position if that is lower.
     Hold(u64),
-    /// The place is durable: what comes before it may go.
+    /// The new position is durable: earlier entries may be trimmed.
     MoveOn(u64),
-    /// Forget the reader.
+    /// Delete the cursor.
     Drop,
 }
 
 impl Shard {
-    /// Why a group's log cannot be trimmed up to an index: somebody has said that it is needed.
+    /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
     pub(super) fn pinned_below(&self, at: u32, before: u64) -> Option<String> {
         let group = &self.groups[at as usize];
         let (id, of) = (group.names.id, &group.checkpoints);
@@ -62,7 +65,7 @@ impl Shard {
         ))
     }
 
-    /// Pins a group's log from an index on for a reader with this name, or renews the pin; `None` removes it.
+    /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(crate) fn pin(&mut self, id: GroupId, name: String, index: Option<(u64, u64)>) -> Result<(), String> {
         let now_ns = self.now_ns;
         let at = self.group_at(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
@@ -86,9 +89,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Begins or renews a client's hold, from `index` on or from the log's beginning; a lease of 0 ends it.
+    /// Sets or renews a client's hold from `index`, or from the log's start if that is later. A lease of 0 releases it.
     pub(super) fn hold(&mut self, at: u32, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
-        // No reader's name has a control character.
+        // Cannot collide: reader names have no control characters.
         let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
         let until_ns = Some(self.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
         let group = &mut self.groups[at as usize];
@@ -108,16 +111,16 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether the log is far enough from the limits at which proposals are refused.
+    /// Whether the WAL is well below the limits at which proposals are rejected.
     fn has_room_for_holds(&self) -> bool {
         self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
             && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
             && self.writer.starved().is_none()
     }
 
-    /// Takes one step in setting a reader's place; returns the group's uid.
+    /// Performs one step of a cursor update, and returns the group's uid.
     pub(crate) fn place_reader(&mut self, id: GroupId, name: String, step: PlaceStep) -> Result<u128, String> {
-        // The node must forget the readers of a group that has left it.
+        // The cursors of a group that has moved to other nodes must remain deletable.
         if step == PlaceStep::Drop && self.group_at(id).is_none() && self.elsewhere(id).is_some() {
             return Ok(0);
         }
@@ -135,7 +138,7 @@ impl Shard {
             }
             (PlaceStep::Drop, _) => drop(pins.remove(&name)),
             (PlaceStep::MoveOn(index), Some(pin)) => (pin.index, pin.is_noted) = (index, true),
-            // It was dropped in the meantime.
+            // The cursor was deleted between the two steps.
             (PlaceStep::MoveOn(_), None) => {}
             (PlaceStep::Hold(index), Some(pin)) => pin.index = pin.index.min(index),
             (PlaceStep::Hold(index), None) => {
@@ -149,19 +152,19 @@ impl Shard {
         Ok(group.names.uid)
     }
 
-    /// The readers of a group that have a place, by name.
+    /// A group's cursors: (reader name, index), sorted by name.
     pub(super) fn readers(&self, at: u32) -> impl Iterator<Item = (&str, u64)> {
         let pins = self.groups[at as usize].checkpoints.pins.iter();
         pins.filter(|(_, pin)| pin.until_ns.is_none()).map(|(name, pin)| (&**name, pin.index))
     }
 
-    /// Before the start: restores readers' pins of earlier processes.
+    /// Restores persisted pins and cursors, before the shard starts.
     pub(crate) fn pin_again(&mut self, pins: Vec<NotedPin>) {
         for pin in pins {
             let Some(at) = self.group_at(pin.group) else { continue };
             if pin.is_place() {
                 let group = &mut self.groups[at as usize];
-                // Otherwise an earlier group of this number had this reader.
+                // Skip cursors of an earlier group with the same id.
                 if pin.is_of(group.names.uid) {
                     group
                         .checkpoints
@@ -171,7 +174,7 @@ impl Shard {
                 continue;
             }
             let NotedPin { group, name, index, age_ns } = pin;
-            // The reader may have moved it on since it was recorded.
+            // The reader may have advanced the pin after it was persisted.
             let index = index.max(self.groups[at as usize].first_index());
             if let Err(reason) = self.pin(group, name, Some((index, age_ns))) {
                 tracing::error!(group, reason, "a reader's pin from before the start is lost");
@@ -186,7 +189,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Makes sure that nothing was trimmed that a reader needs.
+    /// Asserts that the trim from `first_before` removed no pinned entry.
     pub(super) fn check_pins(&self, at: u32, first_before: u64) {
         let group = &self.groups[at as usize];
         let first_index = group.first_index();
@@ -223,8 +226,7 @@ impl Shard {
         });
     }
 
-    /// The lowest index that a reader has pinned, how many readers there are, and the seconds until the first pin expires; 0 if
-    /// none ever does.
+    /// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).
     pub(super) fn pinned(&self, at: u32) -> (u64, u64, u64) {
         let pins = &self.groups[at as usize].checkpoints.pins;
         let until_ns = pins.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);

@@ -1,7 +1,7 @@
-//! Fetches groups into the processor's cache shortly before a loop comes to them.
+//! Prefetches groups into the CPU cache shortly before a loop reaches them.
 //!
-//! Thousands of busy groups do not fit into that cache. Without this, a slot waits for memory again and again; with it, many
-//! fetches are under way at once. Nothing here changes what the shard does. Only x86-64 processors are asked to fetch.
+//! Thousands of busy groups do not fit in the cache. Prefetching overlaps the cache misses that would otherwise stall
+//! each slot in turn. It never changes behavior, and is a no-op except on x86-64.
 
 use std::collections::VecDeque;
 use std::mem::offset_of;
@@ -13,30 +13,30 @@ use super::frames::Held;
 use super::group::Group;
 use crate::state::payload::Payload;
 
-/// With fewer groups, all are in the cache anyway.
+/// Fewer groups than this fit in the CPU cache anyway.
 pub(super) const GROUPS_MIN: usize = 128;
-/// An address is known only once what holds it has arrived. So a group is fetched in stages, this many groups apart.
+/// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
 const STAGE_GROUPS: usize = 3;
 const LINE_BYTES: usize = 64;
-/// The processor fetches the rest of a longer batch by itself.
+/// The hardware prefetcher loads the rest of a longer batch.
 const BATCH_BYTES_MAX: usize = 256;
 
-/// Where those parts of a group's replica end that say what it is, and that an ordinary event touches.
+/// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
 const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
 
-/// What a loop does with each group.
+/// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]
 pub(super) enum Work {
-    /// Hands its replica an event.
+    /// Passes an event to the replica.
     Event,
-    /// Tells it that its records are durable, which means little to a follower.
+    /// Reports that records are durable, which touches little in a follower.
     Durable,
-    /// Closes its open batch into a slot.
+    /// Closes the open batch into a slot.
     Close,
-    /// Applies its next slot.
+    /// Applies the next slot.
     Apply,
-    /// Drops its oldest value from memory.
+    /// Evicts the oldest value from memory.
     Release,
 }
 
@@ -51,7 +51,7 @@ impl Work {
 }
 
 impl Shard {
-    /// To be called by a loop before each of its steps, counted from 0. `group` gives the place of the group in a later step.
+    /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
     #[inline]
     pub(super) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<u32>) {
         if self.groups.len() < self.prefetch_min {
@@ -65,12 +65,13 @@ impl Shard {
         }
     }
 
-    /// Fetches the counters of all groups that the next beat looks at.
+    /// Prefetches the counters of the groups that the next maintenance tick checks.
     pub(super) fn prefetch_beating(&self) {
         self.beating.iter().for_each(|at| fetch_one(&self.groups[*at as usize].beats));
     }
 
-    /// Fetches what noting the places of a frame's values needs. These loops are so short that their reads overlap.
+    /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
+    /// overlap.
     pub(super) fn prefetch_places(&self, held: &[Held]) {
         if self.groups.len() < self.prefetch_min {
             return;
@@ -83,7 +84,7 @@ impl Shard {
         }
     }
 
-    /// The places of the groups that a peer's frame is about, in its order; none if the shard fetches nothing.
+    /// Resolves the uids in a wire frame to group indexes, in order. Empty if prefetching is off.
     pub(super) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<u32>> {
         if self.groups.len() < self.prefetch_min {
             return Vec::new();
@@ -93,7 +94,7 @@ impl Shard {
 }
 
 impl Group {
-    /// Fetches the fields between two offsets.
+    /// Prefetches the fields between two offsets.
     #[inline(always)]
     fn fetch_fields(&self, from: usize, to: usize) {
         fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
@@ -156,7 +157,7 @@ impl Group {
     }
 }
 
-/// Fetches the place where the next item will most likely go.
+/// Prefetches the likely address of the next `push_back`.
 fn fetch_end<T>(queue: &VecDeque<T>) {
     let (front, back) = queue.as_slices();
     fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
@@ -167,7 +168,7 @@ fn fetch_one<T>(item: &T) {
     fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
 }
 
-/// Asks the processor for the cache lines of so many bytes, without waiting for them.
+/// Prefetches the cache lines that cover `bytes` bytes from `start`.
 #[inline(always)]
 #[allow(unsafe_code)]
 fn fetch(start: *const u8, bytes: usize) {

@@ -1,31 +1,32 @@
-//! What a shard does as time goes by: heartbeats between shards, and when it next needs its clock.
+//! Heartbeats between shards, and the deadline of the shard's next tick.
 //!
-//! Heartbeats are exchanged between two shards, not per group: each asks once in [`HEARTBEAT_NS`] and answers the other. The
-//! one whose time comes first asks; the other answers and asks in the same write; the first answers. If there is a
-//! [`lane`](super::lane), they go as datagrams.
+//! Heartbeats are per pair of shards, not per group. Each side sends one every [`HEARTBEAT_NS`] and acknowledges the
+//! other's. A side whose heartbeat is nearly due piggybacks it on its acknowledgement, so an exchange takes three
+//! writes. Heartbeats use [UDP](super::lane) where available.
 
 use super::Shard;
 use super::lane::Way;
 use crate::codec::wire::{self, Heartbeat, TAKES_DATAGRAMS};
 use crate::marks::{Mark, mark};
 
-/// How often a shard asks each peer's for its support. That is several times within the time for which an answer is good: a
-/// heartbeat that arrives late, or only when it is resent after a lost packet, costs neither a lease nor a leader.
+/// The heartbeat interval. A lease grant spans several intervals, so a late or retransmitted heartbeat costs neither a
+/// lease nor a leader.
 pub(super) const HEARTBEAT_NS: u64 = 100_000_000;
-/// How often to check what voters have yet to be told, and what may go from the log.
+/// The interval of the maintenance tick, which announces commit indexes and reclaims WAL space.
 pub(super) const BEAT_NS: u64 = 20_000_000;
-/// The least time between two sweeps, for each group that they look at.
+/// The minimum interval between two sweeps over all groups, per group.
 const SWEEP_NS: u64 = 250_000;
 
 const _: () = assert!(4 * HEARTBEAT_NS < super::support::SUPPORT_NS && 5 * HEARTBEAT_NS < super::peers::PEER_LOST_NS);
 
 impl Shard {
-    /// When to look at all groups again: after `every_ns`, or later if they are so many that it would keep an idle shard busy.
+    /// The time of the next sweep over all groups: after `every_ns`, or later if many groups would keep an idle shard
+    /// busy.
     pub(super) fn next_sweep_ns(&self, every_ns: u64) -> u64 {
         self.now_ns + every_ns.max(SWEEP_NS * self.groups.len() as u64)
     }
 
-    /// Asks the peers whose turn it is for their support.
+    /// Sends the heartbeats that are due.
     pub(super) fn send_heartbeats(&mut self) {
         for peer in 0..self.peers.len() {
             if self.now_ns >= self.peers[peer].heartbeat_due_ns {
@@ -58,14 +59,14 @@ impl Shard {
             answer.support = self.grant_support(peer);
             self.push_answer(peer, &answer.encode(), way);
         }
-        // A question that is due soon goes along with the answer.
+        // Piggyback a heartbeat that is due soon on the acknowledgement.
         if self.started && self.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].heartbeat_due_ns {
             self.send_heartbeat(peer);
         }
         Ok(())
     }
 
-    /// If one heartbeat overtakes another on a different route, the one that was sent later says how the peer is.
+    /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.
     fn note_health(&mut self, index: usize, heartbeat: &Heartbeat) {
         let peer = &mut self.peers[index];
         if heartbeat.sent_ns < peer.beat_sent_ns {
@@ -84,8 +85,8 @@ impl Shard {
         Heartbeat { sent_ns, condition: Some(self.condition_for(peer)), full, support: 0 }
     }
 
-    /// When this shard next needs its clock; 0 while anything is under way, as it then looks at every tick. Anything that is
-    /// not considered here waits for the next tick of an idle shard, which comes in any case.
+    /// The deadline of the next tick; 0 while any work is in progress, which needs every tick. Timers not considered
+    /// here wait for the idle shard's periodic tick.
     pub(crate) fn next_tick_ns(&self) -> u64 {
         if self.is_busy() {
             return 0;

@@ -1,4 +1,4 @@
-//! Reads of committed entries and of the disk that are under way; [`serve`](super::serve) carries them out.
+//! The state of pending log reads and disk reads; [`serve`](super::serve) executes them.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -9,18 +9,18 @@ use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::ReplyV1;
 use crate::shard::request::ReplyTo;
 
-/// The client's connection that a read came over, if any: a waiting read ends with it, whichever shard the read is on.
+/// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Asker(pub(super) Option<Weak<()>>);
 
 impl Asker {
-    /// Whether nobody waits for the answer.
+    /// Whether the client has disconnected.
     pub(super) fn is_gone(&self) -> bool {
         self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
     }
 }
 
-/// A read of one group.
+/// A request to read a group's committed entries.
 pub(crate) struct ReadRequest {
     pub(crate) from_index: u64,
     pub(crate) bytes_max: usize,
@@ -32,37 +32,37 @@ pub(crate) struct ReadRequest {
     pub(crate) reply: ReplyTo<Result<CommittedEntries, ReadError>>,
 }
 
-/// Reads that are not answered yet.
+/// A shard's pending reads.
 #[derive(Default)]
 pub(crate) struct Reads {
-    /// Until when the cache keeps all that it can.
+    /// The full cache size applies until this time.
     pub(super) cache_wanted_until_ns: u64,
-    /// By the number of the request to the disk.
+    /// Disk reads in flight, by request id.
     pub(super) under_way: HashMap<u64, Purpose>,
-    /// The number of the last such request.
+    /// The id of the last disk read.
     pub(super) last: u64,
     /// Groups with waiting readers. Some may be listed more than once, or have none left.
     pub(super) waiting: Vec<u32>,
-    /// How many readers are waiting.
+    /// The number of waiting readers.
     pub(super) waiters: usize,
 }
 
-/// What a read from the disk is for.
+/// Why a disk read was issued.
 pub(crate) enum Purpose {
-    /// Chosen values for a lagging replica: peer, the slots asked for.
+    /// Chosen values for a lagging replica.
     Learn { group: u32, peer: u16 },
-    /// Entries for a reader: the index of each slot's first entry.
+    /// Entries for a reader. `firsts` has the index of each slot's first entry.
     Entries { group: u32, request: ReadRequest, firsts: Vec<u64> },
-    /// Entries for the group's machine.
+    /// Entries for the group's state machine.
     Machine { group: u32, slots: Vec<(Slot, u64)> },
-    /// Parts of a large entry that is being put together.
+    /// Parts of a large entry being reassembled.
     Gather { group: u32, number: u64 },
-    /// Records of a group that is leaving for another shard.
+    /// Records of a group that is migrating to another shard.
     Leave { group: u32 },
-    /// What must stay of the oldest segment.
+    /// Live records of the oldest segment, for compaction.
     Clean,
-    /// The state before the beginning of a group's log, for a lagging replica.
+    /// The apply state at the start of a group's log, for a lagging replica.
     Begin { group: u32, peer: u16 },
-    /// One part: its slot, and the answer without it.
+    /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
     Part { group: u32, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
 }

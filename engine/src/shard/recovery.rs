@@ -1,8 +1,12 @@
-//! Rebuilds a shard's groups from the records of its log.
+//! Rebuilds a shard's groups by replaying its WAL.
 //!
-//! Records come in log order. A group's promise is the highest in any record. Its chosen prefix is what its records report, as
-//! far as the values are there. Its apply state starts at a summary and takes in the headers of the chosen values after it.
-//! Only what is accepted but not chosen is held in memory.
+//! Records arrive in WAL order. A group's promise is the highest ballot in any record. Its commit index is the highest
+//! that a record reports, limited to the values present. Its apply state starts from a summary and replays the headers
+//! of later chosen values.
+//!
+//! Invariants:
+//! - Only values above the apply state are held in memory.
+//! - A malformed record is reported in [`Recoverer::malformed`]; it never causes a panic.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -27,7 +31,7 @@ use crate::state::large::PartOf;
 use crate::state::payload::{BATCH, PART, Payload, Place};
 use crate::state::sessions::command::is_of_users;
 
-/// What the log says about one group.
+/// One group's state, as recovered from the WAL.
 #[derive(Default)]
 pub(crate) struct RecoveredGroup {
     promised: Ballot,
@@ -36,49 +40,49 @@ pub(crate) struct RecoveredGroup {
     /// Values above the apply state, each with the ballot at which it was accepted.
     values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
     pub(crate) indexes: Indexes,
-    /// Up to here slots may be gone from the log.
+    /// Slots up to this one may be missing from the WAL.
     pub(crate) gone: Slot,
-    /// The number of the move that brought the group into this log; 0 if it has always been in it.
+    /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
     pub(crate) arrival: u64,
-    /// Which of its stays on this node the records belong to.
+    /// The replica incarnation that the records belong to.
     pub(crate) stay: u64,
-    /// Its arrival was in the log, and so is everything since then that says what can be read.
+    /// The migration's `ARRIVAL` record was replayed, so all `READABLE` records after it are present too.
     arrived: bool,
-    /// The next summary is the one that it arrived with: chosen values from before that summary follow.
+    /// The next summary is the migration's: chosen values that it already covers follow it.
     arriving: bool,
-    /// Where its log can begin: at its summaries, and before the copies at the log's end.
+    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
     pub(crate) anchors: Anchors,
     pub(crate) bases: Anchors,
-    /// Disk space that the log has used for its values, in bytes, and up to which slot.
+    /// WAL bytes used by the group's values up to slot `counted`.
     written: u64,
     pub(crate) counted: Slot,
-    /// The copies at the log's end.
+    /// Compaction copies.
     kept: Kept,
-    /// All values up to here are copies.
+    /// All values up to this slot are compaction copies.
     pub(crate) kept_to: Slot,
 }
 
-/// The values in a frame, which share its padding.
+/// The values of one WAL frame, which are charged equal shares of its padding.
 #[derive(Default)]
 struct Padding {
     sequence: u64,
-    /// Where its first record begins.
+    /// The offset of the frame's first record.
     start: u64,
     end: u64,
     uids: Vec<u128>,
 }
 
-/// Collects a shard's groups from the records of its log.
+/// Replays WAL records into per-group state.
 #[derive(Default)]
 pub(crate) struct Recoverer {
     groups: HashMap<u128, RecoveredGroup>,
     pub(crate) index: Index,
-    /// The first record that makes no sense.
+    /// The location and group uid of the first malformed record.
     pub(crate) malformed: Option<(RecordPlace, u128)>,
     padding: Padding,
 }
 
-/// A log whose records contradict each other, although each is intact.
+/// The WAL's records are intact, but a group's slots have a gap.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the log of {} lacks slot {slot}, which was chosen: it cannot vote. Replace this replica", name_of(*.group))]
 pub(crate) struct MissingSlot {
@@ -87,12 +91,12 @@ pub(crate) struct MissingSlot {
 }
 
 impl Recoverer {
-    /// Takes the next record of the log.
+    /// Replays the next record.
     pub(crate) fn record(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
         self.record_in(0, place, header, body);
     }
 
-    /// Like [`Recoverer::record`], for a record in the frame with this sequence.
+    /// Like [`Recoverer::record`], with the sequence number of the record's WAL frame.
     pub(crate) fn record_in(&mut self, sequence: u64, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
         if sequence != self.padding.sequence {
             self.share_padding();
@@ -105,7 +109,7 @@ impl Recoverer {
             self.index.remove(header.uid);
         }
         if self.gone(header.uid) > gone {
-            // The values held there may never have been chosen, so nobody may be given them.
+            // Values stored for these slots may never have been chosen, so they must not be served.
             self.index.trim(header.uid, self.gone(header.uid).0);
         }
         if header.kind == kind::ACCEPT || header.kind == kind::LEARNED {
@@ -133,7 +137,7 @@ impl Recoverer {
         }
     }
 
-    /// Like [`Recoverer::record`], for callers that need not know where the values are.
+    /// Like [`Recoverer::record`], without updating the WAL index.
     pub(crate) fn note(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
         let group = self.groups.entry(header.uid).or_default();
         if group.take((self.padding.sequence, place), header, body).is_none() && self.malformed.is_none() {
@@ -141,15 +145,15 @@ impl Recoverer {
         }
     }
 
-    /// What has been recovered so far of a group that has records.
+    /// A group's state so far; `None` if it has no records.
     pub(crate) fn group(&self, uid: u128) -> Option<&RecoveredGroup> {
         self.groups.get(&uid)
     }
 
-    /// The group with this uid; a group without records is new.
+    /// Takes a group's recovered state. A group without records starts empty.
     ///
     /// # Errors
-    /// If a chosen slot is missing between others.
+    /// If the group's slots have a gap.
     pub(crate) fn finish(
         &mut self,
         group: u64,
@@ -162,7 +166,7 @@ impl Recoverer {
         }
     }
 
-    /// Like [`Recoverer::finish`], but if the log lacks a slot between others, returns what comes before it, and the slot.
+    /// Like [`Recoverer::finish`], but on a gap returns the state before it and the first missing slot.
     pub(crate) fn finish_up_to_hole(&mut self, uid: u128) -> (Recovered<Payload>, RecoveredGroup, Option<Slot>) {
         self.share_padding();
         let mut recovered = self.groups.remove(&uid).unwrap_or_default();
@@ -182,8 +186,7 @@ impl Recoverer {
             next = next.next();
             entries.push((ballot, value));
         }
-        // What is chosen is in the apply state by now. If a crash has taken values from a prefix that was known to be chosen,
-        // they are learned again.
+        // The apply state now covers all chosen values. Chosen values lost in a crash are learned again from peers.
         let promised = if is(Bug::PromisesAreForgotten) {
             entries.iter().map(|(ballot, _)| *ballot).max().unwrap_or_default()
         } else {
@@ -193,20 +196,20 @@ impl Recoverer {
         (Recovered { promised, floor, configuration, chosen: floor, entries }, recovered, hole)
     }
 
-    /// The slot up to which a group's slots may be gone, going by the records so far.
+    /// The last slot of a group that may be missing from the WAL, according to the records so far.
     pub(crate) fn gone(&self, uid: u128) -> Slot {
         self.groups.get(&uid).map_or(Slot::ZERO, |group| group.gone)
     }
 }
 
 impl Recoverer {
-    /// The stay that a group's records belong to.
+    /// The replica incarnation that a group's records belong to.
     pub(crate) fn stay(&self, uid: u128) -> u64 {
         self.groups.get(&uid).map_or(0, |group| group.stay)
     }
 
-    /// The placed groups of which this node has no replica, by uid. What the log may still have of them is not complete. Ask before
-    /// any group is finished.
+    /// The uids of placed groups without a replica on this node. Their remaining records are incomplete. Call this
+    /// before any group is finished.
     pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
         let mut absent = HashSet::new();
         for number in 0..config.first_shards() as u64 {
@@ -223,7 +226,7 @@ impl Recoverer {
         absent
     }
 
-    /// The groups that are left were dropped.
+    /// Discards the groups that were not finished: they have been dropped.
     pub(crate) fn forget_others(&mut self) {
         for (uid, _) in self.groups.drain() {
             self.index.remove(uid);
@@ -231,7 +234,7 @@ impl Recoverer {
     }
 }
 
-/// Everything that counts in a group: it must be the same before and after its log is copied.
+/// A group's essential state, which must be equal before and after its WAL is copied.
 #[derive(PartialEq, Debug)]
 pub(crate) struct Digest {
     promised: Ballot,
@@ -239,14 +242,14 @@ pub(crate) struct Digest {
     gone: Slot,
     apply: ApplyState,
     indexes: Indexes,
-    /// What is accepted above the apply state, as records.
+    /// The values accepted above the apply state, as record headers.
     accepted: Vec<RecordHeader>,
-    /// The copies at the log's end: slots with their entries, and where the log may begin.
+    /// Compaction copies: their slots with their entries, and the slots of their bases.
     kept: (Vec<(Slot, u64, u64)>, Vec<Slot>),
 }
 
 impl RecoveredGroup {
-    /// Everything in the group that counts.
+    /// The group's essential state, for comparison.
     pub(crate) fn digest(&self, uid: u128) -> Digest {
         let record = |(slot, (ballot, value)): (&Slot, &(Ballot, Value<Payload>))| {
             let record = Record::Accept { slot: *slot, ballot: *ballot, first: Slot::ZERO, value: value.clone() };
@@ -263,18 +266,18 @@ impl RecoveredGroup {
         }
     }
 
-    /// What the log has written of its values, as [`Anchor::written`] counts.
+    /// WAL bytes used by the group's values, as [`Anchor::written`] counts them.
     pub(crate) fn written(&self) -> u64 {
         WRITTEN_AT_START + self.written
     }
 
-    /// The first slot that is missing although later ones are there.
+    /// The first missing slot that is followed by a present one.
     pub(crate) fn hole(&self) -> Option<Slot> {
         let slots = std::iter::successors(Some(self.apply.slot.next()), |slot| Some(slot.next()));
         self.values.keys().zip(slots).find(|(held, slot)| *held != slot).map(|(_, slot)| slot)
     }
 
-    /// A summary of its votes.
+    /// The group's summary: promise, commit index, apply state and unapplied slots.
     pub(crate) fn summary(&self) -> Summary {
         let accepted = self.values.iter().map(|(slot, (ballot, value))| (*slot, *ballot, value.origin));
         Summary {
@@ -287,7 +290,7 @@ impl RecoveredGroup {
         }
     }
 
-    /// The chosen prefix as the log reports it; its values may be missing.
+    /// The highest commit index in the records. Values below it may be missing.
     pub(crate) fn told(&self) -> Slot {
         self.chosen
     }
@@ -319,8 +322,8 @@ impl RecoveredGroup {
                 if summary.apply.slot > self.apply.slot
                     || (summary.apply.slot == self.apply.slot && summary.apply != self.apply)
                 {
-                    // The slots in between are in segments that are gone. Or the replica has taken over what others had
-                    // trimmed, and the values that it held there itself were never chosen.
+                    // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
+                    // and its own values for those slots were never chosen.
                     self.apply = summary.apply;
                     if !self.arriving {
                         self.gone = self.apply.slot;
@@ -335,7 +338,7 @@ impl RecoveredGroup {
                 self.chosen = self.chosen.max(summary.chosen);
                 (self.arrival, self.stay, self.arriving) = (summary.arrival, summary.stay, false);
             }
-            // Everything before it is from an earlier stay in this log.
+            // All earlier records belong to a previous incarnation of the group in this WAL.
             kind::ARRIVAL if header.numbers[5] > 0 => *self = Self { stay: header.numbers[5], ..Self::default() },
             kind::ARRIVAL => {
                 *self = Self { arrival: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
@@ -360,12 +363,12 @@ impl RecoveredGroup {
                     self.chosen = self.chosen.max(slot);
                 }
             }
-            // The arrival itself may be in a segment that is gone: then a later summary says what can be read.
+            // The `ARRIVAL` record was in a reclaimed segment, so a later summary defines the readable range.
             kind::READABLE if !self.arrived => {}
             kind::READABLE => self.take_readable(Slot(header.numbers[0]), body)?,
             _ => return None,
         }
-        // The record says which of the values before it are chosen; a learned value is chosen too.
+        // Every record carries a commit index, and a learned value is itself chosen.
         self.chosen = self.chosen.max(Slot(chosen));
         if header.kind == kind::LEARNED {
             self.chosen = self.chosen.max(slot);
@@ -374,7 +377,7 @@ impl RecoveredGroup {
         Some(())
     }
 
-    /// Takes in what can be read of a group that has arrived, after slot `gone`. The group's summary came before this.
+    /// Replays a migrated group's readable slots after `gone`. Its summary has already been replayed.
     fn take_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
@@ -388,7 +391,7 @@ impl RecoveredGroup {
         Some(())
     }
 
-    /// Takes in the chosen values that are there.
+    /// Applies the chosen values that are present.
     fn advance(&mut self) {
         self.advance_to(self.chosen);
     }
@@ -457,7 +460,7 @@ mod tests {
         recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
     }
 
-    /// The records of a group that comes from another shard: its summary is newer than the values that follow.
+    /// Replays a migration into this WAL: the summary is newer than the values that follow it.
     fn arrive(recoverer: &mut Recoverer, number: u64) {
         feed_raw(recoverer, (crate::codec::persist::arrival_header(7, number), Vec::new()));
         let mut apply = ApplyState::default();
@@ -510,7 +513,8 @@ mod tests {
         assert!(recoverer.malformed.is_none() && group.indexes.is_empty());
     }
 
-    /// A log whose oldest segment is gone, with copies of these slots. Everything up to slot 4 is chosen and in a summary.
+    /// Recovers a WAL whose oldest segment was compacted into copies of `slots`. A summary covers the chosen slots up
+    /// to 4.
     fn copied(slots: &[u64]) -> (Recoverer, RecoveredGroup) {
         let mut recoverer = Recoverer::default();
         let mut apply = ApplyState::default();

@@ -1,27 +1,29 @@
-//! Whether the next batch waits for the callers that have just been answered.
+//! Briefly delays the next batch so that callers who just got a response can join it.
 //!
-//! Tasks on other threads propose again one by one. If the first of them started a round, the others would wait for the next,
-//! and from then on each round would carry half of them. So the shard sleeps until they are back, for at most half as long as
-//! their last proposals took. Callers that do not come back in time are waited for more and more rarely.
+//! Closed-loop callers on other threads propose again one by one. If the first one started a round, the rest would wait
+//! for the next, and from then on each round would carry only half of them. So the shard waits for them, for at most
+//! half the latency of their last proposals. Waits that time out back off exponentially.
+//!
+//! Invariant: `missing <= CALLERS_MAX` and `skips <= backoff <= BACKOFF_MAX` when a wait times out.
 
-/// So many callers fill a frame that is worth its cost.
+/// This many callers are enough to amortize a WAL frame.
 const CALLERS_MAX: u32 = 512;
 const WAIT_NS_MAX: u64 = 1_000_000;
-/// The most chances that are passed up after a wait in vain.
+/// The most waits skipped after a timeout.
 const BACKOFF_MAX: u32 = 255;
 
 #[derive(Default, Debug)]
 pub(super) struct Refill {
-    /// The callers that have not come back yet, and until when they are waited for.
+    /// The number of callers that have not proposed again, and the deadline for them.
     missing: u32,
     until_ns: u64,
-    /// How many chances to pass up after the next wait in vain, and how many are still to be passed up.
+    /// The number of waits to skip after the next timeout, and the number still to skip.
     backoff: u32,
     skips: u32,
 }
 
 impl Refill {
-    /// So many callers were answered in this turn, and the last of them after `took_ns`.
+    /// Records that `callers` got responses in this turn, the last with a latency of `took_ns`.
     pub(super) fn note_answered(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
         if self.missing > 0 {
             self.missing = (self.missing + callers).min(CALLERS_MAX);
@@ -39,7 +41,7 @@ impl Refill {
         self.missing = self.missing.saturating_sub(1);
     }
 
-    /// Ends a wait whose time is up. Called after the turn's proposals.
+    /// Ends a wait that has timed out. Called after the turn's proposals.
     pub(super) fn expire(&mut self, now_ns: u64) {
         if self.missing > 0 && now_ns >= self.until_ns {
             (self.missing, self.skips) = (0, self.backoff);
@@ -47,7 +49,7 @@ impl Refill {
         }
     }
 
-    /// Until when the next batch waits, and for how many proposals.
+    /// The deadline of the current wait, and the number of proposals awaited.
     pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
         (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
     }
@@ -57,7 +59,7 @@ impl Refill {
 mod tests {
     use super::*;
 
-    /// In how many of 1,000 rounds the batch waits, if so many of 8 callers come back in time.
+    /// The number of rounds, out of 1,000, in which the batch waits if `returning` of 8 callers propose again in time.
     fn waits(returning: u32) -> usize {
         let mut refill = Refill::default();
         let round = |now_ns: &u64| {

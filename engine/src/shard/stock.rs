@@ -1,4 +1,8 @@
-//! The stock of segments that the log will need, and what a shard does while the disk has no room for them.
+//! Preallocates spare WAL segments, and handles a full or stalled disk.
+//!
+//! Invariants:
+//! - No more spare segments are requested than configured.
+//! - On a nearly full disk, user values never consume the space reserved for reclaiming space.
 
 use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Body, Message};
@@ -9,36 +13,36 @@ use super::links::Peer;
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// If the log's oldest frame is in flight this long, its shard falls silent, so that others take over.
+/// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
 const WAL_STUCK_NS: u64 = 500_000_000;
-/// How often a full disk is checked for room.
+/// How often preallocation is retried on a full disk.
 const RETRY_PREPARE_NS: u64 = 1_000_000_000;
-/// How long a disk that was full keeps its reserve, whatever its free space: that does not show a quota.
+/// How long the reserve is enforced after the disk was full, regardless of free space, which does not reflect quotas.
 const WARY_NS: u64 = 60_000_000_000;
-/// After a restart, one segment is added to the stock this often.
+/// After a restart, one spare segment is preallocated per this interval.
 pub(super) const SPARE_EVERY_NS: u64 = 1_000_000_000;
 
-/// The log's future segments.
+/// Spare segments and disk space state.
 #[derive(Default, Debug)]
 pub(super) struct Stock {
-    /// How many should soon be in stock, how many of them were requested, and when to request the next.
+    /// The target number of spare segments, the number requested so far, and when to request the next.
     wanted: usize,
     asked: usize,
     next_ns: u64,
-    /// When to check again whether a full disk has room.
+    /// When to retry preallocation on a full disk.
     retry_ns: u64,
-    /// Since when the log has been waiting for its next segment.
+    /// Since when the WAL has had no open segment.
     closed_since_ns: Option<u64>,
-    /// Until then the disk counts as nearly full.
+    /// The disk counts as nearly full until this time.
     wary_until_ns: u64,
-    /// Whether the frames that memory can hold might not fit on the disk.
+    /// Whether the disk might not hold all the frames that fit in memory.
     is_low_on_space: bool,
     /// Whether any peer's disk was full at the last tick.
     any_peer_full: bool,
 }
 
 impl Shard {
-    /// Opens the log, which will have this many segments in stock.
+    /// Opens the WAL, with a target of `wanted` spare segments.
     pub(super) fn open_stock(&mut self, wanted: usize) {
         let asked = if self.own_log.recovered_end == 0 { wanted } else { 0 };
         (self.stock.wanted, self.stock.asked) = (wanted, asked);
@@ -46,15 +50,15 @@ impl Shard {
         self.writer.prepare_ahead(asked, &mut self.disk_ops);
     }
 
-    /// The free space on the disk, measured after a segment was prepared. A follower can fill its spare segments in less time than
-    /// the disk takes to refuse the next one, so it must keep its reserve before that refusal.
+    /// Takes the free disk space, measured after a preallocation. A follower can fill its spare segments before the
+    /// next preallocation fails, so it must start enforcing the reserve earlier.
     pub(crate) fn on_free_space(&mut self, bytes: u64) {
         let segments = (self.memory.pool_bytes() as u64).div_ceil(self.writer.segment_capacity()) + 1;
         let of_all_shards = segments * self.writer.segment_bytes() * self.shard.1 as u64;
         self.stock.is_low_on_space = bytes < of_all_shards && !is_any(AnyBug::FreeSpaceIsIgnored);
     }
 
-    /// Looks for room if the disk was full.
+    /// On a full disk, periodically reclaims segments and retries preallocation.
     pub(super) fn retry_prepare(&mut self) {
         if self.writer.starved().is_some() && self.now_ns >= self.stock.retry_ns {
             self.stock.retry_ns = self.now_ns + RETRY_PREPARE_NS;
@@ -63,14 +67,14 @@ impl Shard {
         }
     }
 
-    /// A node whose log does not advance must not stay leader.
+    /// Whether the WAL has stalled. Such a node must not remain leader.
     pub(super) fn wal_stuck(&self) -> bool {
         self.frames.flying.front().is_some_and(|f| self.now_ns > f.submitted_ns + WAL_STUCK_NS)
             || self.stock.closed_since_ns.is_some_and(|since| self.now_ns > since + WAL_STUCK_NS)
     }
 
-    /// After a restart the stock of segments grows one by one: writing them all at once would leave the disk no time for what
-    /// the node has missed, or for other shards' logs on the same disk.
+    /// Adds spare segments one at a time after a restart. Writing them all at once would starve catch-up, and other
+    /// shards' WALs on the same disk.
     pub(super) fn stock_up(&mut self) {
         self.stock.any_peer_full = self.peers.iter().any(|peer| peer.disk_full);
         self.stock.closed_since_ns = match self.writer.open_generation() {
@@ -83,7 +87,7 @@ impl Shard {
         }
     }
 
-    /// With its disk full, this node takes no proposals: a node with room should lead the group.
+    /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not.
     pub(super) fn yields(&self, at: u32) -> bool {
         let config = &self.made.maker.config;
         let may_lead = |peer: &Peer| !config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
@@ -91,10 +95,11 @@ impl Shard {
         self.writer.starved().is_some() && self.sharers(at).into_iter().any(|peer| has_room(&self.peers[peer]))
     }
 
-    /// Whether the disk has room for the value that a message brings; if not, the sender sends it again. A full disk's last
-    /// segment is reserved for what frees space: the directory's orders, changes of voters, summaries, and the next start.
+    /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
+    /// disk is reserved for records that free space: catalog commands, membership changes, summaries, and the next
+    /// startup.
     pub(super) fn has_disk_for(&self, at: u32, message: &Message<Payload>) -> bool {
-        // Otherwise values queue for the next segment, which costs less than to have them sent again.
+        // With ample space, queueing values for the next segment is cheaper than retransmission.
         let is_wary = self.stock.is_low_on_space || self.now_ns < self.stock.wary_until_ns;
         if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
             return true;
@@ -105,7 +110,7 @@ impl Shard {
         if !group.kind.is_visible() || *slot <= group.replica.log().last() {
             return true;
         }
-        // The spare segment is opened as soon as this one is used up, so some of this one stays free too.
+        // The spare segment is opened as soon as the current one fills, so part of the current one is reserved too.
         let reserve = self.writer.segment_capacity() + self.writer.frame_bytes_max() as u64 / 4;
         let needed = self.frames.bytes_filling() as u64 + u64::from(batch.header().bytes);
         let has_room = self.writer.room_bytes() >= reserve + needed;
@@ -115,7 +120,7 @@ impl Shard {
         has_room
     }
 
-    /// Whether too many of a group's voters have a full disk to choose more values.
+    /// Whether full disks leave a group without a write quorum.
     pub(super) fn voters_are_full(&self, at: u32) -> bool {
         if !self.stock.any_peer_full {
             return false;
@@ -128,7 +133,7 @@ impl Shard {
         up().any(|peer| peer.disk_full) && 1 + up().filter(|peer| !peer.disk_full).count() < replica.quorums().phase_2
     }
 
-    /// Logs when the disk fills up, and when there is room again.
+    /// Reports transitions into and out of the disk-full state. `before`: whether the disk was full.
     pub(super) fn note_starved(&mut self, before: bool) {
         match self.writer.starved() {
             Some(cause) if !before => {

@@ -1,9 +1,11 @@
-//! When groups' summaries are written.
+//! Schedules summaries: WAL records with a group's promise, commit index and apply state.
 //!
-//! A segment can be reclaimed only once each group has a summary in a newer one. All summaries together may be larger than a
-//! segment, or than the shard's memory for frames, so they are spaced by their own size and written in chunks.
+//! A segment can be reclaimed only once every group has a summary in a newer one. Together the summaries may exceed a
+//! segment or the shard's frame memory, so they are spaced in proportion to their size and written in chunks.
 //!
-//! Invariant: summaries alone never cause more summaries. A shard without clients stops writing.
+//! Invariants:
+//! - Summaries alone never trigger more summaries: a shard without clients stops writing.
+//! - The queue is refilled only when empty, and at most one chunk is in flight.
 
 use std::collections::VecDeque;
 
@@ -15,28 +17,28 @@ use super::trim::Keeps;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::marks::{Mark, mark};
 
-/// Summaries are renewed only in a log of this many times their size, even if it is full.
+/// Even a full WAL renews its summaries only if it is at least this many times their size.
 const SPACING_MIN: u64 = 2;
-/// Bytes of summaries that are in flight at a time. Encoding more in one turn would delay commits.
+/// The limit on summary bytes in flight. Encoding more in one turn would delay commits.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The summaries that are to be written.
+/// The groups whose summaries are due.
 #[derive(Debug, Default)]
 pub(super) struct SummaryQueue {
     groups: VecDeque<u32>,
-    /// The frame with the end of the last chunk.
+    /// The WAL frame that holds the end of the last chunk.
     frame: u64,
 }
 
 impl Group {
-    /// The size of its last summary.
+    /// The size of the group's last summary.
     pub(super) fn summary_bytes(&self) -> u64 {
         self.anchors.last().map_or(SUMMARY_BYTES, |anchor| u64::from(anchor.place.bytes))
     }
 }
 
 impl Shard {
-    /// The size of one summary of every group.
+    /// The total size of one summary per group.
     pub(super) fn summaries_bytes(&self) -> u64 {
         self.present().map(|at| self.groups[at as usize].summary_bytes()).sum()
     }
@@ -45,7 +47,7 @@ impl Shard {
         (0..self.groups.len() as u32).filter(|at| !self.is_gone(*at))
     }
 
-    /// A segment was opened: queues the groups whose last summary is far enough behind.
+    /// Queues the groups whose last summary is far enough behind. Called when a segment is opened.
     pub(super) fn schedule_summaries(&mut self) {
         if !self.summaries.groups.is_empty() {
             return;
@@ -63,7 +65,8 @@ impl Shard {
         self.write_summaries();
     }
 
-    /// Queues the groups whose summaries the oldest segment waits for. A log that takes no proposals opens no segment.
+    /// Queues the groups whose missing summaries block the oldest segment. Needed because an idle or full WAL opens no
+    /// segment.
     pub(super) fn renew_summaries(&mut self) {
         let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
         if !self.is_over_budget() || self.writer.open_generation().is_none() || !self.summaries.groups.is_empty() {
@@ -88,7 +91,7 @@ impl Shard {
         }
     }
 
-    /// Appends the next chunk of summaries, once the one before is durable.
+    /// Appends the next chunk of summaries once the previous chunk is durable.
     pub(super) fn write_summaries(&mut self) {
         if self.summaries.groups.is_empty() || self.frames.waits(self.summaries.frame).is_some() {
             return;
@@ -103,7 +106,7 @@ impl Shard {
         }
     }
 
-    /// Appends a group's summary, after all the records that it sums up. Returns the id of its frame.
+    /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
     pub(super) fn push_summary(&mut self, at: u32) -> u64 {
         let group = &self.groups[at as usize];
         let (header, body) = group.summary();

@@ -1,10 +1,10 @@
-//! The timeouts of the failure detector and of elections, which all grow with `leader_timeout_ms`.
+//! Scales the failure detector's and the elections' timeouts with `leader_timeout_ms`.
 //!
-//! No lease depends on them: [support](super::support) lasts equally long on every node, so nodes may differ here.
+//! Nodes may use different values: [lease grants](super::support) have a fixed duration and do not depend on them.
 
 use crate::config::LEADER_TIMEOUT_MS_MIN;
 
-/// Scales timeouts that are given for the least `leader_timeout_ms`.
+/// Scales timeouts that are specified for the minimum `leader_timeout_ms`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
     leader_timeout_ms: u64,

@@ -1,9 +1,11 @@
-//! Which parts of the log may go, and what keeps the others.
+//! Retention: decides when the oldest WAL segment can be reclaimed, and what blocks it.
 //!
-//! Invariants: a segment goes only when everything a restart needs from it is durable elsewhere (in a newer summary, and in the
-//! state machine or a checkpoint), and when replicas that lag can still catch up: from a checkpoint or, without a state
-//! machine, from the apply state. No reader that has pinned the log loses what it needs. While there is room, neither does a
-//! peer that catches up from a checkpoint.
+//! Invariants:
+//! - A segment is reclaimed only when everything a restart needs from it is durable elsewhere: in a newer summary, and
+//!   in the state machine or a checkpoint.
+//! - Lagging replicas can still catch up: from a checkpoint or, without a state machine, from the apply state.
+//! - Pinned entries are never reclaimed. Unless space is short, neither are those a peer needs after its checkpoint.
+//! - The start of a group's log only advances.
 
 use synod_core::Slot;
 use synod_core::planted::{AnyBug, Bug, is, is_any};
@@ -16,39 +18,38 @@ use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::state::anchors::Anchor;
 
-/// How long to wait before reporting again what keeps a full log from being trimmed.
+/// The interval between reports of what blocks trimming a full WAL.
 const LOG_FULL_AGAIN_NS: u64 = 60_000_000_000;
-/// How long to wait, per group, before reporting again that entries went unread.
+/// The minimum interval, per group, between reports of entries deleted unread.
 const UNREAD_AGAIN_NS: u64 = 3_600_000_000_000;
 /// Index memory per slot, in bytes.
 const SLOT_BYTES: u64 = 40;
 
-/// After asking all groups what they need from the log, the shard waits at least this long per group before it asks again: with
-/// thousands of groups it would otherwise do nothing else.
+/// The minimum interval between retention scans, per group scanned. Without it, scanning thousands of groups would
+/// monopolize the shard.
 const LOOK_NS: u64 = 10_000;
-/// The wait is this many times longer if nothing is known to have changed, and as many times longer again if nothing was
-/// written.
+/// Multiplies the scan interval if no relevant change is known, and again if nothing was written.
 const LOOK_IDLE_TIMES: u64 = 10;
 
-/// Why the oldest segment cannot go, as far as one group is concerned.
+/// Why a group blocks reclaiming the oldest segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Keeps {
-    /// A voter may still ask for what is in it, and could not catch up any other way.
+    /// A voter may still request the segment's values, and has no other way to catch up.
     Voter,
-    /// It holds values that are accepted but not chosen.
+    /// The segment holds values that are accepted but not chosen.
     Unchosen,
     /// The state machine needs a newer checkpoint.
     Machine,
-    /// A reader needs it, or a peer that catches up from a checkpoint, or trimming is paused.
+    /// A reader or a peer catching up from a checkpoint needs the segment, or trimming is paused.
     Reader,
-    /// Its group has promised to keep what is in it.
+    /// The group's retention policy covers entries in the segment.
     Promise,
-    /// A newer segment's summaries are not durable yet.
+    /// The group has no durable summary in a newer segment yet.
     Summary,
 }
 
 impl Keeps {
-    /// The reason in words. `is_periodic`: whether the group takes periodic checkpoints. `keep`: what it promises.
+    /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
     fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
         match self {
             Self::Voter => "a voter that is away lacks what is in it: bring it back, or replace it",
@@ -67,28 +68,28 @@ impl Keeps {
     }
 }
 
-/// How far a group's log was read, and which entries went unread.
+/// How far a group's log was read, and which entries were deleted unread.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Unread {
-    /// Everything before this index was read here.
+    /// All entries before this index were read on this node.
     pub(super) next: u64,
-    /// The first index that went unread since the last report, and the one after the last; zeros for none.
+    /// The half-open range of indexes deleted unread since the last report; zeros for none.
     lost: (u64, u64),
     told_ns: u64,
 }
 
 impl Group {
-    /// The last fitting state that a summary records, and the last one that stands before copies.
+    /// The last summary anchor and the last compaction base that satisfy a predicate.
     pub(super) fn last_states(&self, is_right: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
         [self.anchors.last_that(&is_right), self.bases.last_that(&is_right)].into_iter().flatten()
     }
 
-    /// What the log records about the group's state after a slot.
+    /// The newest record of the group's state after a slot.
     pub(super) fn anchor_at(&self, slot: Slot) -> Option<&Anchor> {
         self.bases.at(slot).into_iter().chain(self.anchors.at(slot)).max_by_key(|of| of.sequence)
     }
 
-    /// The last slot that is needed neither by readers nor by peers that catch up from a checkpoint.
+    /// The last slot that neither readers nor peers catching up from a checkpoint need.
     fn unpinned(&self, hold_entries: u64, served_from: Option<Slot>) -> Slot {
         if self.checkpoints.trimming_paused {
             return Slot::ZERO;
@@ -104,30 +105,29 @@ impl Group {
     }
 }
 
-/// The least that the log keeps for a group that was promised a window: this many of the newest bytes or slots, whichever
-/// reaches back less far.
+/// The minimum retention of a group with `Keep::Window`: its newest `bytes` or `slots`, whichever is less.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Window {
     pub(super) bytes: u64,
-    /// As many as fit into the group's share of the index's memory.
+    /// The number of slots that fit in the group's share of index memory.
     slots: u64,
 }
 
-/// When all groups were last asked what they need from the log.
+/// The last retention scan.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Looked {
     at_ns: u64,
-    /// The last frame that was durable by then.
+    /// The last durable WAL frame at the time of the scan.
     durable: u64,
-    /// The last frame that lets groups' logs begin later. Once it is durable, segments may go, and their files are wanted for
-    /// new ones.
+    /// The last WAL frame with a summary. Once it is durable, segments may become reclaimable, and their files
+    /// reusable.
     pub(super) anchored: u64,
 }
 
-/// How much the log may hold.
+/// The WAL's retention budget.
 #[derive(Debug)]
 pub(super) struct Retention {
-    /// What it may hold as long as no group has promised more.
+    /// The target WAL size, unless retention policies require more.
     pub(super) bytes: u64,
     pub(super) index_bytes_max: usize,
     pub(super) looked: Looked,
@@ -140,12 +140,12 @@ impl Retention {
 }
 
 impl Shard {
-    /// Something has changed that may let segments go: all groups are asked again at the next beat.
+    /// Schedules a retention scan for the next maintenance tick.
     pub(super) fn look_soon(&mut self) {
         self.retention.looked.at_ns = 0;
     }
 
-    /// If it is time to look again, frees the segments that may go, and sees to it that more can.
+    /// Runs the retention scan if it is due: reclaims segments, and starts the work that unblocks more.
     pub(super) fn look_through_log(&mut self) {
         let Looked { at_ns, durable: before, anchored } = self.retention.looked;
         let durable = self.writer.durable_through();
@@ -167,19 +167,19 @@ impl Shard {
         self.unpin_oldest();
     }
 
-    /// Whether the log takes more of the disk than it should.
+    /// Whether the WAL uses more disk space than it should.
     fn wants_disk_back(&self) -> bool {
         self.writer.bytes_live() > self.retention.bytes || self.writer.starved().is_some() || self.is_shrinking()
     }
 
-    /// Whether the log should free space.
+    /// Whether the WAL should reclaim segments: for disk space, index memory or a trim request.
     pub(super) fn is_over_budget(&self) -> bool {
         self.wants_disk_back()
             || self.index_bytes() > self.retention.index_bytes_max
             || self.writer.oldest().is_some_and(|oldest| self.trim_is_ordered(oldest.generation))
     }
 
-    /// Frees the oldest segments that nothing keeps, while the log is over its budget or the disk is full.
+    /// Reclaims the oldest segments while the WAL is over budget and no group blocks them.
     pub(super) fn release_segments(&mut self) {
         while self.is_over_budget()
             && let Some(oldest) = self.writer.oldest()
@@ -206,7 +206,7 @@ impl Shard {
         }
     }
 
-    /// A group's log now begins after this slot.
+    /// Advances the start of a group's log to the slot after `gone`.
     fn forget_entries(&mut self, at: u32, gone: Slot) {
         let group = &mut self.groups[at as usize];
         let first_before = group.first_index();
@@ -219,46 +219,46 @@ impl Shard {
         self.note_unread(at, first_before);
     }
 
-    /// Whether the oldest segment, `generation`, may go.
+    /// Whether the oldest segment, `generation`, can be reclaimed.
     fn may_release(&self, generation: u64) -> bool {
         let window = self.window();
         !self.made.is_deleting()
-            // A departing group is still being read from the log, and the records of an arriving one belong to no group yet.
+            // A migration still reads the departing group's records, and the arriving group's have no owner yet.
             && !self.moves.is_any()
-            // A start looks for a group that is gone until the node's record of it is deleted.
+            // Recovery expects a removed group in the WAL until the node's migration record is deleted.
             && !self.moves.is_forgetting()
             && (0..self.groups.len()).all(|at| self.keeps(at, generation, window).is_none())
     }
 
-    /// The groups that share the log.
+    /// The shard's user groups.
     pub(super) fn visible(&self) -> impl Iterator<Item = &Group> {
         self.groups.iter().filter(|group| group.kind.is_visible())
     }
 
-    /// The window that each group of this shard may keep.
+    /// The retention window of each group on this shard.
     pub(super) fn window(&self) -> Window {
         let groups = self.visible().count().max(1) as u64;
-        // Counted as in `index_bytes`.
+        // The same estimate as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
-        // The unused ends of segments count towards the windows if the log could not hold both. The oldest segment and the open
-        // one are only partly in them.
+        // If the WAL cannot hold both the windows and the segments' unused tails, the windows shrink. The oldest and
+        // the open segment are only partly within the windows.
         let fits = self.writer.segments_max().saturating_sub(2) * self.writer.segment_capacity();
         Window { bytes: self.retention.bytes.min(fits) / groups, slots: slots / groups }
     }
 
-    /// How long a group's log keeps its entries; `None` if it need not keep them for anybody.
+    /// A group's retention policy; `None` if the replica need not retain entries.
     pub(crate) fn keep_of(&self, group: &Group) -> Option<Keep> {
         let is_kept = group.kind.is_visible() && !group.replica.is_witness() && !group.checkpoints.taken;
         is_kept.then(|| group.apply.keep.unwrap_or(self.made.maker.config.keep))
     }
 
-    /// The group that takes up the most space in the log, and how many bytes.
+    /// The group that uses the most WAL space, and its bytes.
     pub(super) fn largest(&self) -> Option<(GroupId, u64)> {
         self.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
     }
 
-    /// The last slot of a group that the oldest segment has a record of; zero if there is none. A slot that is accepted but not
-    /// chosen does not count if it was durably appended again later.
+    /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
+    /// all durably re-appended to a later segment.
     pub(super) fn last_in(&self, group: &Group, generation: u64) -> Slot {
         let Some(highest) = self.index.highest_in(group.names.uid, generation) else { return Slot::ZERO };
         let chosen = group.replica.log().chosen();
@@ -268,14 +268,15 @@ impl Shard {
         Slot(if settled || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
     }
 
-    /// The slot after which a group's log would begin if its oldest segment went and nothing was copied: that of the first
-    /// newer, durable summary after which no slot is missing. `None` while there is no such summary.
+    /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of
+    /// the first newer, durable summary with no gap after it. `None` until such a summary exists.
     pub(super) fn begin_uncopied(&self, group: &Group, generation: u64) -> Option<Slot> {
         let last = group.gone.max(self.last_in(group, generation));
         group.anchors.first_from(last, generation, self.writer.durable_through()).map(|anchor| anchor.slot)
     }
 
-    /// The slot after which a group's log begins without its oldest segment. `None` until that is durably recorded.
+    /// The slot after which a group's log begins without the oldest segment, counting copies. `None` until that is
+    /// durable.
     pub(super) fn begin_without(&self, at: usize, generation: u64) -> Option<Slot> {
         let group = &self.groups[at];
         if group.kind == GroupKind::Gone || group.begins > generation {
@@ -290,8 +291,8 @@ impl Shard {
         Some(base.map_or(to, |base| base.min(to)))
     }
 
-    /// All slots up to `to` were copied. Of these, the last one whose copy is itself in the oldest segment; if there is none,
-    /// the last slot that is gone.
+    /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
+    /// removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
         if let Some(found) = group.old_copy.get().filter(|(of, up_to, _)| (*of, *up_to) == (generation, to)) {
             return found.2;
@@ -303,7 +304,7 @@ impl Shard {
         last
     }
 
-    /// Why the oldest segment cannot go, as far as one group is concerned.
+    /// Why a group blocks reclaiming the oldest segment, if it does.
     pub(super) fn keeps(&self, at: usize, generation: u64, window: Window) -> Option<Keeps> {
         let group = &self.groups[at];
         if group.kind == GroupKind::Gone || group.begins > generation {
@@ -319,19 +320,19 @@ impl Shard {
         }
     }
 
-    /// Why a group's log must keep what it has up to an anchor.
+    /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
     pub(super) fn needs(&self, at: usize, up_to: &Anchor, window: Window) -> Option<Keeps> {
         let (group, slot) = (&self.groups[at], up_to.slot);
         let of = &group.checkpoints;
-        // A replica that needs what the log no longer has is given the newest checkpoint. If the log began after that one, the
-        // replica would be stuck until there is a newer checkpoint, and none may come while it is stuck. Checkpoints on
-        // demand are taken for that replica instead.
+        // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
+        // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
+        // checkpoints are exempt: they are taken for that replica.
         let uncovered = of.is_periodic() && slot > of.slot();
         if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
             return Some(Keeps::Machine);
         }
-        // Without checkpoints, a replica can get entries that its state machine lacks only from the log. And voters that hold a
-        // value but do not know that it is chosen may have to learn so from a witness, which keeps it while there is room.
+        // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
+        // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
         let has_machine = group.has_machine();
         let tells = group.replica.is_witness() && !self.writer.bytes_over_limit();
         let asked_for = has_machine && !of.taken && !is(Bug::SegmentsGoUnasked) || tells;
@@ -345,7 +346,7 @@ impl Shard {
         self.is_promised(group, up_to, window).then_some(Keeps::Promise)
     }
 
-    /// Whether a group has promised to keep something up to an anchor.
+    /// Whether a group's retention policy covers any entry up to an anchor.
     fn is_promised(&self, group: &Group, up_to: &Anchor, window: Window) -> bool {
         if up_to.next_index <= group.first_index().max(group.trimmed) || is_any(AnyBug::PromisesToKeepAreIgnored) {
             return false;
@@ -361,8 +362,9 @@ impl Shard {
         }
     }
 
-    /// The slot after which peers that catch up from a checkpoint need a group's log: otherwise the log would begin too late by
-    /// the time a large checkpoint has arrived. Such peers never cause proposals to be refused.
+    /// The slot after which peers catching up from a checkpoint need a group's log. Without this the log could be
+    /// trimmed past a large checkpoint during its transfer. Ignored when space is short, so that such peers never cause
+    /// rejections.
     fn served_from(&self, group: &Group) -> Option<Slot> {
         let has_room = self.checkpoints.policy.has_room(self.writer.bytes_live())
             && self.writer.starved().is_none()
@@ -370,8 +372,8 @@ impl Shard {
         group.checkpoints.served_from(self.now_ns).filter(|_| has_room)
     }
 
-    /// Makes sure that a log over its budget can be trimmed: has checkpoints taken, appends again what is accepted but not
-    /// chosen in the oldest segment, and has everything else that must stay copied to the log's end.
+    /// Unblocks the oldest segment of a WAL over budget: requests checkpoints, re-appends unchosen values, and compacts
+    /// the remaining live records.
     fn unpin_oldest(&mut self) {
         let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
         if !self.wants_disk_back() && !self.trim_is_ordered(oldest.generation) {
@@ -396,9 +398,9 @@ impl Shard {
         }
     }
 
-    /// Reports what keeps a full log from being trimmed.
+    /// Reports what blocks trimming a full WAL.
     fn tell_what_keeps(&mut self, keeps: &[(u32, Keeps)]) {
-        // Missing summaries do not count: they are written before long.
+        // Ignore missing summaries: they will be written soon.
         let lasting = keeps.iter().find(|(_, keeps)| *keeps != Keeps::Summary);
         let Some((at, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
         if self.now_ns < self.checkpoints.log_full_again_ns {
@@ -417,7 +419,7 @@ impl Shard {
             |slot: Slot| self.index.get(group.names.uid, slot.0).is_none_or(|place| place.generation > generation);
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(|slot| !moved(*slot)).collect();
-        // A record that is still being written is the value's newest place, and the index does not know it yet.
+        // The index does not yet reflect records in flight, which may be a value's newest location.
         let on_its_way = group.durable != group.appended;
         if group.checkpoints.rewritten_for == generation
             || old.is_empty()
@@ -431,8 +433,7 @@ impl Shard {
         self.act(at, &[], |r, out| old.into_iter().for_each(|slot| r.append_again(slot, out)));
     }
 
-    /// Entries of a group have gone; the first of them had the index `first_before`. Reports those that nobody has read, at
-    /// most once an hour per group.
+    /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
     fn note_unread(&mut self, at: u32, first_before: u64) {
         let now_ns = self.now_ns;
         let group = &self.groups[at as usize];

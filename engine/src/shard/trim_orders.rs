@@ -1,9 +1,9 @@
-//! Trimming on demand: an operator or a database says up to where a group's log is no longer needed.
+//! Trim requests: an operator or application declares a prefix of a group's log no longer needed.
 //!
-//! A shard has a single log, which goes one segment at a time, oldest first, so an order may free less than it names. What lies
-//! in the same segment as something newer stays until that may go too, and so does what is needed to read newer entries after a
-//! restart. An order frees nothing that a restart, a replica that lags or a reader needs: it has checkpoints taken that make up
-//! for it, and waits for them until its time is up.
+//! The shard's groups share one WAL, which is reclaimed a segment at a time, oldest first, so a request may free less
+//! than it names. Entries stay if they share a segment with newer ones, or are needed to recover newer ones. A request
+//! never frees what a restart, a lagging replica or a reader needs: it triggers checkpoints and waits for them until
+//! its deadline.
 
 use synod_core::Slot;
 
@@ -16,20 +16,20 @@ use crate::marks::{Mark, mark};
 use crate::shard::request::ReplyTo;
 use crate::state::anchors::Anchor;
 
-/// Orders that a shard carries out at a time.
+/// The limit on concurrent trim requests per shard.
 const ORDERS_MAX: usize = 64;
 
-/// An order to trim a group's log.
+/// A pending request to trim a group's log.
 pub(crate) struct TrimOrder {
     at: u32,
-    /// The first index that stays.
+    /// The first index to keep.
     before: u64,
     until_ns: u64,
     reply: ReplyTo<Result<u64, String>>,
 }
 
 impl Group {
-    /// The last slot all of whose entries have an index below `index`.
+    /// The last slot whose entries all have indexes below `index`.
     pub(super) fn last_slot_before(&self, index: u64) -> Slot {
         if index >= self.apply.next_index {
             return self.apply.slot;
@@ -40,8 +40,8 @@ impl Group {
 }
 
 impl Shard {
-    /// Frees what the log holds of a group before an index, and answers with the index at which the group's log then begins. An
-    /// order that cannot be completed in time is refused with what is in its way; what it has freed stays freed.
+    /// Trims a group's log before an index, and responds with the new first index. On timeout it responds with the
+    /// blocking reason; partial progress is kept.
     pub(crate) fn trim(&mut self, id: GroupId, before: u64, until_ns: u64, reply: ReplyTo<Result<u64, String>>) {
         match self.check_trim(id, before) {
             Err(reason) => self.answer(reply, Err(reason)),
@@ -74,7 +74,7 @@ impl Shard {
         Ok(at)
     }
 
-    /// Whether an order would let this segment go: it holds nothing that the order's group must keep.
+    /// Whether a trim request wants this segment reclaimed: it holds nothing that the request's group must keep.
     pub(super) fn trim_is_ordered(&self, generation: u64) -> bool {
         self.trim_orders.iter().any(|order| self.is_ordered_by(order, generation))
     }
@@ -88,12 +88,12 @@ impl Shard {
         let last = self.last_in(group, generation);
         let begin = self.begin_without(order.at as usize, generation).unwrap_or(last);
         let to = group.last_slot_before(order.before);
-        // If what must stay is copied, the log can begin here.
+        // After compaction, the log can begin at such an anchor.
         let is_beginning = |of: &Anchor| group.gone < of.slot && of.slot <= to;
         group.first_index() < order.before && (begin <= to || group.last_states(is_beginning).next().is_some())
     }
 
-    /// Checks how far the orders have got: at each beat, after segments were released.
+    /// Completes finished and expired trim requests. Called on each maintenance tick, after segments are reclaimed.
     pub(super) fn step_trims(&mut self) {
         for order in std::mem::take(&mut self.trim_orders) {
             match self.step_trim(&order) {
@@ -122,7 +122,7 @@ impl Shard {
         })
     }
 
-    /// A group is gone from this shard.
+    /// Fails the trim requests of a group that has left this shard.
     pub(super) fn forget_trims(&mut self, at: u32) {
         let (gone, rest): (Vec<_>, Vec<_>) = self.trim_orders.drain(..).partition(|order| order.at == at);
         self.trim_orders = rest;
@@ -131,7 +131,7 @@ impl Shard {
         }
     }
 
-    /// The node is stopping.
+    /// Fails all trim requests at shutdown.
     pub(super) fn fail_trims(&mut self) {
         for order in std::mem::take(&mut self.trim_orders) {
             self.answer(order.reply, Err("the node is stopping".into()));

@@ -1,8 +1,9 @@
-//! Nodes that are about to be forgotten. While a command checks that such a node has no vote and no replica, it gets none.
+//! Fences around nodes about to be forgotten: while a command verifies that a node has no vote or replica, it gets
+//! none.
 
 use crate::api::outcome::NodeId;
 
-/// Each running command holds one; beyond this, the oldest is lifted.
+/// Each running command holds one fence. Beyond this limit the oldest is lifted.
 const FENCES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -26,7 +27,7 @@ impl Fences {
         self.0.push(Fence { node, token, until_ns });
     }
 
-    /// The tokens of the fences around a node.
+    /// The tokens of a node's unexpired fences.
     pub(super) fn tokens(&self, node: NodeId, now_ns: u64) -> impl Iterator<Item = u64> {
         self.0.iter().filter(move |fence| fence.node == node && now_ns < fence.until_ns).map(|fence| fence.token)
     }

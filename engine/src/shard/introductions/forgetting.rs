@@ -1,4 +1,4 @@
-//! A shard's part in forgetting a node: `docs/internals/network.md`.
+//! A shard's part in forgetting (permanently removing) a node: see `docs/internals/network.md`.
 
 use synod_core::planted::{AnyBug, is_any};
 
@@ -10,7 +10,7 @@ use crate::shard::requests::admin::{Response, retry};
 use crate::shard::{Notice, Shard};
 
 impl Shard {
-    /// The forgotten nodes, by number.
+    /// The ids of the forgotten nodes.
     pub(in crate::shard) fn forgotten(&self) -> impl Iterator<Item = NodeId> {
         self.introduced.list.iter().filter(|of| of.is_tombstone()).map(|of| of.node)
     }
@@ -20,7 +20,7 @@ impl Shard {
         self.introduced.fences.tokens(node, self.now_ns).next().is_some() && !is_any(AnyBug::FencedNodesGetVotes)
     }
 
-    /// Fences a node. That is done once everything that this shard proposed for the node earlier has its outcome.
+    /// Fences a node. Responds with a retry until all of this shard's earlier proposals for the node have an outcome.
     pub(in crate::shard) fn fence(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
         self.introduced.fences.set(node, token, until_ns, self.now_ns);
         if self.now_ns < until_ns && (self.has_proposed_vote_for(node) || self.placing.has_order_naming(node)) {
@@ -29,7 +29,8 @@ impl Shard {
         AdminReply::Done
     }
 
-    /// Has the node store a tombstone. That is done once the tombstone is durable, and has come back to this shard.
+    /// Asks this node to persist a tombstone. Responds with a retry until the tombstone is durable and has reached this
+    /// shard.
     pub(in crate::shard) fn request_forgetting(&mut self, node: NodeId, token: u64) -> Response {
         if self.forgotten().any(|forgotten| forgotten == node) {
             return Ok(AdminReply::Done);
@@ -49,7 +50,7 @@ impl Shard {
         Ok(retry(format!("node {} has not stored it yet: see its log", self.node)))
     }
 
-    /// Ends a node's membership. Returns whether it was a member.
+    /// Removes a node from the members. Returns whether it was one.
     pub(super) fn forget(&mut self, node: NodeId) -> bool {
         if node == self.node || self.peers_on(node).next().is_none() {
             return false;
