@@ -1,9 +1,9 @@
-//! Asking who leads a group.
+//! Querying and transferring leadership.
 
 use std::time::{Duration, Instant};
 
-use super::{Handle, POLL_PAUSE, Pending, answered};
-use crate::api::outcome::{GroupId, NodeId};
+use super::{Handle, POLL_PAUSE, Pending, answered, nanoseconds};
+use crate::api::outcome::{GroupId, NodeId, TransferError};
 use crate::api::shard_map::Target;
 use crate::client::protocol::{GroupInfoV1, ReplyV1};
 use crate::shard::request::{Callback, ShardRequest};
@@ -64,6 +64,24 @@ impl Handle {
             ShardRequest::Info { after: 0, reply: reply.into() }
         });
         asked.unwrap_or_else(|_| answered(None))
+    }
+
+    /// Hands a group that this node leads over to another node. Once that node has nearly caught up, proposals wait, for at
+    /// most 5 s; when it has taken over, they are refused with [`Rejection::NotLeader`]. The new leader keeps the group until
+    /// another node takes the lead, or until the group's preferred node restarts: that one then gets it back.
+    pub fn transfer(&self, group: GroupId, to: NodeId, timeout: Duration) -> Pending<Result<(), TransferError>> {
+        let timeout_ns = nanoseconds(timeout);
+        self.ask_or(group, Err(TransferError::Stopping), |reply| ShardRequest::Transfer {
+            to,
+            timeout_ns,
+            reply: reply.into(),
+        })
+    }
+
+    /// Gives up a group's leadership; the voters elect a leader, which may be this node again. Gives false if this node does
+    /// not lead.
+    pub fn resign(&self, group: GroupId) -> Pending<bool> {
+        self.ask_or(group, false, |reply| ShardRequest::Resign { reply })
     }
 }
 

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use synod_transport::datagram::DATAGRAM_BYTES_MAX;
 use synod_transport::net::datagrams::DatagramSocket;
 
-use super::{Driver, Link};
+use super::Driver;
+use super::connections::Link;
 use crate::clock::now_ns;
 use crate::config::hosts;
 use crate::node::yielding::yield_now;

@@ -1,14 +1,63 @@
 //! What other threads of the node send to a shard.
 
-use crate::node::mailbox::Mail;
+use std::rc::Rc;
+
+use super::Driver;
+use crate::clock::now_ns;
+use crate::node::mailbox::{Mail, Mailbox};
+use crate::node::shard_stream;
 use crate::shard::Shard;
 use crate::shard::producers::LocalShard;
+
+/// How much mail is handled before the turn gets its chance.
+const MAIL_PER_TURN: usize = 4096;
+
+impl Driver {
+    pub(super) fn take_mail(self: &Rc<Self>, mailbox: &Mailbox) {
+        for _ in 0..MAIL_PER_TURN {
+            let Some(mail) = mailbox.take() else { break };
+            self.on_mail(mail);
+        }
+    }
+
+    fn on_mail(self: &Rc<Self>, mail: Mail) {
+        match mail {
+            Mail::Peer { node, stream, peer } => {
+                tracing::debug!(node, log = format!("{:032x}", peer.log), seen = peer.seen, "a peer is connected");
+                self.add_link(stream, Some((node, *peer)));
+            }
+            Mail::Client { stream } => self.add_link(stream, None),
+            Mail::Serve { stream, serve } => {
+                let driver = Rc::clone(self);
+                self.spawner.spawn(async move {
+                    driver.streams.set(driver.streams.get() + 1);
+                    shard_stream::run(stream, serve).await;
+                    driver.streams.set(driver.streams.get() - 1);
+                });
+            }
+            Mail::Revoked => {
+                let links: Vec<u64> = self.links.borrow().keys().copied().collect();
+                links.into_iter().for_each(|id| self.close_if_revoked(id));
+            }
+            Mail::Stop => {
+                self.stop_by_ns.set(now_ns() + crate::shard::STOP_NS);
+                self.event(Shard::stop);
+            }
+            Mail::Run(_) => {
+                self.may_have_guests.set(true);
+                self.event(|shard| tell(shard, mail));
+            }
+            Mail::Ask(target, request) => self.on_request(target, request),
+            mail => self.event(|shard| tell(shard, mail)),
+        }
+    }
+}
 
 /// Hands a shard the mail that concerns only the shard.
 ///
 /// # Panics
 /// On mail that the driver itself handles.
-pub(super) fn tell(shard: &mut Shard, mail: Mail) {
+fn tell(shard: &mut Shard, mail: Mail) {
     match mail {
         Mail::Introduced(list) => shard.introduce(list),
         Mail::Store(done) => shard.on_store(*done),

@@ -3,8 +3,8 @@
 //! They run in this loop and not on glommio's own one, which makes some eight system calls for each sleep: here it is one, for
 //! sockets, disk, mailbox and clock alike. glommio runs what embedders start on this thread: see [`Guests`].
 
-use std::cell::RefCell;
-use std::future::Future;
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -35,6 +35,35 @@ impl Spawner {
     pub(super) fn clear(&self) {
         let tasks = std::mem::take(&mut *self.0.borrow_mut());
         drop(tasks);
+    }
+}
+
+/// Wakes one task of this thread.
+#[derive(Default)]
+pub(super) struct Signal {
+    set: Cell<bool>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl Signal {
+    pub(super) fn set(&self) {
+        if !self.set.replace(true)
+            && let Some(waker) = self.waker.borrow_mut().take()
+        {
+            waker.wake();
+        }
+    }
+
+    /// Waits until the signal is set, and clears it.
+    pub(super) async fn wait(&self) {
+        poll_fn(|context| {
+            if self.set.replace(false) {
+                return Poll::Ready(());
+            }
+            *self.waker.borrow_mut() = Some(context.waker().clone());
+            Poll::Pending
+        })
+        .await;
     }
 }
 

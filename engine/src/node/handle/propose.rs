@@ -1,0 +1,141 @@
+//! Proposing entries at the leader.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::{Handle, Pending, answered, callback, pending, refused, session};
+use crate::api::batch::Entries;
+use crate::api::oneshot::Completer;
+use crate::api::outcome::{Committed, Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
+use crate::api::shard_map::Target;
+use crate::clock::now_ns;
+use crate::node::mailbox::InlineProposal;
+use crate::shard::group::Reply;
+use crate::shard::request::ShardRequest;
+
+static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
+
+impl Handle {
+    /// Proposes one entry, of at most 64 MiB. When the future gives `Ok`, the entry is committed, and applied on this node.
+    pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {
+        if !InlineProposal::fits(entry) {
+            return match Entries::one(entry) {
+                Ok(entries) => self.propose_batch(group, entries),
+                Err(_) => refused(Rejection::TooLarge),
+            };
+        }
+        let (completer, pending) = pending(Err(ProposeError::Unknown));
+        let post = &self.posts[self.placement.shard(group)];
+        let posted = post.propose(InlineProposal::new(group, entry, now_ns(), completer));
+        posted.map_or_else(refused, |()| pending.answered_by(post.shard()))
+    }
+
+    /// Proposes entries that take effect together, in order, at consecutive indexes.
+    pub fn propose_batch(&self, group: GroupId, entries: Entries) -> Pending<Outcome> {
+        self.propose_with(group, entries, None, None, Reply::Awaited).unwrap_or_else(refused)
+    }
+
+    /// Proposes entries in a session opened earlier ([`Handle::open_session`], [`Session::id`]), for callers who number their
+    /// entries themselves: `sequence` is the number of the first entry, counted from 1. A batch that the session has already
+    /// committed is answered with its position, however often it is repeated; so it is safe to repeat a proposal whose
+    /// outcome is unknown. A number that is no session's id gives [`ProposeError::SessionExpired`], and the sequence 0
+    /// [`ProposeError::OutOfSession`].
+    pub fn propose_in_session(
+        &self,
+        group: GroupId,
+        session: u64,
+        sequence: u64,
+        entries: Entries,
+    ) -> Pending<Outcome> {
+        if let Err(error) = session::check_numbers(session, sequence) {
+            return answered(Err(error));
+        }
+        self.propose_with(group, entries, Some((session, sequence)), None, Reply::Awaited).unwrap_or_else(refused)
+    }
+
+    fn propose_with<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        entries: Entries,
+        session: Option<(u64, u64)>,
+        handle: Option<(u64, Epoch)>,
+        reply_by: impl FnOnce(Completer<Result<T, ProposeError>>) -> Reply,
+    ) -> Result<Pending<Result<T, ProposeError>>, Rejection> {
+        if entries.is_empty() {
+            return Err(Rejection::TooLarge);
+        }
+        let (permit, submitted_ns) = (self.large.admit(&entries)?, now_ns());
+        self.ask_directly(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
+            entries,
+            session,
+            handle,
+            submitted_ns,
+            permit,
+            reply: reply_by(reply),
+        })
+    }
+
+    /// Proposes one entry, of at most 64 MiB, and returns what the group's state machine on this node answered to it
+    /// ([`CommittedBatch::answer`](crate::CommittedBatch::answer)), as soon as it is committed and applied here.
+    ///
+    /// The outcome may be unknown if the leader changes; [`Handle::submit`] finds it out.
+    pub fn execute(&self, group: GroupId, entry: &[u8]) -> Pending<Result<Executed, ProposeError>> {
+        let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge);
+        let sent = entries
+            .and_then(|entries| self.propose_with(group, entries, None, None, |to| Reply::Executed(callback(to))));
+        sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
+    }
+
+    /// Like [`Handle::execute`], for entries that take effect together, in order, at consecutive indexes. Many small entries cost
+    /// much less this way than one by one.
+    pub fn execute_batch(&self, group: GroupId, entries: Entries) -> Pending<Result<ExecutedBatch, ProposeError>> {
+        let sent = self.propose_with(group, entries, None, None, |to| Reply::ExecutedBatch(callback(to)));
+        sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
+    }
+
+    /// A proposer whose proposals are committed in order or not at all. It is tied to the current epoch of this node's
+    /// leadership: after a refusal, or when the epoch ends, it refuses everything, and you need a new one.
+    ///
+    /// # Errors
+    /// When this node does not lead the group.
+    pub fn proposer(&self, group: GroupId) -> Result<Proposer, Rejection> {
+        let asked = self.ask(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
+        let epoch = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
+        let number = NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed);
+        Ok(Proposer { handle: self.clone(), group, epoch, number, closed: false })
+    }
+}
+
+/// Proposes in order or not at all; see [`Handle::proposer`].
+pub struct Proposer {
+    handle: Handle,
+    group: GroupId,
+    epoch: Epoch,
+    number: u64,
+    /// A proposal was refused before it reached the shard, which does not know of it.
+    closed: bool,
+}
+
+impl Proposer {
+    /// The epoch that it is tied to.
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Proposes entries, to be committed after everything that this proposer has proposed before.
+    pub fn propose(&mut self, entries: Entries) -> Pending<Outcome> {
+        if self.closed {
+            return refused(Rejection::HandleClosed);
+        }
+        let proposed =
+            self.handle.propose_with(self.group, entries, None, Some((self.number, self.epoch)), Reply::Awaited);
+        self.closed = proposed.is_err();
+        proposed.unwrap_or_else(refused)
+    }
+}
+
+impl Committed {
+    /// The index of the last of the entries.
+    pub fn last_index(&self) -> u64 {
+        self.first_index + u64::from(self.count) - 1
+    }
+}

@@ -1,0 +1,79 @@
+//! Reading the log and querying state machines.
+
+use std::time::Duration;
+
+use super::{Handle, Pending, answered, nanoseconds, unread};
+use crate::api::limits::READ_BYTES_MAX;
+use crate::api::machine::StateMachine;
+use crate::api::outcome::GroupId;
+use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
+use crate::api::shard_map::Target;
+use crate::shard::points::{AtPoint, PointReply};
+use crate::shard::reads::Asker;
+use crate::shard::request::{Callback, ShardRequest};
+
+impl Handle {
+    /// Reads committed entries from `from_index` on, as this node has applied them: about a mebibyte at most, except that a
+    /// larger entry comes alone. If there are none yet, it waits for up to `wait`, then returns none.
+    pub fn read(
+        &self,
+        group: GroupId,
+        from_index: u64,
+        wait: Duration,
+    ) -> Pending<Result<CommittedEntries, ReadError>> {
+        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
+            from_index: from_index.max(1),
+            bytes_max: READ_BYTES_MAX,
+            wait_ns: nanoseconds(wait),
+            whole: true,
+            asker: Asker::default(),
+            reply: reply.into(),
+        });
+        asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
+    }
+
+    /// Waits until this node, whether leader or not, has applied everything that the consistency requires. A linearizable
+    /// read of data that the state machine keeps elsewhere starts with this.
+    pub fn read_index(
+        &self,
+        group: GroupId,
+        consistency: Consistency,
+        timeout: Duration,
+    ) -> Pending<Result<ReadPoint, ReadError>> {
+        self.read_point(group, consistency, timeout, PointReply::Callback)
+    }
+
+    /// Runs a closure on the group's state machine on this node, as soon as everything that the consistency requires is
+    /// applied. It runs where `apply` does, between two applies: on the shard's thread it must not block, on an
+    /// [apply thread](crate::Options::apply_threads) it may.
+    pub fn query<M: StateMachine, T: Send + 'static>(
+        &self,
+        group: GroupId,
+        consistency: Consistency,
+        timeout: Duration,
+        query: impl FnOnce(&M) -> T + Send + 'static,
+    ) -> Pending<Result<T, ReadError>> {
+        let read = move |answer: AtPoint<'_>| {
+            let machine = answer?.1.and_then(|machine| (machine as &dyn std::any::Any).downcast_ref::<M>());
+            machine.map(query).ok_or(ReadError::NoMachine)
+        };
+        self.read_point(group, consistency, timeout, |reply| PointReply::Query(Box::new(|answer| reply(read(answer)))))
+    }
+
+    fn read_point<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        consistency: Consistency,
+        timeout: Duration,
+        reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> PointReply,
+    ) -> Pending<Result<T, ReadError>> {
+        let (wait_ns, asker) = (nanoseconds(timeout), Asker::default());
+        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
+            consistency,
+            wait_ns,
+            asker,
+            reply: reply_by(reply),
+        });
+        asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
+    }
+}

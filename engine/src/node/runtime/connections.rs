@@ -1,0 +1,234 @@
+//! A shard's peer and client connections: registering, reading, writing and closing them.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use synod_transport::Socket;
+use synod_transport::frame::Decoder;
+use synod_transport::net::connection::Connection;
+use synod_transport::tls::{Access, Proof};
+
+use super::Driver;
+use super::tasks::Signal;
+use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardOf;
+use crate::node::dialers::News;
+use crate::node::pairs::Pair;
+use crate::node::yielding::yield_now;
+use crate::shard::Shard;
+use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
+use crate::shard::links::PeerHello;
+
+/// One connection: a peer's, or a client's.
+pub(super) struct Link {
+    connection: Rc<Connection>,
+    /// The peer's node and shard; `None`: a client.
+    pub(super) peer: Option<(NodeId, ShardOf)>,
+    /// Its certificate, if there is TLS.
+    proof: Option<Proof>,
+    /// The socket did not take everything, so the writer task continues.
+    blocked: Cell<bool>,
+    write: Signal,
+    closed: Cell<bool>,
+}
+
+impl Driver {
+    /// Sends what is queued, as far as the sockets accept it immediately.
+    pub(super) fn send_all(&self, shard: &mut Shard) {
+        let links = self.links.borrow();
+        self.send_datagrams(shard, &links);
+        for at in 0..shard.peers.len() {
+            if let Some(id) = shard.peers[at].connection
+                && let Some(link) = links.get(&id)
+                && !link.blocked.get()
+            {
+                self.send(id, link, &mut shard.peers[at].outbox);
+            }
+        }
+        for id in std::mem::take(&mut shard.clients.ready) {
+            if let Some(link) = links.get(&id)
+                && !link.blocked.get()
+                && let Some(outbox) = shard.clients.outbox(id)
+            {
+                self.send(id, link, outbox);
+            }
+        }
+    }
+
+    fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::links::Outgoing) {
+        match outbox.flush_with(|slices| link.connection.try_send(slices)) {
+            Ok(true) if !link.connection.has_unsent() => {}
+            Ok(_) => {
+                link.blocked.set(true);
+                link.write.set();
+            }
+            Err(error) => {
+                tracing::debug!(connection = id, %error, "a connection broke while sending");
+                link.connection.shutdown();
+            }
+        }
+    }
+
+    pub(super) fn add_link(self: &Rc<Self>, stream: Socket, peer: Option<(u64, PeerHello)>) {
+        let proof = stream.proof().cloned();
+        // Where plain text is let in, nobody can be told apart.
+        let access = proof.as_ref().map_or(Some(Access::Admin), |proof| proof.principal.access());
+        let connection = match Connection::from_socket(stream) {
+            Ok(connection) => connection,
+            Err(error) => {
+                tracing::warn!(%error, "a new connection is lost");
+                if let Some((node, hello)) = peer {
+                    self.tell_dialer((node, hello.shard), |pair| News::Broken(pair, error.to_string()));
+                }
+                return;
+            }
+        };
+        let id = self.next_link.replace(self.next_link.get() + 1);
+        let link = Rc::new(Link {
+            connection,
+            peer: peer.as_ref().map(|(node, hello)| (*node, hello.shard)),
+            proof,
+            blocked: Cell::new(false),
+            write: Signal::default(),
+            closed: Cell::new(false),
+        });
+        let (mut old, mut refused) = (None, false);
+        self.event(|shard| match peer {
+            Some((node, hello)) => {
+                old = shard.peers_on(node).find(|p| p.shard == Some(hello.shard)).and_then(|p| p.connection);
+                shard.peer_connected(node, id, hello);
+            }
+            None => refused = !shard.clients.add(id, access),
+        });
+        if refused {
+            tracing::warn!("too many client connections: one is refused");
+            return link.connection.shutdown();
+        }
+        if let Some(old) = old.and_then(|old| self.links.borrow_mut().remove(&old)) {
+            // A newer connection of the same peer replaces this one, so no one needs to dial.
+            old.closed.set(true);
+            old.connection.shutdown();
+            old.write.set();
+        }
+        self.links.borrow_mut().insert(id, Rc::clone(&link));
+        if let Some(peer) = link.peer {
+            self.tell_dialer(peer, News::Connected);
+        }
+        self.spawner.spawn(Rc::clone(self).read(id, Rc::clone(&link)));
+        self.spawner.spawn(Rc::clone(self).write(id, link));
+        // That may have happened since its handshake.
+        self.close_if_revoked(id);
+    }
+
+    pub(super) fn close_if_revoked(&self, id: u64) {
+        let proof = self.links.borrow().get(&id).and_then(|link| link.proof.clone());
+        if self.tls.as_ref().zip(proof).is_some_and(|(tls, proof)| tls.is_revoked(&proof)) {
+            self.close_link(id, "its certificate is revoked");
+        }
+    }
+
+    async fn read(self: Rc<Self>, id: u64, link: Rc<Link>) {
+        let mut decoder = match link.peer {
+            Some(_) => Decoder::new(),
+            None => Decoder::with_body_bytes_max(CLIENT_BODY_BYTES_MAX),
+        };
+        let why = loop {
+            let space = decoder.space();
+            let room = space.len();
+            let has_more = match link.connection.read(space).await {
+                Ok(0) => break "it closed the connection".to_owned(),
+                Ok(bytes) => {
+                    decoder.filled(bytes);
+                    bytes == room
+                }
+                Err(error) => {
+                    tracing::debug!(connection = id, %error, "a connection broke");
+                    break format!("the connection broke: {error}");
+                }
+            };
+            let bad = self.event(|shard| {
+                loop {
+                    match decoder.next() {
+                        Ok(Some(frame)) if link.peer.is_some() => {
+                            shard.on_peer_frame(id, frame.header.kind, frame.body);
+                        }
+                        Ok(Some(frame)) => shard.on_client_frame(id, frame.header.kind, frame.header.tag, frame.body),
+                        Ok(None) => return None,
+                        Err(error) => return Some(error),
+                    }
+                }
+            });
+            if let Some(error) = bad {
+                if link.peer.is_none() {
+                    tracing::warn!(connection = id, %error, "a client sent no frame: closing its connection");
+                }
+                break format!("it sent no frame: {error}");
+            }
+            if has_more {
+                // A peer that always has more to say would keep all others waiting.
+                yield_now().await;
+            }
+        };
+        self.close_link(id, &why);
+    }
+
+    /// Continues where a socket did not take everything.
+    async fn write(self: Rc<Self>, id: u64, link: Rc<Link>) {
+        loop {
+            link.write.wait().await;
+            if link.closed.get() {
+                return;
+            }
+            // One piece, awaited; then the turn goes on with vectored sends.
+            let piece = self.shard.borrow_mut().outbox(id).map(|outbox| outbox.copy_pinned(64 << 10));
+            if let Some(piece) = piece.filter(|piece| !piece.is_empty()) {
+                match link.connection.write_some(&piece).await {
+                    Ok(sent) => {
+                        if let Some(outbox) = self.shard.borrow_mut().outbox(id)
+                            && !link.closed.get()
+                        {
+                            outbox.advance(sent);
+                        }
+                    }
+                    Err(_) => {
+                        link.connection.shutdown();
+                        return;
+                    }
+                }
+            }
+            if link.connection.flush().await.is_err() {
+                return link.connection.shutdown();
+            }
+            link.blocked.set(false);
+            self.event(|shard| shard.clients.ready.push(id));
+        }
+    }
+
+    /// `why` is a text for people, used when the shard has no better reason.
+    pub(super) fn close_link(&self, id: u64, why: &str) {
+        let Some(link) = self.links.borrow_mut().remove(&id) else { return };
+        link.closed.set(true);
+        link.connection.shutdown();
+        link.write.set();
+        let fault = self.event(|shard| {
+            let fault = shard.peers.iter_mut().find(|peer| peer.connection == Some(id)).and_then(|of| of.fault.take());
+            shard.disconnected(id);
+            fault
+        });
+        if let Some(peer) = link.peer {
+            self.tell_dialer(peer, |pair| News::Broken(pair, fault.unwrap_or(why).to_owned()));
+        }
+    }
+
+    fn tell_dialer(&self, (node, peer): (NodeId, ShardOf), news: impl FnOnce(Pair) -> News) {
+        let own = self.shard.borrow().shard_number();
+        (self.peers)(node, news(Pair { own, peer }));
+    }
+
+    pub(super) fn close_links(&self) {
+        for (_, link) in self.links.borrow_mut().drain() {
+            link.closed.set(true);
+            link.connection.shutdown();
+        }
+    }
+}

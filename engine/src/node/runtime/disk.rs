@@ -1,0 +1,41 @@
+//! Passes disk completions to the shard.
+
+use std::future::poll_fn;
+use std::os::fd::AsFd;
+use std::rc::Rc;
+
+use synod_transport::net::reactor::{Event, Reactor};
+use synod_wal::ops::DiskDone;
+
+use super::Driver;
+use crate::shard::Shard;
+
+impl Driver {
+    pub(super) async fn reap_disk(self: Rc<Self>, reactor: Rc<Reactor>) {
+        // A descriptor of its own, since the disk is borrowed only between waits.
+        let event = match self.disk().event_fd().try_clone_to_owned() {
+            Ok(event) => event,
+            Err(error) => return self.finish(Err(format!("the disk's event descriptor: {error}"))),
+        };
+        let event = Event::new(&reactor, event.as_fd());
+        let mut done = Vec::new();
+        loop {
+            poll_fn(|context| event.poll(context)).await;
+            self.disk().poll(&mut done);
+            let failed = self.event(|shard| done.drain(..).find_map(|done| on_disk(shard, done).err()));
+            if let Some(error) = failed {
+                return self.finish(Err(error));
+            }
+        }
+    }
+}
+
+/// Passes a completion of the disk to the shard; after a new segment, also the space that is left.
+pub(super) fn on_disk(shard: &mut Shard, done: DiskDone) -> Result<(), String> {
+    if matches!(done, DiskDone::Prepared { .. })
+        && let Ok(disk) = rustix::fs::statvfs(&shard.made.maker.config.dir)
+    {
+        shard.on_free_space(disk.f_bavail.saturating_mul(disk.f_frsize));
+    }
+    shard.on_disk(done).map_err(|error| error.to_string())
+}

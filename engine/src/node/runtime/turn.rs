@@ -1,0 +1,185 @@
+//! The turn: one iteration of a shard's event loop, and the ticks that trigger it.
+
+use std::rc::Rc;
+
+use synod_wal::ops::DiskOp;
+
+use super::Driver;
+use super::disk::on_disk;
+use crate::clock::now_ns;
+use crate::data_dir::pins::Placing;
+use crate::node::dialers::News;
+use crate::node::introductions::Introducing;
+use crate::node::mailbox::{Mail, ProposalsWake};
+use crate::node::yielding::yield_now;
+use crate::shard::{Notice, Shard};
+
+impl Driver {
+    pub(super) async fn turns(self: Rc<Self>) {
+        loop {
+            self.turn.wait().await;
+            if self.streams.get() > 0 && self.answer_early() {
+                // Once for the tasks that have their answers, and once for those that they wake.
+                yield_now().await;
+                yield_now().await;
+            }
+            if let Err(error) = self.run_turn() {
+                self.finish(Err(error));
+                return;
+            }
+            if self.shard.borrow().wants_turn() {
+                self.turn.set();
+                // Let other tasks run first.
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Runs the first half of a turn ahead of it, and says whether that has answered proposals. Their tasks on this thread would
+    /// otherwise wait for the second half, which may block on a write.
+    fn answer_early(&self) -> bool {
+        let mut shard = self.shard.borrow_mut();
+        shard.now_ns = now_ns();
+        // The turn finds the same failure.
+        shard.complete().is_ok() && shard.has_answered()
+    }
+
+    fn run_turn(&self) -> Result<(), String> {
+        let mut shard = self.shard.borrow_mut();
+        let mut disk = self.disk();
+        let mut done = Vec::new();
+        loop {
+            shard.now_ns = now_ns();
+            if let Err(reason) = shard.complete() {
+                self.note_suspect(&shard, &reason);
+                return Err(reason);
+            }
+            self.send_jobs(&mut shard);
+            shard.flush(now_ns());
+            if shard.started
+                && let Some(opened) = self.opened.take()
+            {
+                opened().map_err(|error| format!("cannot note that the log is open: {error}"))?;
+                if let Some(ready) = self.ready.take() {
+                    let _ = ready.send(Ok(()));
+                }
+            }
+            // What goes to peers has further to go, so it leaves first: unless the disk can work while it is encrypted.
+            if self.tls.is_some() && shard.disk_ops.iter().any(is_long_write) {
+                shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
+            }
+            self.send_all(&mut shard);
+            shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
+            disk.poll(&mut done);
+            if done.is_empty() {
+                break;
+            }
+            shard.now_ns = now_ns();
+            for done in done.drain(..) {
+                on_disk(&mut shard, done)?;
+            }
+        }
+        shard.checkpoints.ops.drain(..).for_each(|op| self.helper.submit(op));
+        self.ticks.borrow_mut().need(shard.next_tick_ns());
+        let notices = std::mem::take(&mut shard.notices);
+        for (group, name, index) in shard.placing.readers.drain(..) {
+            self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
+        }
+        for (node, needed) in std::mem::take(&mut shard.placing.needed) {
+            (self.peers)(node, News::Needed(shard.shard_number(), needed));
+        }
+        let stop_by = self.stop_by_ns.get();
+        if stop_by > 0 && (shard.may_end() || shard.now_ns >= stop_by) {
+            shard.resign_all();
+            shard.complete()?;
+            shard.flush(now_ns());
+            self.send_all(&mut shard);
+            self.finish(Ok(()));
+        }
+        drop(disk);
+        drop(shard);
+        for notice in notices {
+            match notice {
+                Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
+                Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
+                Notice::Pass(to, pass) => self.passes.borrow_mut().push_back((to, pass)),
+                Notice::Heard(list) => self.introducer.take(Introducing::Heard(list)),
+            }
+        }
+        self.send_passes();
+        Ok(())
+    }
+
+    /// Before the second half of a turn, which may block on a write.
+    fn send_jobs(&self, shard: &mut Shard) {
+        if let Some(jobs) = &*self.jobs.borrow() {
+            let number = shard.shard_number();
+            // The threads outlive the shards.
+            shard.feeding.take_jobs().for_each(|job| drop(jobs.send((number, job))));
+        }
+    }
+
+    /// Posts the messages to other shards about moving groups, as far as their mailboxes have room: none is lost, and their
+    /// order is kept.
+    fn send_passes(&self) {
+        let mut passes = self.passes.borrow_mut();
+        while let Some((to, pass)) = passes.pop_front() {
+            if let Err(refused) = self.posts[to].send(Mail::Pass(Box::new(pass)))
+                && let Mail::Pass(pass) = *refused
+            {
+                return passes.push_front((to, *pass));
+            }
+        }
+    }
+
+    /// If a log has lost votes, this is recorded before anything else can happen to it.
+    fn note_suspect(&self, shard: &Shard, reason: &str) {
+        if shard.own_log.suspect
+            && let Err(error) = (self.suspect)(reason)
+        {
+            tracing::error!(%error, "cannot note that this log must not be voted with: do not start this node again");
+        }
+    }
+
+    /// Lets the shard's clock go on, and wakes its producers, if it is time. Returns when it next is.
+    pub(super) fn tick(&self) -> u64 {
+        let now_ns = now_ns();
+        if self.ticks.borrow_mut().are_due(now_ns) {
+            self.event(|shard| {
+                shard.producers.due = true;
+                shard.tick();
+            });
+        }
+        let (delay, awaited, is_any, due_ns) = {
+            let shard = self.shard.borrow();
+            (
+                shard.delays_proposals(now_ns),
+                shard.awaited_proposals(now_ns),
+                shard.has_open_batches(),
+                shard.producers.due_ns(),
+            )
+        };
+        // A delay that ends because its time is over ends without an event.
+        let wake = match delay {
+            None => ProposalsWake::AtOnce,
+            Some(_) => awaited.try_into().map_or(ProposalsWake::Never, ProposalsWake::After),
+        };
+        let has_ended = matches!(
+            (self.proposals_wake.replace(wake), wake),
+            (ProposalsWake::After(_), ProposalsWake::AtOnce | ProposalsWake::Never)
+                | (ProposalsWake::Never, ProposalsWake::AtOnce)
+        );
+        if is_any && has_ended {
+            self.turn.set();
+        }
+        if delay.is_none() && due_ns <= now_ns {
+            self.event(|shard| shard.producers.due = true);
+        }
+        self.ticks.borrow().due_ns().min(delay.unwrap_or(due_ns))
+    }
+}
+
+/// Whether it writes a frame that takes longer to encrypt for the peers than to hand to the disk.
+fn is_long_write(op: &DiskOp) -> bool {
+    matches!(op, DiskOp::Write { data, .. } if data.bytes().len() >= 64 << 10)
+}
