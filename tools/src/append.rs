@@ -25,13 +25,13 @@ Examples:
   synod append --cluster demo/cluster.toml --group 1 < input.txt
   journalctl -f | synod append --cluster demo/cluster.toml --group 2
 
-Each line becomes an entry, with its newline. A last line without a newline is an entry too. A line can have up to 64 \
-MiB. `synod tail` writes the same bytes again.
+Each line becomes one entry of up to 64 MiB, including its newline. A last line without a newline is an entry too. \
+`synod tail` outputs the same bytes.
 
-Lines are sent as soon as they are read, and each takes effect once and in order, even if the leader fails. Up to \
-eight batches of 512 KiB, 4 MiB in all, are in flight, so a distant cluster does not slow the command down.
+Lines are sent as soon as they are read. Each is appended exactly once and in order, even if the leader fails. Up to \
+eight batches of 512 KiB (4 MiB) are in flight, so network latency has little effect on throughput.
 
-While the cluster accepts nothing, the command waits. After 30 seconds without progress it gives up, and says how \
+While the cluster is unavailable, the command retries. After 30 seconds without progress it fails, and reports how \
 many lines were appended.";
 
 /// Append each line of stdin to a group

@@ -24,18 +24,18 @@ Examples:
   synod balance --cluster demo/cluster.toml --copies 3
   synod balance --cluster demo/cluster.toml --drain 4
 
-The command gives all nodes as many replicas and as many leaders, as far as zones allow. Where a node has a tenth more \
-log or commits than the mean, it swaps heavy groups for light ones. Groups stay in use meanwhile. You can stop the \
-command and run it again: the cluster finishes the moves that have begun.
+Gives all nodes the same number of replicas and of leaders, as far as zones allow. If a node's log size or commit rate \
+is 10% above the mean, its heavy groups are swapped for light ones. Groups stay available while they move. You can \
+interrupt the command and run it again: the cluster finishes the moves in progress.
 
-A group that is still on all nodes keeps as many copies as it has voters, and the other nodes delete it. A group that \
-was placed with --zones stays in them. One placed with --nodes moves only if its node is drained.
+A group that still has a replica on every node keeps as many replicas as it has voters; the other replicas are \
+deleted. A group placed with --zones stays in those zones. A group placed with --nodes moves only off a drained node.
 
---drain takes all replicas and votes off a node, dead or alive, and it gets no new ones until --undrain. If that is not \
-possible for every group, nothing is changed. A command that fails later takes its --drain and --undrain back; groups \
-that have moved by then stay where they are. Of two drains at once that are not possible together, one goes on.
+--drain removes all replicas and votes from a node, whether it is up or down. The node gets no new replicas until \
+--undrain. If any group cannot be moved, nothing is changed. If the command fails later, it reverts --drain and \
+--undrain, but not completed moves. Of two concurrent drains that conflict, one proceeds.
 
-To have this done by itself, by the numbers of replicas and leaders alone, set `balance_seconds` in the nodes' configs.";
+To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
 
 /// How long a node that is up may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -10,11 +10,11 @@ use crate::terminal::say;
 
 const EXAMPLES: &str = "\
 Examples:
-  synod certs dev --cluster cluster.toml --dir certs          # what is missing
-  synod certs dev --cluster cluster.toml --dir certs --renew  # all anew
+  synod certs dev --cluster cluster.toml --dir certs          # only if missing
+  synod certs dev --cluster cluster.toml --dir certs --renew  # reissue all
 
-This makes a CA, and a certificate and key for each node and each role of clients: read, write and admin. They last a \
-year. Whoever has ca.key can make more, so keep it off the nodes.
+Creates a CA, and a certificate and key for each node and each client role (read, write, admin). The certificates are \
+valid for a year. Anyone with ca.key can issue more, so keep that file off the nodes.
 
 Add to the end of node-1.toml:
   [tls]
@@ -22,8 +22,8 @@ Add to the end of node-1.toml:
   key = \"certs/node-1.key\"
   ca = \"certs/ca.pem\"
 
-Add the same to cluster.toml, with client-admin.pem and client-admin.key. Running nodes use changed files within a \
-second. docs/security.md tells how to use a CA of your own, and how to move a running cluster to TLS.";
+Add the same table to cluster.toml, with client-admin.pem and client-admin.key. Running nodes reload changed files \
+within a second. docs/security.md explains how to use your own CA, and how to switch a running cluster to TLS.";
 
 /// Make certificates for TLS
 #[derive(clap::Args)]

@@ -20,19 +20,18 @@ Examples:
   synod export --cluster demo/cluster.toml --group 1 --from 5001 --out - |
     gzip > rest.gz
 
-The export has all entries that are committed when the command begins. The cluster keeps running. If the node that is \
-being read fails, the command goes on with another one. `synod import` puts the entries into a new group.
+The export contains all entries that are committed when the command starts. The cluster keeps running. If the source \
+node fails, the command continues from another node. `synod import` loads an export into a new group.
 
-The nodes keep the entries that the export has yet to read, unless their log reaches three quarters of `wal_mib_max` or \
-their disk is full. If the export is killed, they let go after 15 seconds.
+The export pins the entries that it has not read yet. A node drops the pin if its WAL reaches three quarters of \
+`wal_mib_max` or its disk is full. If the export is killed, the pin expires after 15 seconds.
 
-If the log was trimmed, the export begins with the first entry that is left, and the command says so. If the group has a \
-state machine, such as that of `synod kv`, the rest of a trimmed log is no backup: the command then fails, unless you ask \
-for a part of the log with --from. It also fails if --from names an entry that is gone.
+If the log was trimmed, the export starts at the first retained entry, with a warning. If the group has a state \
+machine, as in `synod kv`, a trimmed log is not a backup, so the command fails unless you pass --from. It also fails \
+if the entry at --from was trimmed.
 
-The command writes to FILE.unfinished, and renames it to FILE when everything is on disk. Until then, an existing \
-FILE stays as it was. If the command fails, it deletes the unfinished file. If it is killed, that file stays, and the \
-next export to FILE overwrites it.";
+The command writes FILE.unfinished, syncs it, and renames it to FILE, so an existing FILE is replaced atomically. On \
+failure, the unfinished file is deleted. If the command is killed, the next export to FILE overwrites the leftover.";
 
 /// Write a group's log to a file
 #[derive(clap::Args)]

@@ -25,33 +25,33 @@ Examples:
   synod group move   --cluster demo/cluster.toml --group 2 --to-shard 1
   synod group keep   --cluster demo/cluster.toml --group 2 window
 
-A new group has a replica on every node, unless --copies, --zones or --nodes chooses some. Its number must be higher \
-than `groups` in the nodes' configs. Of several commands that create the same number at once, one succeeds; the others fail \
-and change nothing.
+Static groups are numbered from 1 to `groups` in the node configs. `create` adds a dynamic group, with a higher \
+number. It has a replica on every node, unless you pass --copies, --zones or --nodes. If several commands create the \
+same group concurrently, one succeeds; the others fail and change nothing.
 
-`place` moves any group to other nodes while it is in use. The old ones delete it once all new ones have it and vote. \
-The move goes on if this command or a node is killed. `synod balance` keeps a group in its --zones, and on its --nodes. \
-`synod status --placement` shows where groups are.
+`place` moves the replicas of any group to other nodes, while the group stays available. The old replicas are deleted \
+once all new ones have caught up and vote. The move continues if this command or a node is killed. `synod balance` \
+respects a group's --zones and --nodes. `synod status --placement` shows where the replicas are.
 
-`drop` deletes a group for good, on all nodes: its log, its checkpoints and its sessions. You can use its number \
-again for a new group, which has another uid.
+`drop` permanently deletes a group's log, checkpoints and sessions on all nodes. You can reuse the number for a new \
+group, which gets a new uid.
 
-`keep` sets how long the group's log keeps its entries, on all nodes:
-  until_trimmed  until `synod trim` deletes them; when there is no room,
-                 proposals are refused
-  window         the newest ones, up to an equal share of `retain_mib`
+`keep` sets the group's log retention on all nodes:
+  until_trimmed  keep entries until `synod trim`; when the WAL is full,
+                 proposals are rejected
+  window         keep the newest entries, up to an equal share of `retain_mib`
 
-If it was never set, each node does what `keep` in its config says. `synod status` shows the setting.
+By default, each node uses `keep` from its own config. `synod status` shows the setting.
 
-`move` relieves a busy shard: it puts a group on another one, on all nodes, until any node's number of shards differs. \
-Nodes that are down follow later. While a node copies the group's log, it takes no part in the group.
+`move` relieves a busy shard (thread) by migrating a group to another shard, on every node. The assignment holds until \
+any node's shard count differs. Nodes that are down migrate the group later. A replica is unavailable while its node \
+copies its log.
 
-`synod status` shows which shard has a group. Unless it was moved, that is the group's number modulo the number of \
-shards. For a group created at run time, the number is first taken modulo the number of shards that the cluster began \
-with.
+`synod status` shows each group's shard. The default is the group number modulo the shard count. A dynamic group's \
+number is first reduced modulo the cluster's initial shard count.
 
-Creating, dropping and moving groups takes a quorum of their directory's voters. `synod help member` explains \
-directories, and --phase-2.";
+Creating, dropping and moving a group requires a quorum of its catalog, the replicated list of groups. `synod help \
+member` explains catalogs and --phase-2.";
 
 /// Create, drop, list and move groups while the cluster runs
 #[derive(clap::Args)]

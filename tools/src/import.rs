@@ -30,24 +30,20 @@ Examples:
   synod export --cluster demo/cluster.toml --group 1 --out - |
     synod import --cluster new/cluster.toml --group 1 --note monday.note -
 
-The group must be new or empty, and nobody else may write to it during the import. The entries get the indexes from 1 \
-on, whatever indexes they had before.
+The group must be new or empty, and have no other writers during the import. The entries are renumbered from index 1.
 
-The group keeps all that is imported. If it kept only a window of its newest entries, the import first makes it keep \
-them until they are trimmed, which takes the role `admin`. If a node has no room for the file, nothing is appended; the \
-size of stdin cannot be checked beforehand. A group with a state machine keeps the entries' effects instead, and takes \
-only an export that begins at index 1.
+If the group's retention is `window`, the import first changes it to `until_trimmed`, which requires the `admin` role. \
+If a node lacks space for the file, nothing is appended (stdin cannot be checked in advance). A group with a state \
+machine keeps its retention, and accepts only an export that starts at index 1.
 
-If an import is interrupted, run the same command again. It appends only what is missing, so no entry is imported \
-twice, even if the import or a node was killed. To make this possible, the import keeps a small file, its note, next \
-to the export, and deletes it at the end. If it cannot write there, name another place with --note, and the same one \
-when you run it again.
+To resume an interrupted import, run the same command again. No entry is imported twice, even if the import or a node \
+was killed. For this, the import keeps a small progress file next to the export, and deletes it on completion. If that \
+directory is not writable, pass another path with --note, and the same path when you resume.
 
-If the group has other entries than the export, nothing is appended, and the command names the first index that \
-differs. If the export is damaged or cut off, everything before that place is appended.
+If the group's entries differ from the export, nothing is appended, and the first differing index is reported. If the \
+export is damaged or truncated, the entries before the damage are appended.
 
-With `-`, the export comes from stdin, and --note is required. To continue an interrupted import, send the same \
-export again from its beginning.";
+With `-`, the export is read from stdin, and --note is required. To resume, send the same export from its start.";
 
 /// Append an exported log to a new group
 #[derive(clap::Args)]

@@ -8,7 +8,7 @@ use crate::error::ToolError;
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
-A node's file, node-1.toml:
+A node config, node-1.toml:
   cluster = \"8f14e45fceea167a5a36dedd4bea2543\"   # openssl rand -hex 16
   node = 1                                       # one of the members below
   dir = \"node-1\"                                 # relative to this file
@@ -24,42 +24,40 @@ A node's file, node-1.toml:
   node = 3
   address = \"127.0.0.1:7003\"
 
-Create the node's directory once, then start the node:
+Create the node's data directory once, then start the node:
   synod init --config node-1.toml
   synod serve --config node-1.toml
 
-`cluster`, `groups` and the members are the same on all nodes of a new cluster. Its groups begin when all nodes have \
-met once. After that, a majority is enough.
+`cluster`, `groups` and the members must be the same on all nodes of a new cluster. The groups start once all initial \
+members have connected to each other. After that, a majority is enough.
 
-Addresses other than loopback need a [tls] table (see `synod help certs`), or `allow_plaintext = true` in a network \
-that you trust. A node in a container or behind \
-NAT also needs `listen`, for example `listen = \"0.0.0.0:7001\"`. Such keys come before the first `[[members]]`. \
-docs/configuration.md describes them all.
+Non-loopback addresses need a [tls] table (see `synod help certs`), or `allow_plaintext = true` on a trusted network. \
+A node in a container or behind NAT also needs `listen`, for example `listen = \"0.0.0.0:7001\"`. Top-level keys must \
+come before the first `[[members]]`. docs/configuration.md describes all keys.
 
-To replace a directory that is lost for good:
+To replace a data directory that is permanently lost:
   synod init --replace --config node-1.toml
   synod serve --config node-1.toml
 
-Do this only if you cannot bring the directory back exactly as the node left it. An older copy, from a backup or a \
-snapshot, counts as lost, because it has forgotten votes. Never start the lost directory again, here or elsewhere: \
-once the other nodes have met the new one, they refuse the old one. They must be a majority without this node, which \
-gets its votes back only when it has caught up. Without --replace, the other nodes refuse an empty directory under a \
-number that they know.
+Do this only if you cannot restore the data directory exactly as the node left it. A backup or snapshot counts as \
+lost, because it lacks the node's latest votes. Never start a node on the old data directory again: the other nodes \
+reject it once they have seen the replacement. They must form a majority without this node, which votes again only \
+after it has caught up. Without --replace, they reject an empty data directory with a known node id.
 
-To add a node to a running cluster, under a number that the cluster never had:
+To add a node to a running cluster, with a node id that was never used:
   synod init --join --config node-4.toml
   synod serve --config node-4.toml
   synod member introduce --cluster cluster.toml --node 4 \\
     --address 127.0.0.1:7004
   synod member add --cluster cluster.toml --group 1 --node 4
 
-The file of node 4 lists all members, including itself, and has the same `groups` as the others. The other nodes keep \
-running. (Instead of `introduce`, you can add node 4 to their files and restart them.) The new node gets the entries \
-of every group that is not placed, but votes only in those to which `synod member add` adds it. To give it a share of \
-the groups instead, see `synod help balance`.
+Node 4's config lists all members, including itself, and has the same `groups` as the others. The other nodes keep \
+running. (Instead of `introduce`, you can add node 4 to their configs and restart them.) The new node becomes a \
+learner in every group without an explicit placement, and `synod member add` makes it a voter. To move a share of the \
+groups to it instead, see `synod help balance`.
 
-A witness is a node that votes but keeps no entries: `witnesses = [3]`, the same on all nodes, makes node 3 one. Two \
-full nodes and a witness survive the loss of any one of the three.";
+A witness is a node that votes but stores no entries. `witnesses = [3]` in every node's config makes node 3 a witness. \
+Two full nodes and a witness tolerate the loss of any one of the three.";
 
 /// Create the directory of a new node
 #[derive(clap::Args)]

@@ -15,14 +15,13 @@ Examples:
   redis-cli -c -p 6379 set greeting hello  # in another shell
   synod kv backup store.backup
 
-On machines of their own, each node has a config file, as for `synod serve`:
+On separate hosts, each node has a config file, as for `synod serve`:
   synod init --config node-1.toml          # only once
   synod kv serve --config node-1.toml --client 1=10.0.0.1:6379
 
-A write is answered once it is durable on a majority of the nodes. Reads see \
-everything that was answered before.
+A write is acknowledged once it is durable on a majority of the nodes. Reads see all previously acknowledged writes.
 
-Without --users, whoever reaches the port may read and change everything.";
+Without --users, anyone who can reach the port can read and change all data.";
 
 /// Run a replicated key-value store, for clients of Redis
 #[derive(clap::Args)]

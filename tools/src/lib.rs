@@ -48,7 +48,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 pub use error::ToolError;
 
 const EXAMPLES: &str = "\
-A cluster on this machine (leave it running, and go on in another shell):
+Start a local cluster (leave it running, and continue in another shell):
   synod local --nodes 3 --dir /tmp/demo
   synod status --cluster /tmp/demo/cluster.toml
   printf 'one\\ntwo\\n' | synod append --cluster /tmp/demo/cluster.toml --group 1
@@ -56,12 +56,12 @@ A cluster on this machine (leave it running, and go on in another shell):
 
 A group is a replicated log. A cluster has one or more, numbered from 1.
 
-`synod help COMMAND` shows examples of a command and explains it.
+`synod help COMMAND` explains a command, with examples.
 
-To measure speed, use `synod-bench`, a program of its own.
+To measure throughput and latency, use the separate program `synod-bench`.
 
-If a command has to wait for more than two seconds, it says on stderr what it is waiting for. The exit status is 0 \
-for success, 1 for a failure and 2 for wrong usage.";
+A command that waits for more than two seconds reports the reason on stderr. The exit status is 0 on success, 1 on \
+failure and 2 on a usage error.";
 
 /// Run a Synod cluster, and write and read its replicated logs.
 #[derive(Parser)]

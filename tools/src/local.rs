@@ -32,16 +32,16 @@ Examples:
 While it runs, in another shell:
   synod status --cluster demo/cluster.toml
   synod status --cluster demo/cluster.toml --nodes  # their status pages
-  kill -9 $(cat demo/node-1.pid)           # the other nodes go on
-  synod serve --config demo/node-1.toml    # node 1 comes back
+  kill -9 $(cat demo/node-1.pid)           # the other nodes keep running
+  synod serve --config demo/node-1.toml    # restarts node 1
 
-Ctrl-C stops all nodes that this command has started. A node that ends earlier is not restarted.
+Ctrl-C stops all nodes that this command started. A node that exits earlier is not restarted.
 
 Files in DIR:
   cluster.toml   the cluster file, for tools and clients
   certs          with --tls: a CA, and certificates for nodes and clients
   node-N.toml    the config of node N
-  node-N         its data
+  node-N         its data directory
   node-N.log     its log messages
   node-N.pid     its process id, while it runs";
 

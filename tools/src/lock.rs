@@ -20,19 +20,19 @@ const HOLDER: &str = "SYNOD_LOCK_HOLDER";
 
 const EXAMPLES: &str = "\
 Examples:
-  synod lock nightly -- ./backup.sh         # waits until nobody else runs it
-  synod lock nightly --wait 0 -- ./backup.sh      # gives up if somebody does
+  synod lock nightly -- ./backup.sh         # waits until the lock is free
+  synod lock nightly --wait 0 -- ./backup.sh      # fails if the lock is held
   synod lock nightly --store 10.0.0.1:6379 --store 10.0.0.2:6379 -- ./backup.sh
 
-The locks are those of a store that `synod kv` serves. Who comes first gets a lock first.
+Locks are kept in a `synod kv` store, and granted in the order requested.
 
-The command finds a number in SYNOD_LOCK_TOKEN that only grows from one holder to the next: a resource that \
-refuses smaller ones than it has seen is safe even from a holder that was paused for long.
+The command gets a fencing token in SYNOD_LOCK_TOKEN, which increases from one holder to the next. A resource that \
+rejects tokens below the highest it has seen is safe even from a holder that was paused for a long time.
 
-If the store cannot be reached for so long that others may soon get the lock, the command is ended, with all that \
-it has started in its process group: by SIGTERM, and then by SIGKILL. On a terminal only the command itself is.
+If the store is unreachable for so long that the lease may expire, the command's process group gets SIGTERM and then \
+SIGKILL. On a terminal, only the command itself is signalled.
 
-The exit status is the command's; 1 if the lock was not to be had or was lost.";
+The exit status is the command's, or 1 if the lock could not be acquired or was lost.";
 
 /// Run a command while holding a lock of a key-value store
 #[derive(clap::Args)]

@@ -28,40 +28,40 @@ To add a node to a running cluster:
     --address 127.0.0.1:7004
   synod member add --cluster demo/cluster.toml --group 1 --node 4
 
-To take a node out for good, once it has no vote and no replica left:
+To remove a node permanently, once it has no votes and no replicas:
   synod member forget --cluster demo/cluster.toml --node 4
 
-In a group that is placed on nodes (`synod help group`), `add` brings a replica to the node and `remove` deletes it; \
-`synod balance` then leaves that group alone.
+In a group with an explicit placement (`synod help group`), `add` creates a replica on the node and `remove` deletes \
+it. `synod balance` then skips that group.
 
-Other groups have a replica on every node. Voters decide what is committed; learners only get the entries. `add` waits \
-until the node has caught up. Do not switch a node off before its `remove` has ended. If a change fails because the \
-voters have another version, somebody else has changed them: look again with `show`.
+Other groups have a replica on every node: either a voter, or a learner, which only receives entries. `add` waits \
+until the node has caught up. Do not shut a node down before its `remove` has completed. A version mismatch means that \
+the membership was changed concurrently: check it with `show`.
 
-`replace` gives the vote of one node to another one in a single step, as soon as that one has caught up. It works \
-even if the first node is lost for good. Either both are witnesses, or neither is. To give a node a new directory \
+`replace` moves a vote from one node to another in a single step, once the new node has caught up. It works even if \
+the old node is permanently lost. Both nodes must be witnesses, or neither. To give a node a new data directory \
 instead, see `synod help init`.
 
-A directory is a list of the groups that were created or moved while the cluster runs. There are as many directories \
-as the cluster had shards at first, counted from 0, and each has voters of its own. To take a node out for good, \
-remove its vote from every group and every directory, and `forget` it. If too few of a directory's voters are left, nobody can create, \
-drop or move its groups.
+A catalog is a replicated list of the groups that were created or moved at run time. Flags and output call it a \
+`directory`. A cluster has one catalog per initial shard, numbered from 0, each with its own voters. To remove a node \
+permanently, remove its vote from every group and every catalog, then `forget` it. While a catalog has no quorum, its \
+groups cannot be created, dropped or moved.
 
-`introduce` tells the nodes in the cluster file about a new node. It is enough to reach one of them: they tell each \
-other, and nodes that are down learn of it later. Clients find it by themselves, but \
-`synod status` shows it only if it is in the cluster file or has placed groups. You can introduce a node again at any time, and must do so if it has moved to another address. \
-What a node's own config says about another node overrides the introduction. At most 1024 nodes can be introduced or \
-forgotten. `show` lists them.
+`introduce` registers a new node with the nodes in the cluster file. Reaching one node is enough: the others, even \
+those that are down, get the registration from it. Clients discover the new node automatically, but `synod status` \
+lists it only if it is in the cluster file or holds placed groups. You can register a node again at any time, and must \
+do so when its address changes. An entry in a node's own config overrides a registration. At most 1024 nodes can be \
+registered or forgotten; `show` lists them.
 
-By default, a majority of the voters elects a leader (phase 1), and a majority chooses an entry (phase 2). With \
-`quorum --phase-2 N`, N voters choose, and it takes all voters but N - 1 to elect a leader. For example, with five \
-voters and N = 2, commits do not wait for the three slowest voters, but a new leader needs four, and an entry may be \
-on only two nodes. With N = 1, the last entries are on the leader's disk alone, and no other node can lead while it \
-is down. 0 is a majority again. N stays the same when voters come and go.
+By default, both electing a leader (phase 1) and committing an entry (phase 2) require a majority of the voters. With \
+`quorum --phase-2 N`, a commit requires N voters, and an election all voters but N - 1. For example, with five voters \
+and N = 2, commits do not wait for the three slowest voters, but an election requires four, and a committed entry may \
+be on only two nodes. With N = 1, the newest entries are only on the leader's disk, and no other node can lead while \
+the leader is down. N = 0 restores majorities. N stays the same when voters are added or removed.
 
-A witness votes, but keeps no entries. Two full nodes and a witness survive the loss of any one of the three, with \
-only two copies of the data. The nodes' configs say which nodes are witnesses (`witnesses = [4]`, the same on all \
-nodes); `add` needs --witness for them. There must be fewer witnesses than voters that choose an entry.";
+A witness votes, but stores no entries. Two full nodes and a witness tolerate the loss of any one of the three, with \
+only two copies of the data. Every node's config must list the same witnesses (`witnesses = [4]`), and `add` needs \
+--witness for them. A group must have fewer witnesses than its phase-2 quorum.";
 
 /// Show or change who votes in a group, and introduce or forget nodes
 #[derive(clap::Args)]

@@ -11,13 +11,13 @@ const EXAMPLES: &str = "\
 Example:
   synod meta show demo/node-1
 
-Nothing is changed, and the node may be running. Besides what the node's file says too, there are:
-  incarnation  the directory's own id, drawn by `synod init`
-  starts       how often a node was started in it
-  replacement  whether it was made with `synod init --replace`
-  era          how often the number of shards was changed
-  log          each shard's log: its id and its place
-  moved        groups that were moved between shards
+The command is read-only, and the node may be running. Besides values from the node's config, it shows:
+  incarnation  the data directory's random id, set by `synod init`
+  starts       how many times the node has started
+  replacement  whether it was created with `synod init --replace`
+  era          how many times the shard count has changed
+  log          the id and path of each shard's WAL
+  moved        groups that were migrated between shards
   uses         formats that earlier releases cannot read, if any";
 
 /// Show which node a directory belongs to

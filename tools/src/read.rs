@@ -15,13 +15,13 @@ Examples:
   synod read --cluster demo/cluster.toml --node 3 --group 1 \\
     --consistency at-least --index 1001
 
-The command writes a node's committed entries to stdout, as `synod tail` does, and then ends. You can ask any node \
-that has the group and is not a witness. --consistency says what the output must contain:
-  linearizable  all that was acknowledged before the command began; the leader
-                answers by its lease if it has one
-  quorum        the same, but the leader always asks a quorum
+Writes a node's committed entries to stdout, like `synod tail`, and exits. Any node with a replica of the group can \
+serve the read, except a witness. --consistency sets what the output must include:
+  linearizable  every entry acknowledged before the command started; the
+                leader uses its lease if it has one
+  quorum        the same, but the leader always confirms with a quorum
   at-least      the entry at --index
-  stale         only what the node has applied";
+  stale         only the entries that the node has applied";
 
 /// How fresh the entries must be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]

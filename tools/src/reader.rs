@@ -33,12 +33,12 @@ Examples:
       1     1       1001         20  billing
       1     2       1001         20  billing
 
-`synod tail --reader NAME` creates a reader. Its place is the first index that it has not read, and every node keeps \
-its log from there on, for as long as it takes. `behind` says how many entries the reader has still to read. If the \
-nodes show different places, the highest one counts.
+`synod tail --reader NAME` creates a reader: a named, durable cursor. `place` is the first index that the reader has \
+not consumed. Every node retains its log from that index on, indefinitely. `behind` is the number of unconsumed \
+entries. If the nodes show different cursors, the highest one applies.
 
-Drop a reader that is gone for good. Otherwise the logs grow until proposals are refused. End its `synod tail` first: \
-while that runs, it creates the reader again.";
+Drop readers that are no longer used, or the logs grow until proposals are rejected. Stop the reader's `synod tail` \
+first, or it creates the reader again.";
 
 /// How long a node may take to answer: it writes places down at most twice a second, on a disk that may be busy.
 const PATIENCE: Duration = Duration::from_secs(5);

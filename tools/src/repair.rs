@@ -11,24 +11,24 @@ use crate::error::ToolError;
 use crate::terminal::{complain, say};
 
 const EXAMPLES: &str = "\
-When most voters of a group are lost for good, the group stops, because nobody knows any more what they acknowledged. \
-This command makes a new cluster from what is left. What only the lost nodes had is lost, even if it was \
-acknowledged. If you can bring back a majority, with its directories exactly as the nodes left them, do that and \
-nothing else.
+A group that permanently loses most of its voters stops, because the survivors cannot know which entries were \
+acknowledged. This command creates a new cluster from the surviving data. Entries that only the lost nodes had are \
+lost, even if they were acknowledged. If you can restore a majority, with the data directories exactly as the nodes \
+left them, do that instead.
 
-1. Stop the node that is left, and look at what it has. This changes nothing. If several nodes are left, do it on \
-each, and go on with the one that has most, or give it copies of the other directories with --with.
+1. Stop the surviving node and inspect its data (read-only). If several nodes survive, inspect each. Continue with the \
+most up-to-date one, or pass it copies of the other data directories with --with.
      synod repair --config node-2.toml
      synod repair --config node-2.toml --with copy-of-node-5
 
-2. Write a file for the repaired node, here new-2.toml: like node-2.toml, but with another `dir`, and with the \
-`cluster` that step 1 proposes. Then repair. Node 2 becomes the only voter of every group. The old directory keeps \
-its data, but cannot be started any more.
+2. Write a config for the repaired node, here new-2.toml: a copy of node-2.toml with a new `dir` and the `cluster` id \
+that step 1 suggests. Then run the repair. Node 2 becomes the only voter of every group. The old data directory keeps \
+its data, but no node can start on it.
      synod repair --config node-2.toml --into new-2.toml --accept-data-loss
      synod serve --config new-2.toml
 
-3. Add the other nodes. Their files need the new `cluster` and new directories. Give each node a vote in every group \
-and every directory (`synod help member` explains directories).
+3. Add the other nodes, with the new `cluster` id and new data directories. Make each node a voter in every group and \
+every catalog (`synod help member` explains catalogs).
      synod init --replace --config new-1.toml
      synod serve --config new-1.toml
      synod member add --cluster new-cluster.toml --group 1 --node 1
@@ -36,24 +36,25 @@ and every directory (`synod help member` explains directories).
 
 4. Give all clients the new cluster file.
 
-If you find the lost nodes again, never start them. They could be a quorum of the old cluster, and would go on with a \
-history of their own. They never mix with the new cluster, but clients with the old cluster file would not notice.
+If the lost nodes turn up again, never start them. They could form a quorum of the old cluster and diverge from the \
+new one. The two clusters never mix, but clients with the old cluster file would not notice the split.
 
-The repair takes all groups of the node into the new cluster, including those created at run time. If some groups \
-still have a quorum elsewhere, think twice: their copies here will go their own way.
+The repair copies all of the node's groups, static and dynamic, into the new cluster. Beware of groups that still have \
+a quorum elsewhere: their two copies will diverge.
 
-The new cluster keeps everything that the node knows as chosen, and after that everything that it has accepted, \
-whether it was acknowledged or not. If a leader's disk was lost, a state machine with data of its own may be ahead of \
-the log: check that it has nothing after the index that step 1 shows, or restore it.
+The new cluster keeps all entries that the node knows to be chosen, followed by all that it has accepted, acknowledged \
+or not. If a leader's disk was lost, a state machine with its own storage may be ahead of the log: check that it has \
+applied nothing beyond the index shown in step 1, or restore it.
 
 DIR/repairs.jsonl records the repair, and the repaired node logs a warning at every start.
 
 LOGS SET ASIDE BY A ROLLBACK
-Release bb8ef8d takes the logs of release 3b0b169 for damaged (\"the file was cut short\"), renames them to \
-shard-N.damaged-ID, and starts empty. Nothing is lost yet, and no new cluster is needed. Stop the nodes, and on each:
+Release bb8ef8d mistakes a WAL of release 3b0b169 for damaged (\"the file was cut short\"), renames it to \
+shard-N.damaged-ID, and starts empty. No data is lost yet, and no new cluster is needed. Stop the nodes, and on each \
+run:
      synod repair --config node-2.toml               # lists those logs
      synod repair --config node-2.toml --bring-back
-Then start them with this release. Do not bring back a log for which the node gave any other reason.";
+Then start the nodes with this release. Do not restore a WAL that the node set aside for any other reason.";
 
 /// Make a new cluster from what is left when a quorum is lost for good
 #[derive(clap::Args)]

@@ -23,16 +23,15 @@ Examples:
   synod serve --config node-1.toml
   RUST_LOG=synod=debug synod serve --config node-1.toml
 
-A line on stdout says when the node is ready. Its log goes to stderr. Its status page, /metrics, /healthz and \
-/readyz are at http://127.0.0.1:9417/, or at `listen` of a [metrics] table. Changed certificates are in use within a \
-second.
+The node prints a line on stdout when it is ready, and logs to stderr. Its status page, /metrics, /healthz and /readyz \
+are at http://127.0.0.1:9417/, or at `listen` in the [metrics] table. Certificates are reloaded within a second of a \
+change.
 
-SIGINT and SIGTERM stop the node cleanly: it first hands the groups that it leads over to other nodes. \
-SIGKILL or a power cut loses nothing that was acknowledged. In either case, \
-start the node again with the same command.
+On SIGINT or SIGTERM, the node transfers leadership of its groups to other nodes and then exits. SIGKILL or a power \
+failure loses no acknowledged entries. In either case, restart the node with the same command.
 
-Have the node restarted after a failure: if it finds while running that its log is damaged, it stops, and repairs the \
-log when it starts again.";
+Run the node under a supervisor that restarts it: a node that detects damage in its WAL exits, and repairs the WAL at \
+the next start.";
 
 /// Run one node in the foreground
 #[derive(clap::Args)]

@@ -14,21 +14,22 @@ use crate::terminal::say;
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 
 const EXAMPLES: &str = "\
-The same on each of the hosts db-0, db-1 and db-2, at every start:
+Run this on each of the hosts db-0, db-1 and db-2, at every start:
   export SYNOD_CLUSTER=8f14e45fceea167a5a36dedd4bea2543  # openssl rand -hex 16
   export SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000,3=db-2:7000
   export SYNOD_DIR=/var/lib/synod SYNOD_LISTEN=0.0.0.0:7000
   export SYNOD_ALLOW_PLAINTEXT=true SYNOD_KEEP=until_trimmed
   synod start
 
-Each key of a node's file has a variable: `retain_mib` is SYNOD_RETAIN_MIB, and `ca` of [tls] is SYNOD_TLS_CA. Without \
-SYNOD_NODE, the node is the member that has this host's name, or else the ordinal at the end of that name plus one.
+Each config key has a variable: `retain_mib` is SYNOD_RETAIN_MIB, and `ca` in [tls] is SYNOD_TLS_CA. Without \
+SYNOD_NODE, the node id is that of the member with this host's name, or else the name's trailing number plus one.
 
-If the directory holds a node, this is `synod serve`. If it is empty, the node asks the other members first:
-  all answer, and none has known this node   it founds the cluster with them
-  one has known it, and a majority runs      it replaces the lost directory
-  the cluster was founded without it         it joins, without a vote
-  otherwise                                  it waits, and logs for whom
+With an initialized data directory, this is the same as `synod serve`. With an empty one, the node first queries the \
+other members:
+  all respond, and none knows this node      bootstrap the cluster with them
+  one knows this node, and a majority is up  replace the lost data directory
+  the cluster was bootstrapped without it    join as a non-voter
+  otherwise                                  wait, and log the missing members
 
 docs/deployment.md has files for Docker Compose and Kubernetes.";
 

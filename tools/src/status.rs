@@ -39,32 +39,32 @@ Examples:
                   2   40212     0      17 1001 ...    2+2 28/4096   501 window
                   3    down
 
-What is wrong, if anything, comes first, on stderr. Then there is a line for each group and each of its nodes:
+Problems are printed first, on stderr. The table has one line per replica:
   process     the node's process id
-  shard       the shard of the node that has the group
+  shard       the shard (thread) that runs the replica
   applied     the last slot that the node has applied
-  next        the index that the next entry gets
-  chain       a checksum of all that the node has applied; nodes with the same
+  next        the index of the next entry
+  chain       a running checksum of the applied entries; nodes with the same
               `applied` must have the same `chain`
-  votes       whether the node votes in the group; a `witness` votes, but keeps
+  votes       whether the node votes in the group; a `witness` votes, but stores
               no entries
-  lease       whether the leader can answer linearizable reads by itself; it
-              gets a lease with the first such read
+  lease       whether the leader can serve linearizable reads locally; it
+              acquires a lease on the first such read
   checkpoint  the last index that the node's newest checkpoint covers
-  pins        how many readers hold the node's log
-  pinned      the first index that they hold
-  quorum      how many voters elect a leader + how many choose an entry
-  log_mib     the disk space of the shard's log / its limit, in MiB
-  first       the first index that is still in the node's log
-  keep        how long the log keeps entries (`synod group keep`); `-` if the
+  pins        how many readers keep the node's log from being trimmed
+  pinned      the lowest pinned index
+  quorum      election (phase 1) quorum + commit (phase 2) quorum
+  log_mib     the size of the shard's WAL / its limit, in MiB
+  first       the first index that the node retains
+  keep        the log's retention setting (`synod group keep`); `-` if the
               node runs an older release
 
---wait returns when any one node can be stopped, and every group and directory goes on. For that, all nodes and all \
-voters are up and have caught up; each voter has its vote, hears from the other voters, and has room in its log and on \
-its disk; no group is moving; and no quorum needs every voter. A cluster or a placed group that was given one or two \
-copies cannot lose a node: --wait then only waits for those copies, and a line says so.
+--wait returns once any one node can be stopped without making a group or catalog unavailable. That requires that all \
+nodes and voters are up and caught up; each voter can vote, receives heartbeats from the other voters, and has WAL and \
+disk space; no group is moving; and no quorum needs every voter. A cluster or placed group configured with one or two \
+replicas cannot tolerate a failure: --wait then only waits for those replicas, and prints a notice.
 
-The exit status is 1 if a group has no leader, or if --wait runs out of time.";
+The exit status is 1 if a group has no leader, or if --wait times out.";
 
 /// Show who leads each group, and how far each node is
 #[derive(clap::Args)]

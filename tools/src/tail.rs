@@ -33,25 +33,24 @@ Examples:
   synod tail --cluster demo/cluster.toml --node 2 --group 1 --reader billing |
     ./billing
 
-Entries are written as they are, with nothing between them: what went in as lines through `synod append` comes out as \
-the same lines.
+Entries are written verbatim, without separators, so lines appended with `synod append` come out unchanged.
 
-With --until-end, the command ends when it has written everything that was committed when it began. Without it, the \
-command follows the log until you stop it, or until nobody reads its output any more.
+With --until-end, the command exits after the last entry that was committed when it started. Otherwise it follows the \
+log until you stop it or its output is closed.
 
 Without --node, the command follows the group when it moves to other nodes.
 
-If the node restarts, the command waits for it and goes on. It gives up when waiting does not help: the group does \
-not exist, the node is a witness or belongs to another cluster, or the entries were trimmed. With --until-end, it \
-also gives up after --patience seconds without progress. Without --until-end, it also gives up if it cannot reach the \
-node at the beginning.
+If the node restarts, the command reconnects and continues. It fails on permanent errors: the group does not exist, \
+the node is a witness or belongs to another cluster, or the entries were trimmed. With --until-end, it also fails \
+after --patience seconds without progress. Without --until-end, it also fails if the node is unreachable at the start.
 
-With --reader, the cluster remembers how far this reader has got, and keeps what it has not read. The next command \
-with the same name goes on from there, at any node; --from counts only for a new name. Run only one command at a time \
-for each name. A reader that is gone for good holds the log until you drop it: see `synod help reader`.
+With --reader, the cluster stores a named cursor and retains the entries after it. The next command with the same name \
+resumes from the cursor, on any node; --from applies only to a new name. Run only one command per name at a time. An \
+unused reader pins the log until you drop it: see `synod help reader`.
 
-An entry counts as read once it has left the pipe, and the command waits for that before it ends. After a SIGKILL, \
-the reader may get up to a second of entries again. After SIGINT, SIGTERM or a normal end, it gets none twice.";
+The cursor passes an entry once the consumer has read it from the pipe, and the command waits for that before it \
+exits. After SIGKILL, up to a second of entries may be delivered again. After SIGINT, SIGTERM or a normal exit, none \
+is.";
 
 /// How long a node may hold a read that finds nothing. After that, this checks whether stdout still has a reader.
 const HOLD: Duration = Duration::from_secs(1);

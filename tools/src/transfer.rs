@@ -13,12 +13,11 @@ const EXAMPLES: &str = "\
 Examples:
   synod transfer --cluster demo/cluster.toml --group 1 --to 2
 
-The leader goes on until node 2 has nearly caught up. Then new entries wait, for at most 5 seconds, until node 2 has \
-everything and takes over. If that takes too long, the old leader goes on.
+The leader keeps serving until node 2 has nearly caught up. New proposals then wait, for at most 5 seconds, until node \
+2 has all entries and takes over. If the transfer times out, the old leader resumes.
 
-Before you stop a node, hand over the groups that it leads: `synod status` shows them. The new leader keeps a group \
-until another node has to take over, or until the group's preferred node starts again: a few seconds later, that node \
-gets the group back by itself.";
+Before you stop a node, transfer the groups that it leads; `synod status` shows them. The new leader keeps a group \
+until the next failover, or until the group's preferred leader restarts and takes it back a few seconds later.";
 
 /// Make another node the leader of a group
 #[derive(clap::Args)]

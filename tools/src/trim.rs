@@ -11,15 +11,14 @@ const EXAMPLES: &str = "\
 Examples:
   synod trim --cluster demo/cluster.toml --node 2 --group 1 --before 1000001
 
-This deletes the entries of group 1 before index 1000001 from the log of node 2. Each node has its own log, so trim \
-all of them.
+Deletes the entries of group 1 before index 1000001 on node 2. Each node has its own log, so trim every node.
 
-Space is freed a segment at a time, and the groups of a shard share segments, so the log may begin at a lower index \
-than you asked for. Entries that a reader, a restart or another replica still needs are not deleted. If a checkpoint \
-of the state machine would help, the node takes one.
+Space is reclaimed in whole WAL segments, which the groups of a shard share, so the log may still start below the \
+requested index. Entries that a reader, crash recovery or another replica still needs are not deleted. The node \
+checkpoints the state machine if that allows more trimming.
 
-A group that keeps its entries `until_trimmed` loses them only in this way. Other groups also lose entries older than \
-their window, when the log is larger than `retain_mib`. See `synod help group`.";
+With retention `until_trimmed`, this is the only way that entries are deleted. With `window`, old entries are also \
+deleted when the WAL exceeds `retain_mib`. See `synod help group`.";
 
 /// Delete old entries from a node's log
 #[derive(clap::Args)]

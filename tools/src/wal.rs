@@ -19,11 +19,11 @@ Examples:
   synod wal fetch --cluster demo/cluster.toml --node 2 --group 1 \\
     --from 100 --to 200 --out part.export
 
-Nothing is changed, and the node may be running. The exit status is 1 if a log is damaged; what comes before the \
-damage is still shown.
+These commands are read-only, and the node may be running. The exit status is 1 if a WAL is damaged; the records \
+before the damage are still shown.
 
-A dump has the node's votes: a value that was accepted is not always chosen, and a slot can be there more than once. \
-`fetch` takes committed entries by their index, as `synod export` does.";
+`dump` shows the node's votes: an accepted value is not necessarily chosen, and a slot can appear more than once. \
+`fetch` reads committed entries by index, like `synod export`.";
 
 /// Check a node's logs, and see what is in them
 #[derive(clap::Args)]

@@ -10,7 +10,7 @@ use crate::error::ToolError;
 const PASSWORD: &str = "SYNOD_KV_PASSWORD";
 
 pub(crate) const HELP: &str = "\
-An address is HOST:PORT, redis://USER@HOST:PORT, or rediss://USER@HOST:PORT for TLS. The user's password is taken from \
+An address is HOST:PORT, redis://USER@HOST:PORT, or rediss://USER@HOST:PORT for TLS. The user's password is read from \
 SYNOD_KV_PASSWORD.";
 
 #[derive(clap::Args)]

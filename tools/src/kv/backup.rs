@@ -16,25 +16,25 @@ Examples:
   synod kv backup store.backup
   synod kv backup store.backup --store rediss://root@db-1.example:6379
 
-The file has all keys as they were at one moment, with their deadlines, and with no transaction in part. The store goes on \
-meanwhile. An existing file is replaced only once the new one is whole. Locks are not in it.";
+The backup is a point-in-time snapshot of all keys and their expiry times, with no partial transactions and no locks. \
+The store stays available. An existing file is replaced only once the new one is complete.";
 
 const RESTORE_HELP: &str = "\
 Examples:
   synod kv restore store.backup --store 10.0.0.1:6379
   synod kv restore store.backup --check    # only reads the file
 
-The store must run, and have no keys. It may have another number of groups than the one that was backed up. Nothing is written \
-before the whole file is checked. After an interruption, the same command continues.";
+The store must be running and empty. Its group count may differ from that of the original store. The whole file is \
+verified before anything is written. To resume an interrupted restore, run the same command again.";
 
 const COPY_HELP: &str = "\
 Examples:
   synod kv copy --from 10.0.0.9:6379 --store 10.0.0.1:6379
   synod kv copy --from rediss://reader@old.example:6380/2
 
-It copies one database of a Redis, or all of a Redis Cluster, with types and deadlines. The store must run, and have no keys. \
-The source is only read, and its password is taken from SYNOD_KV_FROM_PASSWORD. Stop the source's writers first: later changes \
-may be missed. After an interruption, run the same command again.";
+Copies one Redis database, or a whole Redis Cluster, with types and expiry times. The store must be running and empty. \
+The source is not modified; its password is read from SYNOD_KV_FROM_PASSWORD. Stop the source's writers first, or \
+their changes may be missed. To resume an interrupted copy, run the same command again.";
 
 /// How often progress is logged where no terminal shows it.
 const LOG_PERIOD: Duration = Duration::from_secs(5);

@@ -28,13 +28,13 @@ Examples:
     --listen 0.0.0.0:6379 --users users \\
     --tls-certificate db-1.pem --tls-key db-1.key
 
-The nodes tell each other where clients reach them. Only while nodes of release 3b0b169 are in the cluster, those need a \
---client too.
+Nodes exchange their client addresses, so each needs only its own --client. Nodes of release 3b0b169 do not: pass a \
+--client for each of those too.
 
-Changed files of users and certificates are in use within a second.";
+The users file and the certificates are reloaded within a second of a change.";
 
 const START_EXAMPLES: &str = "\
-With the variables of `synod help start`, the same on each host:
+Set the variables from `synod help start`, and run this on each host:
   synod kv start --listen 0.0.0.0:6379 --forward --users /etc/synod/users";
 
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);

@@ -19,12 +19,12 @@ Examples:
   synod kv user remove app --users users
   synod kv serve --users users ...
 
-The file has only hashes of the passwords. Give each node a copy: a running node uses a changed file within a second, and \
-disconnects clients whose password is no longer in it.
+The file stores only password hashes. Give each node a copy. A running node reloads the file within a second of a \
+change, and disconnects clients whose password was removed.
 
-A client that gives a password without a name is the user `default`.
+A client that sends a password without a user name logs in as `default`.
 
-To change a password without a gap: add the new one with --another, move the clients over, then `remove --older`.";
+To rotate a password without downtime, add the new one with --another, update the clients, then run `remove --older`.";
 
 /// Add, remove or list the users of a store
 #[derive(clap::Args)]

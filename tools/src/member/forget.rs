@@ -14,14 +14,14 @@ Examples:
   synod balance       --cluster demo/cluster.toml --drain 4
   synod member forget --cluster demo/cluster.toml --node 4
 
-First take the node's votes and replicas away: with `synod member remove` for each group and directory, or with \
-`synod balance --drain`. Until then the command is refused, and names what is left. Every group needs a leader, and \
-the nodes that are up need this release.
+First remove the node's votes and replicas, with `synod member remove` for each group and catalog, or with `synod \
+balance --drain`. Until then the command fails, and lists the remaining ones. Every group must have a leader, and all \
+running nodes must run this release.
 
-Afterwards no node dials the node, accepts it or its certificate, or reports it as missing, even if a config still \
-names it. Nodes that are down learn of it from the others. The node itself may be running or not.
+Afterwards no node connects to the forgotten node, accepts its connections or certificate, or reports it as missing, \
+even if a config still lists it. Nodes that are down are notified later. The forgotten node may be up or down.
 
-This cannot be undone: if the machine comes back, it joins with a new number and an empty directory.";
+This cannot be undone: to rejoin, the host needs a new node id and an empty data directory.";
 
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
