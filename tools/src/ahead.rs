@@ -1,4 +1,4 @@
-//! Input read ahead by a thread, since answers arrive, and failures happen, while the input pauses.
+//! Reads input ahead on a separate thread, so that responses and failures are handled while the input is idle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,21 +7,21 @@ use std::time::Duration;
 
 use crate::error::ToolError;
 
-/// Bytes read ahead: as much as may be in flight. With less, all of it would be taken while answers are far away, and nothing
-/// more would be sent until the next look.
+/// The read-ahead limit, equal to the bytes that may be in flight. A smaller buffer would run empty on a high-latency
+/// link, and sending would stall until the next poll.
 const AHEAD_BYTES: usize = 4 << 20;
-/// What a piece counts for at least.
+/// The minimum size that an item counts for.
 const PIECE_BYTES_MIN: usize = 64 << 10;
-/// How long to wait for answers before checking for more input: at first, and after repeatedly finding none.
+/// How long to wait for responses between polls of the input: the initial and the maximum interval.
 const LOOK: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
 
-/// The end of the thread that reads.
+/// The sending half, owned by the input thread.
 pub(crate) struct Ahead<T> {
     pieces: Sender<(T, usize)>,
     bytes: Arc<AtomicUsize>,
 }
 
-/// The end that takes what was read.
+/// The receiving half.
 pub(crate) struct Pieces<T> {
     pieces: Receiver<(T, usize)>,
     bytes: Arc<AtomicUsize>,
@@ -33,8 +33,8 @@ pub(crate) fn read_ahead<T>() -> (Ahead<T>, Pieces<T>) {
 }
 
 impl<T> Ahead<T> {
-    /// Hands over a piece of this size as soon as there is room for more; one that is larger than all of it waits for nothing
-    /// else. False when nobody takes pieces any more.
+    /// Queues an item of `bytes`, blocking while the buffer is full. One item may exceed the limit. Returns false if
+    /// the receiver was dropped.
     pub(crate) fn send(&self, piece: T, bytes: usize) -> bool {
         while AHEAD_BYTES <= self.bytes.load(Ordering::Acquire) {
             if Arc::strong_count(&self.bytes) == 1 {
@@ -49,18 +49,18 @@ impl<T> Ahead<T> {
 }
 
 impl<T> Pieces<T> {
-    /// The next piece. Until it arrives, `wait` handles what is in flight, for at most the given time, and returns whether
-    /// there was anything.
+    /// Returns the next item. Until it arrives, calls `wait`, which handles responses for at most the given time and
+    /// returns whether any request was in flight.
     ///
     /// # Panics
-    /// When the reading thread has ended without saying so.
+    /// If the input thread exited without sending a final item.
     pub(crate) fn next(&self, mut wait: impl FnMut(Duration) -> Result<bool, ToolError>) -> Result<T, ToolError> {
         let mut look = LOOK.0;
         let (piece, bytes) = loop {
             match self.pieces.try_recv() {
                 Ok(piece) => break piece,
                 Err(TryRecvError::Empty) if wait(look)? => look = (2 * look).min(LOOK.1),
-                // Nothing is in flight, so there is nothing to do until more arrives.
+                // No request is in flight, so block on the input.
                 Err(_) => break self.pieces.recv().expect("the thread that reads says when it ends"),
             }
         };

@@ -1,10 +1,7 @@
 //! `synod append`: replicates stdin line by line, exactly once.
 //!
-//! All batches go through a session, which repeats anything of unknown outcome until the outcome is known. So what
-//! comes out of the group is what went in, even across a change of leader. A session that expired while the input
-//! paused is replaced by a new one, unless a batch in flight may have been committed.
-//!
-//! The input is read on a thread of its own, since answers arrive, and failures happen, while it pauses.
+//! Batches go through a client session, which retries unknown outcomes and deduplicates them across leader changes. A
+//! session that expired while the input was idle is replaced, unless a batch in flight may have been committed.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -57,12 +54,12 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let appender = client.appender(args.group, id, 1);
     let mut session = Session { client, group: args.group, id, appender, before: 0, taken: 0, bytes: 0, waiting };
     let (input, batches) = read_ahead();
-    // If the input never ends, this thread ends with the process.
+    // If the input never ends, this thread runs until the process exits.
     std::thread::spawn(move || read_all(&mut std::io::stdin().lock(), &input));
     session.append_all(&batches)?;
     let (entries, Session { bytes, group, id, mut client, .. }) = (session.entries(), session);
     if let Err(error) = client.close_session(group, id) {
-        // Everything is appended, and a session that nobody uses expires by itself.
+        // All entries are committed, and an unused session expires anyway.
         complain(format_args!("the session was not closed: {error}"));
     }
     let took = time_text(start.elapsed());
@@ -70,16 +67,15 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Why there is no more input.
+/// Why the input ended.
 #[derive(Debug)]
 enum End {
-    /// All of it was read.
     Whole,
     Unreadable(std::io::Error),
     Line(LineTooLong),
 }
 
-/// Cuts an input into batches, until its end or until nobody takes them.
+/// Splits the input into batches, until EOF or until the receiver is dropped.
 fn read_all(input: &mut impl Read, batches: &Ahead<Result<Entries, End>>) {
     let mut lines = Lines::default();
     let mut buffer = vec![0; BATCH_BYTES];
@@ -108,17 +104,17 @@ fn read_all(input: &mut impl Read, batches: &Ahead<Result<Entries, End>>) {
     }
 }
 
-/// One run of the command, and its current session.
+/// The command's progress and its current client session.
 struct Session {
     client: Client,
     group: GroupId,
     id: u64,
     appender: Appender,
-    /// Entries acknowledged before the session was opened.
+    /// Entries acknowledged in earlier sessions.
     before: u64,
-    /// Entries read.
+    /// Entries read from the input.
     taken: u64,
-    /// Their bytes.
+    /// Bytes read from the input.
     bytes: u64,
     waiting: Waiting,
 }
@@ -138,7 +134,7 @@ impl Session {
                 Err(end) => break end,
             }
         };
-        // Whatever ended the input, everything read before that is still appended.
+        // Even after an input error, the lines read before it are appended.
         while self.wait(Duration::from_secs(1), &mut progress)? {}
         assert_eq!(self.entries(), self.taken, "every line was appended");
         match end {
@@ -148,7 +144,7 @@ impl Session {
         }
     }
 
-    /// Handles what is in flight, for at most `limit`. False when nothing is.
+    /// Handles responses for at most `limit`. Returns false if no batch is in flight.
     fn wait(&mut self, limit: Duration, progress: &mut Progress) -> Result<bool, ToolError> {
         if self.appender.is_settled() {
             self.waiting.note(false, false);
@@ -160,13 +156,13 @@ impl Session {
         Ok(true)
     }
 
-    /// Handles the result of appending: when the session has expired, continues in a new one.
+    /// Handles an append result. If the session has expired, resends the unacknowledged batches in a new one.
     fn see_to(&mut self, mut appended: Result<Vec<Appended>, ClientError>) -> Result<(), ToolError> {
         let mut left = VecDeque::new();
         loop {
             match appended {
                 Ok(told) => self.waiting.note(!told.is_empty(), true),
-                // The input paused for long. Everything sent before is committed, and none of the rest is.
+                // The input was idle for too long. None of the unacknowledged batches was committed.
                 Err(ClientError::SessionExpired { perhaps_committed: false, .. }) => {
                     let opened = self.client.open_session(self.group);
                     self.id = opened.map_err(|error| ToolError::Failed(self.so_far(error)))?;
@@ -192,7 +188,7 @@ impl Session {
         self.before + self.appender.unsettled_sequence() - 1
     }
 
-    /// The text of a failure, with what was done before it.
+    /// Adds the number of appended lines to an error message.
     fn so_far(&self, failure: impl std::fmt::Display) -> String {
         format!("{failure} ({} lines before that are appended)", self.entries())
     }

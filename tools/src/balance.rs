@@ -1,4 +1,4 @@
-//! `synod balance`: plans the moves that make the nodes even, or empty one, and carries them out.
+//! `synod balance`: plans and executes the replica moves that balance the cluster or drain a node.
 
 mod marks;
 
@@ -37,39 +37,37 @@ deleted. A group placed with --zones stays in those zones. A group placed with -
 
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
 
-/// How long a node that is up may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often an order is tried again, after a pause, if it is refused and nothing else has changed: a concurrent one may be
-/// in flight.
+/// Retries of a rejected admin command while the layout is unchanged: a concurrent command may be in flight.
 const RETRIES: u32 = 2;
-/// For how long commits are counted.
+/// The sampling period for commit rates.
 const SAMPLE: Duration = Duration::from_secs(1);
 
-/// Spread the groups evenly over the nodes, or empty a node
+/// Balance replicas and leaders across the nodes, or drain a node
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// Only show the moves
+    /// Only print the planned moves
     #[arg(long)]
     dry_run: bool,
-    /// Give each group so many copies, unless its nodes or zones were chosen
+    /// Give each group N replicas, unless it was placed with --nodes or --zones
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=15))]
     copies: Option<u8>,
-    /// Empty these nodes
+    /// Move all replicas and votes off these nodes
     #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
     drain: Vec<NodeId>,
-    /// Let these nodes have replicas again
+    /// Allow replicas on these nodes again
     #[arg(long, value_name = "NODE,...", value_delimiter = ',')]
     undrain: Vec<NodeId>,
-    /// How many groups move at a time
+    /// Maximum number of concurrent moves
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u8).range(1..=128))]
     at_once: u8,
-    /// Begin moves so that they copy at most this much log on average
+    /// Pace the moves to copy at most this much log per second, on average
     #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
     mib_per_second: u32,
-    /// Give up when no move has ended for so many seconds
+    /// Fail if no move completes for this many seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 600)]
     timeout: u32,
 }
@@ -96,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Marks the nodes as the flags say, provided that the result has a plan.
+/// Applies `--drain` and `--undrain`, if the resulting layout has a feasible plan.
 fn set_marks(client: &mut Client, marks: &mut Marks, args: &Args) -> Result<(), ToolError> {
     let (mut refusals, mut tried) = (0, None);
     while args.marks().next().is_some() {
@@ -117,7 +115,7 @@ fn set_marks(client: &mut Client, marks: &mut Marks, args: &Args) -> Result<(), 
     Ok(())
 }
 
-/// Plans and moves until nothing is left to do. Returns how many moves it has ordered.
+/// Plans and executes moves until none is left. Returns the number of moves started.
 fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args) -> Result<usize, ToolError> {
     let mut count = 0;
     loop {
@@ -128,7 +126,7 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
         let layout = with_voters(client, layout)?;
         let moves = planned(&layout, &loads, args)?;
         let is_done = moves.is_empty() && under_way(&layout).next().is_none();
-        // A healthy node keeps its votes in the directories until the drain can no longer fail for lack of a move.
+        // A healthy node keeps its catalog votes until all moves are done, because until then the drain can still fail.
         let loses_vote = |of: &NodeLayout| of.drained && (is_done || !of.up || of.full);
         for directory in 0..layout.directories {
             drain_directory(client, &layout, directory, loses_vote)?;
@@ -136,7 +134,7 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
         if is_done {
             return Ok(count);
         }
-        // Groups that were moving at first are not in the first plan. Loads change, so only that one goes by them.
+        // The first plan omits groups that were already moving. Only that plan uses the loads, which go stale.
         count += carry_out(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
     }
 }
@@ -146,13 +144,13 @@ impl Args {
         Duration::from_secs(self.timeout.into())
     }
 
-    /// The nodes to drain, and those to open again.
+    /// Each node from `--undrain` and `--drain`, with its new drain flag.
     fn marks(&self) -> impl Iterator<Item = (NodeId, bool)> {
         self.undrain.iter().map(|node| (*node, false)).chain(self.drain.iter().map(|node| (*node, true)))
     }
 }
 
-/// The layout, with the nodes drained as the flags say.
+/// The layout with `--drain` and `--undrain` applied.
 fn with_marks(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     let mut layout = layout.clone();
     for (node, drained) in args.marks() {
@@ -163,7 +161,7 @@ fn with_marks(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     Ok(layout)
 }
 
-/// The layout, with the voters of the groups that were never placed.
+/// Fills in the voters of the groups that have no explicit placement.
 fn with_voters(client: &mut Client, mut layout: Layout) -> Result<Layout, ToolError> {
     for of in layout.groups.iter_mut().filter(|of| of.policy.is_none() && of.nodes.is_empty()) {
         of.nodes = client.membership(of.group)?.voters;
@@ -203,7 +201,7 @@ fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Res
     }
 }
 
-/// The groups that are moving, with their versions. Those that wait for a node count only if a drain waits for them.
+/// The moving groups, with their placement versions. A move to a node that is down counts only if it blocks a drain.
 fn under_way(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
     let any =
         |nodes: &[NodeId], is: fn(&NodeLayout) -> bool| nodes.iter().filter_map(|node| layout.node(*node)).any(is);
@@ -218,7 +216,7 @@ fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
     say(format_args!("group {group}: {from} -> {}\n", list(nodes)));
 }
 
-/// Orders the moves, a few at a time, and waits for them. Returns how many it has ordered.
+/// Executes the moves, `--at-once` at a time. Returns the number of moves started.
 fn carry_out(
     client: &mut Client,
     (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
@@ -235,7 +233,7 @@ fn carry_out(
             && let Some(step) = moves.pop_front()
         {
             let Some(version) = order(client, layout, &step, args.timeout())? else {
-                // Somebody else has moved it or drained a node, so the plan is out of date.
+                // A concurrent move or drain has made the plan stale.
                 moves.clear();
                 break;
             };
@@ -265,10 +263,10 @@ fn carry_out(
     Ok(ordered)
 }
 
-/// Gives the group's new version; `None` if the layout is no longer the one that the move was planned for.
+/// Starts a move and returns the group's new placement version, or `None` if the plan is stale.
 fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
-    // The version makes it safe to repeat, as after a change of leaders.
+    // The version check makes retries safe, for example after a leader change.
     let mut place = || insist(limit, None, || client.place(&order));
     let placed = place().or_else(|_| {
         std::thread::sleep(SAMPLE);
@@ -284,7 +282,7 @@ fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> 
     }
 }
 
-/// Gives the votes that some nodes have in a directory to others, in zones without a voter if there are any.
+/// Moves the catalog votes of the `loses_vote` nodes to other nodes, preferring zones with few voters.
 fn drain_directory(
     client: &mut Client,
     layout: &Layout,

@@ -1,4 +1,4 @@
-//! `synod certs`: certificates for a trial.
+//! `synod certs`: development certificates.
 
 use std::path::{Path, PathBuf};
 
@@ -25,7 +25,7 @@ Add to the end of node-1.toml:
 Add the same table to cluster.toml, with client-admin.pem and client-admin.key. Running nodes reload changed files \
 within a second. docs/security.md explains how to use your own CA, and how to switch a running cluster to TLS.";
 
-/// Make certificates for TLS
+/// Create TLS certificates
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -35,16 +35,16 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum What {
-    /// Make a CA and certificates for a trial
+    /// Create a development CA and certificates
     #[command(after_help = EXAMPLES)]
     Dev {
-        /// The cluster file, which says what nodes there are
+        /// The cluster file, which lists the nodes
         #[arg(long, value_name = "FILE")]
         cluster: PathBuf,
-        /// Where to put them; a CA that was made there before is used again
+        /// The output directory; an existing CA in it is reused
         #[arg(long)]
         dir: PathBuf,
-        /// Replace the certificates and keys that are there, but not the CA
+        /// Replace existing certificates and keys, but not the CA
         #[arg(long)]
         renew: bool,
     },
@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Returns who has got a certificate.
+/// Issues the missing certificates, or all of them with `renew`, and returns their principals.
 pub(crate) fn issue(dir: &Path, cluster: &Cluster, renew: bool) -> Result<Vec<Principal>, ToolError> {
     let failed = |error: TlsError| ToolError::Failed(error.to_string());
     let (ca, id) = (DevAuthority::open(dir).map_err(failed)?, cluster.id().expect("it was checked"));

@@ -1,14 +1,14 @@
-//! Why a command fails, as one line.
+//! The error type of all commands.
 
 use std::path::{Path, PathBuf};
 
 use synod::client::ClientError;
 use synod::{ConfigError, StartError};
 
-/// A failed command. Its text says what to do and is one line.
+/// A failed command. The message is one line, and says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolError {
-    /// The flags make no sense.
+    /// Invalid or conflicting flags.
     #[error("{0}")]
     Usage(String),
     /// A config or cluster file cannot be used.
@@ -17,24 +17,24 @@ pub enum ToolError {
     /// A node cannot be created or started.
     #[error("{}", start_text(.0))]
     Start(#[from] StartError),
-    /// The cluster does not do what it was asked.
+    /// A request to the cluster failed.
     #[error("{}", one_line(&.0.to_string()))]
     Client(#[from] ClientError),
-    /// A file or stream fails.
+    /// An I/O error on a file or stream.
     #[error("{what}: {error}")]
     Io {
-        /// Which file or stream, or what was tried.
+        /// The file, stream or operation.
         what: String,
-        /// Why.
+        /// The cause.
         error: std::io::Error,
     },
-    /// Anything else.
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
 impl ToolError {
-    /// What is wrong with a file: an invalid value does not say by itself which file it is in.
+    /// Converts a config error, adding the path where the error lacks it.
     pub(crate) fn in_file(path: &Path, error: ConfigError) -> Self {
         match error {
             ConfigError::Invalid(text) => Self::Failed(format!("{}: {text}", path.display())),
@@ -51,7 +51,7 @@ impl ToolError {
     }
 }
 
-/// For `map_err`: a system error at a path.
+/// For `map_err`: adds the path to an I/O error.
 pub(crate) fn at(path: &Path) -> impl FnOnce(std::io::Error) -> ToolError {
     let path: PathBuf = path.to_owned();
     move |error| ToolError::Io { what: path.display().to_string(), error }
@@ -59,7 +59,7 @@ pub(crate) fn at(path: &Path) -> impl FnOnce(std::io::Error) -> ToolError {
 
 fn config_text(error: &ConfigError) -> String {
     match error {
-        // The parser shows the place over several lines; its first line says where, its message what.
+        // The parser's message spans several lines. The first has the position.
         ConfigError::Parse { path, error } => {
             let drawn = error.to_string();
             let place = drawn.lines().next().unwrap_or("no TOML");

@@ -45,10 +45,10 @@ pub(crate) struct Args {
     /// Read from this node only
     #[arg(long)]
     node: Option<NodeId>,
-    /// The index of the first entry to export [default: the first that is left]
+    /// The index of the first entry to export [default: the first retained entry]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
-    /// The index of the last entry to export [default: the last that is committed]
+    /// The index of the last entry to export [default: the last committed entry]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     /// The file to write; `-` is stdout
@@ -92,7 +92,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Where the export begins, if the group's last index is `last`.
+/// The index of the first entry to export, given the group's `last` index.
 fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> {
     let (Args { group, from, .. }, begin) = (args, log.first_index);
     match *from {
@@ -123,7 +123,7 @@ fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> 
     }
 }
 
-/// Writes a group's entries up to the last one. `what` describes the failure when `out` fails.
+/// Writes a group's entries up to index `last`. `what` is the error context if writing to `out` fails.
 fn copy(log: &mut Log, origin: Origin, last: u64, out: impl Write, what: &str) -> Result<Totals, ToolError> {
     let fail = |error| ToolError::Io { what: what.into(), error };
     let mut progress = Progress::new();
@@ -142,7 +142,7 @@ fn copy(log: &mut Log, origin: Origin, last: u64, out: impl Write, what: &str) -
     writer.finish().map_err(fail)
 }
 
-/// A file that is being written beside the one whose place it will take.
+/// A temporary file that replaces `target` when it is complete.
 struct Unfinished {
     path: PathBuf,
     target: PathBuf,
@@ -152,7 +152,7 @@ struct Unfinished {
 
 impl Unfinished {
     fn begin(out: &Path) -> Result<Self, ToolError> {
-        // A symbolic link stays, and the file that it points to is replaced.
+        // If `out` is a symbolic link, replace the file that it points to.
         let target = match out.canonicalize() {
             Err(error) if error.kind() == ErrorKind::NotFound => out.to_owned(),
             found => found.map_err(at(out))?,
@@ -173,8 +173,7 @@ impl Unfinished {
             _ => at(&path)(error),
         })?;
         let unfinished = Self { path, target, file, renamed: false };
-        // A killed export may have left a partial file. And nobody who could not read the old file may read the new
-        // one.
+        // Truncate any leftover of a killed export, and keep the permissions of the file being replaced.
         let made = unfinished.file.set_len(0);
         let made = made.and_then(|()| before.map_or(Ok(()), |old| unfinished.file.set_permissions(old.permissions())));
         made.map_err(at(&unfinished.path))?;
@@ -192,7 +191,7 @@ impl Unfinished {
 impl Drop for Unfinished {
     fn drop(&mut self) {
         if !self.renamed {
-            // Should it stay, it is never mistaken for a complete one, since its end is missing.
+            // A leftover has no trailer, so it is never mistaken for a complete export.
             let _ = fs::remove_file(&self.path);
         }
     }

@@ -30,7 +30,7 @@ enum What {
     /// Write a man page for each command
     #[command(after_help = EXAMPLES)]
     Man {
-        /// Where to; it is created if it does not exist
+        /// The output directory; created if missing
         dir: PathBuf,
     },
 }

@@ -1,5 +1,4 @@
-//! `synod group`: groups that are created and dropped while the cluster runs, moving groups between nodes and shards, and how
-//! long their logs keep entries.
+//! `synod group`: dynamic groups, replica moves, migration between shards, and log retention.
 
 use synod::GroupId;
 use synod::client::protocol::MadeGroupV1;
@@ -53,7 +52,7 @@ number is first reduced modulo the cluster's initial shard count.
 Creating, dropping and moving a group requires a quorum of its catalog, the replicated list of groups. `synod help \
 member` explains catalogs and --phase-2.";
 
-/// Create, drop, list and move groups while the cluster runs
+/// Create, drop, list and move groups, and set their log retention
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -65,25 +64,24 @@ pub(crate) struct Args {
 enum Action {
     /// Create a group
     Create(Create),
-    /// Choose the nodes that hold a group
+    /// Move a group's replicas to other nodes
     Place(Place),
-    /// Delete a group that was created at run time or placed, with all its entries
+    /// Delete a dynamic or placed group, with all its entries
     Drop(Target),
-    /// List the groups that were created at run time
+    /// List the dynamic groups (those created at run time)
     List(List),
-    /// Move a group to another shard on every node
+    /// Migrate a group to another shard on every node
     Move(Move),
-    /// Set how long a group's log keeps its entries
+    /// Set a group's log retention
     Keep(Keeping),
 }
 
-/// How long a log keeps its entries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Keep {
-    /// Until `synod trim` deletes them
+    /// Keep entries until `synod trim` deletes them
     UntilTrimmed,
-    /// Only the newest ones
+    /// Keep only the newest entries
     Window,
 }
 
@@ -100,7 +98,7 @@ impl From<Keep> for synod::Keep {
 struct Keeping {
     #[command(flatten)]
     target: Target,
-    /// How long to keep entries
+    /// The log retention
     #[arg(value_enum, value_name = "HOW_LONG")]
     keep: Keep,
 }
@@ -109,7 +107,7 @@ struct Keeping {
 struct Move {
     #[command(flatten)]
     target: Target,
-    /// The shard, counted from 0
+    /// The destination shard, numbered from 0
     #[arg(long, value_name = "SHARD")]
     to_shard: u32,
 }
@@ -118,10 +116,10 @@ struct Move {
 struct Create {
     #[command(flatten)]
     target: Target,
-    /// How many voters choose an entry; 0 is a majority
+    /// The commit quorum size; 0 means a majority
     #[arg(long, value_name = "VOTERS", default_value_t = 0)]
     phase_2: u16,
-    /// How long its log keeps entries [default: as each node's config says]
+    /// The log retention [default: `keep` in each node's config]
     #[arg(long, value_enum, value_name = "HOW_LONG")]
     keep: Option<Keep>,
     #[command(flatten)]
@@ -135,7 +133,7 @@ struct Place {
     target: Target,
     #[command(flatten)]
     on: Where,
-    /// Replace a move that is under way
+    /// Replace a move that is in progress
     #[arg(long)]
     force: bool,
 }
@@ -160,7 +158,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let version = loop {
                 match insist(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place(&order))? {
                     Some(version) => break version,
-                    // It may be somebody else's move, so the order is given again after it.
+                    // The move in progress may be another client's, so wait for it and retry.
                     None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
                 }
             };
@@ -191,7 +189,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// Only the command that has created the group goes on to the next step, and only with that very group.
+/// Creates a group. The retention is set only if this command created it, and is addressed to that group's uid.
 fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError> {
     let (mut client, group, replicas) = (target.client()?, target.group, on.replicas());
     let _waiting = orders(&client, format!("to make group {group}"));
@@ -217,7 +215,7 @@ fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError
     Ok(())
 }
 
-/// Whether a group is placed as an order has asked. Balancing keeps a group's policy, and its number of copies.
+/// Whether a layout matches the requested placement. Balancing preserves a group's policy and replica count.
 fn satisfies(layout: &GroupLayout, replicas: &Replicas) -> bool {
     let is = |policy, copies| layout.policy == Some(policy) && layout.nodes.len() == copies;
     match replicas {
@@ -236,7 +234,6 @@ fn show_keep(group: GroupId, keep: synod::Keep) {
     say(format_args!("the log of group {group} keeps entries: {keep}\n"));
 }
 
-/// Sets how long a group's log keeps its entries.
 fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
     let keep = keep.into();
     let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to note how long it keeps entries");
@@ -245,7 +242,7 @@ fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError
     Ok(())
 }
 
-/// An order is carried out by the leader of the directory, which may be any node.
+/// Reports a slow admin command. The catalog's leader executes it, and may be any node.
 fn orders(client: &Client, what: String) -> Waiting {
     Waiting::new(client.connector(), Whom::All, what)
 }

@@ -1,9 +1,8 @@
-//! `synod import`: brings an exported log into a group, each entry once.
+//! `synod import`: appends an exported log to a group, exactly once.
 //!
-//! What the group already has is compared, and the rest is appended: so an import continues where another was
-//! interrupted. But that one's last batch may be committed only after this one has looked at the group. So each import
-//! notes its session durably before it appends anything, and the next one ends that session before it looks: from then
-//! on nothing sent in it takes effect, however late it arrives.
+//! Entries already in the group are compared with the export and the rest are appended, so an interrupted import can
+//! resume. But its last batch could commit after the comparison. So each import persists its session id before
+//! appending, and the next import first closes that session, which fences off any batches still in flight.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -51,16 +50,16 @@ With `-`, the export is read from stdin, and --note is required. To resume, send
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// The group to import into, new or empty
+    /// The destination group, new or empty
     #[arg(long)]
     group: GroupId,
-    /// The file in which the import remembers how far it is [default: next to the export]
+    /// The progress file, used to resume an interrupted import [default: next to the export]
     #[arg(long, value_name = "FILE", required_if_eq("export", "-"))]
     note: Option<PathBuf>,
-    /// Let a group that keeps a window go on doing so, even if it then deletes imported entries
+    /// Keep a group's `window` retention, even if that deletes imported entries
     #[arg(long)]
     window: bool,
-    /// Give a state machine an export that lacks the beginning of its log
+    /// Allow importing into a state machine although the export does not start at index 1
     #[arg(long)]
     partial: bool,
     /// The file to import; `-` is stdin
@@ -69,7 +68,7 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// The default name differs for each group imported into, and for each export.
+    /// The progress file's path. The default is unique per export and destination.
     fn note(&self, cluster: &Connector) -> PathBuf {
         self.note.clone().unwrap_or_else(|| {
             let mut name = self.export.clone().into_os_string();
@@ -97,7 +96,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let found = import.found;
     let mut progress = Progress::new();
     let (input, blocks) = read_ahead();
-    // If stdin never ends, this thread ends with the process.
+    // If stdin never ends, this thread runs until the process exits.
     std::thread::spawn(move || {
         loop {
             let (before, block) = (export.totals(), export.next_block());
@@ -131,34 +130,34 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     Ok(())
 }
 
-/// A session of the group.
 struct Session {
     id: u64,
-    /// How many entries the group had when it was opened.
+    /// The group's entry count when the session was opened.
     opened: u64,
     appender: Appender,
 }
 
-/// An import in progress. Entries of the export are counted from 0, and those of the group from 1.
+/// An import in progress. Positions in the export start at 0, and indexes in the group at 1.
 struct Import {
     log: Log,
     group: GroupId,
     origin: Origin,
     note: Note,
     session: Option<Session>,
-    /// How many entries the group had at the beginning.
+    /// The group's entry count when the import started.
     found: u64,
-    /// How many it has, as far as that is known.
+    /// The group's last known entry count.
     held: u64,
     retention: Retention,
-    /// About how much of the export is still to be brought, if its size is known.
+    /// The approximate remaining size of the export, if known.
     bytes_left: Option<u64>,
-    /// Whether the group was made ready to keep it. That waits for the first append: a refused import changes nothing.
+    /// Whether [`Retention::prepare`] has run. It waits for the first append, so that a rejected import changes
+    /// nothing.
     is_prepared: bool,
 }
 
 impl Import {
-    /// Ends what an earlier import may still have in flight, and looks at what the group has.
+    /// Closes the session of an interrupted import, and then reads the group's commit index.
     fn begin(cluster: &Connector, args: &Args, origin: Origin, note: Note) -> Result<Self, ToolError> {
         let group = args.group;
         let mut log = Log::open(cluster, group, None)?;
@@ -175,7 +174,7 @@ impl Import {
             )));
         }
         if let Some(session) = note.session {
-            // It may have expired long ago: then nothing is in flight, and this does nothing.
+            // Does nothing if the session has already expired.
             log.client.close_session(group, session)?;
         }
         let held = log.last_index()?;
@@ -201,7 +200,7 @@ impl Import {
         })
     }
 
-    /// Makes sure that the group gets the entries of a block, which follow the first `before` entries of the export.
+    /// Appends the entries of `block` that the group lacks. `before` is the block's position in the export.
     fn bring(&mut self, before: u64, block: &Entries) -> Result<(), ToolError> {
         let mut left = VecDeque::from([(before, Cow::Borrowed(block))]);
         while let Some((before, block)) = left.pop_front() {
@@ -221,7 +220,7 @@ impl Import {
         Ok(())
     }
 
-    /// Handles what is in flight, for at most `limit`. False when nothing is.
+    /// Handles responses for at most `limit`. Returns false if no batch is in flight.
     fn wait(&mut self, limit: Duration) -> Result<bool, ToolError> {
         let Some(session) = self.session.as_mut().filter(|session| !session.appender.is_settled()) else {
             self.log.waiting.note(false, false);
@@ -234,15 +233,15 @@ impl Import {
         Ok(true)
     }
 
-    /// Checks where entries were appended. When their session has expired, returns the batches that may not be in the
-    /// group, each with the number of the export's entries before it.
+    /// Verifies the indexes of acknowledged batches. If the session has expired, returns the unacknowledged batches,
+    /// each with its position in the export.
     fn see_to(&mut self, appended: Result<Vec<Appended>, ClientError>) -> Result<Vec<(u64, Entries)>, ToolError> {
         let Some(session) = &mut self.session else { return Ok(Vec::new()) };
         let held = session.opened + session.appender.unsettled_sequence() - 1;
         self.log.waiting.note(self.held < held, true);
         match appended {
             Ok(appended) => {
-                // If one has no position, the next one shows where it went, or the end of the log does.
+                // A batch acknowledged without an index is verified by the next batch, or by the final log length.
                 let places = appended.iter().filter_map(|of| Some((session.opened + of.sequence, of.committed?)));
                 for (index, committed) in places {
                     if committed.first_index != index {
@@ -259,8 +258,8 @@ impl Import {
                 }
                 Ok(Vec::new())
             }
-            // Others have displaced the session, or the export arrived too slowly. What was in flight may have been
-            // committed before that, but will not be any more.
+            // The session was evicted, or the input was too slow. Batches in flight may have committed already, but no
+            // longer can.
             Err(ClientError::SessionExpired { .. }) => {
                 let unsettled = self.session.take().map_or_else(Vec::new, |session| session.appender.into_unsettled());
                 self.held = self.log.last_index()?;
@@ -278,8 +277,8 @@ impl Import {
         }
     }
 
-    /// How many entries at the beginning of a block the group already has. They are compared, except for trimmed ones:
-    /// the import that brought those has noted that they are the same.
+    /// How many leading entries of `block` the group already has. Fails if one differs. Trimmed entries are not
+    /// compared: the progress file shows that an earlier import appended them.
     fn compare(&mut self, before: u64, block: &Entries) -> Result<usize, ToolError> {
         let of_block = |index: u64| index.saturating_sub(before).min(block.len() as u64) as usize;
         let there = of_block(self.held);
@@ -313,12 +312,12 @@ impl Import {
         Ok(self.session.as_mut().expect("it is there now"))
     }
 
-    /// All entries of the export have been brought: now they must be in the group, and nothing else may be.
+    /// Waits for the last batches, and verifies that the group has exactly the export's `entries` entries.
     fn end(mut self, entries: u64) -> Result<(), ToolError> {
         while self.wait(Duration::from_secs(1))? {}
         if let Some(session) = self.session.take() {
             if let Err(error) = self.log.client.close_session(self.group, session.id) {
-                // Everything is appended, and a session that nobody uses expires by itself.
+                // All entries are committed, and an unused session expires anyway.
                 complain(format_args!("the session was not closed: {error}"));
             }
             self.held = self.log.last_index()?;
@@ -331,7 +330,7 @@ impl Import {
     /// The error for an entry in the group that the export does not have.
     fn differs(&self, index: u64, why: &str) -> ToolError {
         let Self { group, origin, found, .. } = self;
-        // An export that begins later has other indexes.
+        // Indexes differ if the export does not start at 1.
         let there = match origin.first_index {
             1 => String::new(),
             first => format!(" ({} in the export)", first + index - 1),
@@ -346,8 +345,7 @@ impl Import {
     }
 }
 
-/// A block without the first entries, which are already in the group: a batch of another export may have ended within
-/// it.
+/// `block` without its first `there` entries. Needed when an earlier import used different block boundaries.
 fn without_first(block: &Entries, there: usize) -> Cow<'_, Entries> {
     if there == 0 {
         return Cow::Borrowed(block);

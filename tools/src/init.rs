@@ -1,4 +1,4 @@
-//! `synod init`: creates a node's directory, once.
+//! `synod init`: creates a node's data directory.
 
 use std::path::PathBuf;
 
@@ -59,17 +59,17 @@ groups to it instead, see `synod help balance`.
 A witness is a node that votes but stores no entries. `witnesses = [3]` in every node's config makes node 3 a witness. \
 Two full nodes and a witness tolerate the loss of any one of the three.";
 
-/// Create the directory of a new node
+/// Create the data directory of a new node
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// The node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Replace a directory that is lost for good and must never be started again
+    /// Replace a permanently lost data directory, which must never be used again
     #[arg(long)]
     replace: bool,
-    /// Create a node that joins a running cluster, under a number that the cluster never had
+    /// Create a node that joins a running cluster, with a node id that was never used
     #[arg(long, conflicts_with = "replace")]
     join: bool,
 }

@@ -1,4 +1,4 @@
-//! `synod member introduce`: tells a running cluster about a node; and shows which introduced nodes its nodes know.
+//! `synod member introduce`: registers a node with a running cluster. Also lists the registered nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,25 +12,25 @@ use crate::target::{ClusterFile, check_node};
 use crate::terminal::say;
 use crate::waiting::{Waiting, Whom};
 
-/// A node that is up answers at once, or as soon as its disk does.
+/// Allows for a disk sync on the node.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// The node's number: one that the cluster never had, or that of an introduced node that has moved
+    /// The node id: a new one, or that of a registered node whose address has changed
     #[arg(long)]
     node: NodeId,
-    /// The node's address, as in its own config. A host name is looked up only once, now
+    /// The node's address, as in its own config. A host name is resolved only once, now
     #[arg(long, value_name = "HOST:PORT", value_parser = hosts::parse)]
     address: SocketAddr,
-    /// The node is a witness, as its own config says
+    /// The node is a witness; must match its own config
     #[arg(long)]
     witness: bool,
 }
 
-/// Tells every node that can be reached, to show which of them know; one would be enough.
+/// Registers the node with every reachable node, to report on each. One would be enough.
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if forgotten.contains(&args.node) {
         return Err(was_forgotten(args.node));
     }
-    // It does not introduce itself.
+    // Skip the new node itself.
     let is_asked = |asked: &NodeId| *asked != args.node && !forgotten.contains(asked);
     for asked in cluster.members.iter().map(|member| member.node).filter(is_asked) {
         match client.introduce(asked, member, args.witness, PATIENCE) {
@@ -53,7 +53,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 say(format_args!("node {asked} does not answer: it is told by the others when it is back\n"));
                 failure.get_or_insert(error.to_string());
             }
-            // The introduction has taken effect, and no node can take it back.
+            // The registration has already taken effect, and cannot be undone.
             Err(error) if known => {
                 return Err(ToolError::Failed(format!(
                     "node {} is introduced to the nodes above, which pass that on, but node {asked} refuses it: {error}",
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
 }
 
-/// How a node is known: by its own config, or by which introduction.
+/// Describes whether an address comes from the config or from a registration.
 fn origin(of: &Introduction) -> String {
     match of.version {
         0 => ", by its configuration".into(),
@@ -78,7 +78,7 @@ fn origin(of: &Introduction) -> String {
     }
 }
 
-/// What the nodes of a cluster know about introduced nodes, and which of them know it.
+/// Each registration (node, version, address), with the nodes that know it.
 fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<NodeId>> {
     let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which nodes were introduced");
@@ -101,7 +101,7 @@ fn was_forgotten(node: NodeId) -> ToolError {
     ToolError::Failed(format!("node {node} was forgotten, which is permanent: a new node needs another number"))
 }
 
-/// Shows the introduced and the forgotten nodes, if there are any.
+/// Prints the registered and the forgotten nodes.
 pub(crate) fn show(cluster: &Connector) {
     let (introductions, forgotten) = (introductions(cluster), forgotten(cluster));
     forgotten.iter().for_each(|node| say(format_args!("node {node} is forgotten\n")));
@@ -114,7 +114,7 @@ pub(crate) fn show(cluster: &Connector) {
     }
 }
 
-/// Fails unless the cluster has the node, in its file or because it was introduced.
+/// Fails unless the node is in the cluster file or registered.
 pub(crate) fn check_member(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
     check_node(cluster, node).or_else(|unknown| {
         let introduced = introductions(cluster).into_keys().any(|(of, ..)| of == node);

@@ -1,4 +1,4 @@
-//! `synod kv`: a replicated key-value store that clients of Redis know how to use.
+//! `synod kv`: a replicated, Redis-compatible key-value store.
 
 pub(crate) mod access;
 mod backup;
@@ -23,7 +23,7 @@ A write is acknowledged once it is durable on a majority of the nodes. Reads see
 
 Without --users, anyone who can reach the port can read and change all data.";
 
-/// Run a replicated key-value store, for clients of Redis
+/// Run a replicated, Redis-compatible key-value store
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {

@@ -1,4 +1,4 @@
-//! The `synod` command: a file per subcommand.
+//! The `synod` command, with one module per subcommand.
 //!
 //! Results go to stdout; progress, logs and errors to stderr. An error is one line, `synod: ...`. The exit status is 0
 //! for success, 1 for a failure, 2 for wrong usage.
@@ -99,7 +99,7 @@ enum Command {
     Generate(generate::Args),
 }
 
-/// Runs the command that the process was given.
+/// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Init(args) => init::run(&args),

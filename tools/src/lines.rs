@@ -1,36 +1,34 @@
-//! Cuts a stream of bytes into entries: a line with its newline is one, and so is a last line without a newline.
+//! Splits a byte stream into entries: one per line, including the newline. The last line may lack the newline.
 //!
-//! Invariant: the entries that come out, joined together, are the bytes that went in.
+//! Invariant: the concatenated entries equal the input.
 
 use synod::Entries;
 use synod::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
 
-/// A batch holds lines of up to this many bytes together, or a single longer one.
+/// The size limit of a batch, unless it is a single longer line.
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
 
 const _: () = assert!(BATCH_BYTES <= BATCH_ENTRIES_MAX, "even a batch of empty lines must fit");
 
-/// A line that cannot be an entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("line {line} is longer than 64 MiB, the most that an entry may have: split it")]
 pub(crate) struct LineTooLong {
-    /// Its number, from 1.
+    /// The line number, starting at 1.
     pub(crate) line: u64,
 }
 
-/// Bytes being cut into lines and batches.
+/// Buffers input and splits it into batches of lines.
 #[derive(Default)]
 pub(crate) struct Lines {
     bytes: Vec<u8>,
-    /// Everything before this in `bytes` has been taken.
+    /// The offset in `bytes` of the first unconsumed line.
     start: usize,
-    /// There is no newline between `start` and this.
+    /// There is no newline between `start` and this offset.
     searched: usize,
     taken: u64,
 }
 
 impl Lines {
-    /// Adds what was read.
     pub(crate) fn push(&mut self, read: &[u8]) {
         self.bytes.drain(..self.start);
         self.searched -= self.start;
@@ -38,10 +36,10 @@ impl Lines {
         self.bytes.extend_from_slice(read);
     }
 
-    /// Takes the next whole lines, as many as fit into a batch; `None` when there is none yet.
+    /// Takes as many complete lines as fit into a batch; `None` if no line is complete yet.
     ///
     /// # Errors
-    /// When the next line is too long, whether its end has arrived or not.
+    /// When the next line is too long, even if it is still incomplete.
     pub(crate) fn next_batch(&mut self) -> Result<Option<Entries>, LineTooLong> {
         let mut batch = Entries::new();
         let mut batch_bytes = 0;
@@ -53,7 +51,7 @@ impl Lines {
             }
             match self.take(end, &mut batch) {
                 Ok(()) => batch_bytes += line_bytes,
-                // The lines before it go first.
+                // Return the preceding lines first.
                 Err(_) if !batch.is_empty() => break,
                 Err(error) => return Err(error),
             }
@@ -62,14 +60,14 @@ impl Lines {
             return Ok(Some(batch));
         }
         self.searched = self.bytes.len();
-        // Its end may be far away, so do not wait for it.
+        // Fail early instead of buffering until the newline.
         if LARGE_ENTRY_BYTES_MAX < self.searched - self.start { Err(self.too_long()) } else { Ok(None) }
     }
 
     /// At the end of the input: takes the last line, which has no newline.
     ///
     /// # Errors
-    /// When it is too long.
+    /// When the line is too long.
     pub(crate) fn last(&mut self) -> Result<Option<Entries>, LineTooLong> {
         assert!(!self.bytes[self.start..].contains(&b'\n'), "whole lines are taken first");
         if self.start == self.bytes.len() {

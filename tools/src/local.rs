@@ -1,7 +1,7 @@
 //! `synod local`: a cluster of node processes, in the foreground.
 //!
-//! The nodes die with this process, however it ends. A node that ends on its own is not restarted: this command is for
-//! trying out what a cluster does without it.
+//! The nodes are killed when this process exits, for any reason. A node that exits is not restarted, so that users can
+//! try out node failures.
 
 mod layout;
 
@@ -48,27 +48,26 @@ Files in DIR:
 const NODES: u64 = 3;
 const GROUPS: u64 = 1;
 const SHARDS: usize = 1;
-/// How long a node may take to stop. On a busy disk that is many seconds.
+/// Shutdown can take many seconds on a busy disk.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Run a cluster on this machine, in the foreground
+/// Run a cluster on this host, in the foreground
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// Number of nodes, for a new cluster [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=15))]
     nodes: Option<u64>,
-    /// The cluster's directory; it is created if it does not exist
+    /// The directory for the cluster's files; created if missing
     #[arg(long)]
     dir: PathBuf,
     /// Number of groups, for a new cluster [default: 1]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
     groups: Option<u64>,
-    /// Number of shards of each node, for a new cluster: threads, each with its own log; not more than there are groups
-    /// [default: 1]
+    /// Number of shards (threads, each with its own WAL) per node, for a new cluster; at most --groups [default: 1]
     #[arg(long)]
     shards: Option<usize>,
-    /// Make certificates and use mutual TLS, for a new cluster
+    /// Create certificates and use mutual TLS, for a new cluster
     #[arg(long)]
     tls: bool,
 }
@@ -92,7 +91,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     )
 }
 
-/// Runs a cluster whose nodes are started by this command and these arguments, and says this once it is ready.
+/// Runs a cluster. `command` gives the nodes' subcommand and flags, and `ready` the text to print once all groups have
+/// a leader.
 pub(crate) fn run_with(
     args: &Args,
     command: impl Fn(&Cluster) -> Vec<String>,
@@ -100,7 +100,7 @@ pub(crate) fn run_with(
 ) -> Result<(), ToolError> {
     let wanted = Wanted { nodes: args.nodes, groups: args.groups, shards: args.shards, tls: args.tls };
     let layout = Layout::open(&args.dir, &wanted)?;
-    // Before the first node starts, so that none can end unnoticed.
+    // Install the handlers before starting the nodes, so that no SIGCHLD is missed.
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD])
         .map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })?;
     let mut nodes = Nodes { running: Vec::new(), command: command(&layout.cluster) };
@@ -124,7 +124,7 @@ pub(crate) fn run_with(
     Err(ToolError::Failed("all nodes are gone".into()))
 }
 
-/// Says this once every group has a leader. The thread ends with the process, if not earlier.
+/// Prints `ready` from a background thread once every group has a leader.
 fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
     const PAUSE: Duration = Duration::from_millis(100);
     std::thread::spawn(move || {
@@ -147,7 +147,7 @@ fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
 /// The node processes. Dropping this stops them.
 struct Nodes {
     running: Vec<Running>,
-    /// How each is started.
+    /// The nodes' subcommand and flags.
     command: Vec<String>,
 }
 
@@ -159,7 +159,7 @@ struct Running {
 }
 
 impl Nodes {
-    /// Only to be called on the main thread: a child dies with the thread that started it.
+    /// Must run on the main thread: a child is killed when the thread that spawned it exits.
     fn start(&mut self, layout: &Layout, node: NodeId) -> Result<(), ToolError> {
         let (log_file, pid_file) = (layout.log_file(node), layout.pid_file(node));
         let program = std::env::current_exe()
@@ -179,7 +179,7 @@ impl Nodes {
         fs::write(&pid_file, format!("{pid}\n")).map_err(at(&pid_file))
     }
 
-    /// Reports which nodes have ended.
+    /// Reaps and reports the nodes that have exited.
     fn reap(&mut self) {
         self.running.retain_mut(|running| {
             let ended = match running.child.try_wait() {
@@ -198,10 +198,10 @@ impl Nodes {
         });
     }
 
-    /// Stops all nodes: gracefully, or by force when that takes too long.
+    /// Stops all nodes with SIGTERM, or with SIGKILL after a timeout.
     fn stop(&mut self) {
         for running in &self.running {
-            // It may have ended already.
+            // The node may have exited already.
             let _ = kill_process(Pid::from_child(&running.child), Signal::TERM);
         }
         let start = Instant::now();
@@ -227,13 +227,13 @@ impl Drop for Nodes {
 }
 
 impl Running {
-    /// The process id may belong to another process by now: nobody should use this file to kill it.
+    /// Deletes the pid file, because the process id may be reused.
     fn forget_pid(&self) {
         let _ = fs::remove_file(&self.pid_file);
     }
 }
 
-/// The last error that the node logged, if that is why it ended.
+/// The node's fatal error, if its log file ends with one.
 fn last_complaint(log_file: &Path) -> Option<String> {
     // A log may be long, but an error is a single line.
     const LINE_BYTES_MAX: u64 = 4096;

@@ -1,4 +1,4 @@
-//! `synod lock`: a command that runs while it holds a lock of a store.
+//! `synod lock`: runs a command while holding a distributed lock.
 
 use std::io::IsTerminal;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -15,7 +15,7 @@ use crate::kv::access::{self, Access};
 use crate::platform::signal_on_parent_exit;
 use crate::terminal::complain;
 
-/// Tells the command's process who holds the lock.
+/// Passes the lock holder's process id to the `--only-run` supervisor.
 const HOLDER: &str = "SYNOD_LOCK_HOLDER";
 
 const EXAMPLES: &str = "\
@@ -34,24 +34,24 @@ SIGKILL. On a terminal, only the command itself is signalled.
 
 The exit status is the command's, or 1 if the lock could not be acquired or was lost.";
 
-/// Run a command while holding a lock of a key-value store
+/// Run a command while holding a lock in a key-value store
 #[derive(clap::Args)]
 #[command(after_help = format!("{EXAMPLES}\n\n{}", access::HELP))]
 pub(crate) struct Args {
     /// The lock's name
     name: String,
-    /// Where a node of the store serves clients; may be given several times
+    /// The client address of a store node; may be repeated
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
     store: Vec<String>,
     #[command(flatten)]
     access: Access,
-    /// After how many seconds others get the lock if this machine is gone
+    /// The lease: others can acquire the lock this many seconds after this host fails
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     lease: u64,
-    /// Give up after so many seconds; without it, wait for as long as it takes
+    /// Fail after waiting this many seconds for the lock [default: wait indefinitely]
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u64>,
-    /// Only run the command, and end it with the process that has started this one
+    /// Only run the command, and kill it when the parent process exits
     #[arg(long, hide = true)]
     only_run: bool,
     /// The command and its arguments
@@ -59,16 +59,16 @@ pub(crate) struct Args {
     command: Vec<String>,
 }
 
-/// How a command's end is told.
+/// The exit code, or 128 plus the signal number, as in a shell.
 fn code(status: ExitStatus) -> i32 {
     status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1)
 }
 
-/// Runs the command beside the process that holds the lock, and ends it if that is gone, however it ended.
+/// Supervises the command, and kills it if the parent, which holds the lock, exits for any reason.
 fn only_run(command: &[String]) -> std::io::Result<i32> {
     let mut signals = Signals::new([SIGCHLD, SIGUSR1, SIGTERM, SIGINT, SIGHUP])?;
     signal_on_parent_exit(Signal::USR1)?;
-    // It may have ended before that.
+    // The parent may have exited before the signal was set up.
     if std::env::var(HOLDER).ok() != getppid().map(|holder| holder.to_string()) {
         return Err(std::io::Error::other("nobody holds the lock any more"));
     }
@@ -78,7 +78,7 @@ fn only_run(command: &[String]) -> std::io::Result<i32> {
         match signal {
             SIGUSR1 if leads => kill_process_group(getpid(), Signal::KILL)?,
             SIGUSR1 => child.kill()?,
-            // Others go to the whole group.
+            // As group leader there is no need to forward: signals go to the whole process group.
             SIGTERM if !leads => kill_process(Pid::from_child(&child), Signal::TERM)?,
             _ => {}
         }
@@ -116,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     command.args(["lock", "--only-run", &args.name, "--"]).args(&args.command);
     command.env(HOLDER, std::process::id().to_string());
     command.env("SYNOD_LOCK_TOKEN", held.token().to_string());
-    // On a terminal it stays in the foreground, with what the terminal sends to all there.
+    // On a terminal, the command stays in the foreground process group, to get the terminal's input and signals.
     let has_group = !std::io::stdin().is_terminal();
     if has_group {
         command.process_group(0);
@@ -135,7 +135,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
 }
 
-/// Waits until the command ends. Ends it if the lock is lost, and then kills it after a `grace`.
+/// Waits for the command to exit. If the lock is lost, sends SIGTERM and, after `grace`, SIGKILL. Returns the exit
+/// status and whether the lock was lost.
 fn attend(
     mut child: Child,
     has_group: bool,
@@ -149,13 +150,13 @@ fn attend(
     loop {
         if let Some(status) = child.try_wait()? {
             if lost.is_some() && has_group {
-                // What it has started may go on without it.
+                // The command's children may have outlived it.
                 let _ = kill_process_group(pid, Signal::KILL);
             }
             return Ok((status, lost.is_some()));
         }
         for signal in signals.pending() {
-            // A terminal has sent its own to all.
+            // A terminal already sends SIGINT and SIGHUP to the whole process group.
             if has_group || signal == SIGTERM {
                 let _ = send(Signal::from_named_raw(signal).unwrap_or(Signal::TERM));
             }

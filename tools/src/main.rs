@@ -1,4 +1,4 @@
-//! The `synod` command; all of it is in the library.
+//! The `synod` executable.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `synod member`: who votes in a group, how many votes a decision takes, and changing both; and nodes that join or leave.
+//! `synod member`: membership and quorum changes, and nodes that join or leave the cluster.
 
 mod forget;
 
@@ -63,7 +63,7 @@ A witness votes, but stores no entries. Two full nodes and a witness tolerate th
 only two copies of the data. Every node's config must list the same witnesses (`witnesses = [4]`), and `add` needs \
 --witness for them. A group must have fewer witnesses than its phase-2 quorum.";
 
-/// Show or change who votes in a group, and introduce or forget nodes
+/// Show or change a group's voters, and add or remove nodes
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -73,19 +73,19 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Show who votes
+    /// Show the voters, learners and quorum sizes
     Show(VotersOf),
-    /// Tell the running nodes about one that joins, or that has moved
+    /// Register a joining node, or a node's new address, with the running nodes
     Introduce(introduce::Args),
-    /// Take a node that has no votes and no replicas out of the cluster for good
+    /// Permanently remove a node that has no votes and no replicas
     Forget(forget::Args),
-    /// Give a node a vote
+    /// Make a node a voter
     Add(Add),
-    /// Take a node's vote away
+    /// Remove a node from the voters
     Remove(Change),
-    /// Give a node's vote to another node
+    /// Replace one voter with another node
     Replace(Replace),
-    /// Change how many voters choose an entry
+    /// Change the commit (phase 2) quorum size
     Quorum(Quorum),
 }
 
@@ -111,7 +111,7 @@ struct Add {
 struct Replace {
     #[command(flatten)]
     change: Change,
-    /// The node that gets its vote
+    /// The node that replaces it
     #[arg(long, value_name = "NODE")]
     with: NodeId,
 }
@@ -120,17 +120,16 @@ struct Replace {
 struct Quorum {
     #[command(flatten)]
     at: At,
-    /// How many voters choose an entry; 0 is a majority
+    /// The commit quorum size; 0 means a majority
     #[arg(long, value_name = "VOTERS")]
     phase_2: u16,
 }
 
-/// What should be changed.
 #[derive(clap::Args)]
 struct At {
     #[command(flatten)]
     of: VotersOf,
-    /// Make the change only if the voters still have this version [default: the current one]
+    /// Fail unless the membership still has this version [default: the current version]
     #[arg(long)]
     version: Option<u64>,
 }

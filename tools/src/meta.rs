@@ -1,4 +1,4 @@
-//! `synod meta`: whose a directory is.
+//! `synod meta`: prints a data directory's metadata.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ The command is read-only, and the node may be running. Besides values from the n
   moved        groups that were migrated between shards
   uses         formats that earlier releases cannot read, if any";
 
-/// Show which node a directory belongs to
+/// Show which node a data directory belongs to
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -30,10 +30,10 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum What {
-    /// Show what a node's directory says about itself
+    /// Print a data directory's metadata
     #[command(after_help = EXAMPLES)]
     Show {
-        /// The node's directory
+        /// The node's data directory
         dir: PathBuf,
     },
 }

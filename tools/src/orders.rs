@@ -1,19 +1,19 @@
-//! Orders to a directory whose leader changes before it can answer.
+//! Retries admin commands whose outcome is unknown, for example after a change of the catalog's leader.
 
 use std::time::{Duration, Instant};
 
 use synod::client::{ClientError, ErrorKind};
 
-/// The pause before an order is given again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Whether an order that has failed may have been carried out all the same.
+/// Whether a failed command may have been executed anyway.
 pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
     error.is_outcome_unknown() || matches!(error, ClientError::Connection { .. })
 }
 
-/// Gives an order, and repeats it for up to `limit` while its outcome is unknown. The order's own effect may get the repetition
-/// refused: the result is `None` if that refusal has the kind `done`. That does not prove whose effect it is.
+/// Sends a command, and retries for up to `limit` while its outcome is unknown. A retry may be rejected because an
+/// earlier attempt succeeded, so a rejection of kind `done` after a retry gives `None`. Another client's command could
+/// cause the same rejection.
 pub(crate) fn insist<T>(
     limit: Duration,
     done: Option<ErrorKind>,

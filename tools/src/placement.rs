@@ -1,4 +1,4 @@
-//! What the commands share that concern the nodes of a group: flags, finding those nodes, and waiting for a move.
+//! Placement helpers shared by several commands: flags, locating replicas, and waiting for a replica move.
 
 use std::time::{Duration, Instant};
 
@@ -8,20 +8,19 @@ use synod::{GroupId, NodeId};
 
 use crate::error::ToolError;
 
-/// The pause between two looks at a move.
+/// The polling interval for a replica move.
 pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 
-/// Where a group should be.
 #[derive(clap::Args)]
 #[group(id = "where", multiple = false)]
 pub(crate) struct Where {
-    /// On so many nodes, each in another zone
+    /// Place N replicas, each in a different zone
     #[arg(long, value_name = "N")]
     copies: Option<usize>,
-    /// One copy in each of these zones
+    /// Place one replica in each of these zones
     #[arg(long, value_name = "ZONE,...", value_delimiter = ',')]
     zones: Option<Vec<String>>,
-    /// On exactly these nodes; the first leads when it can
+    /// Place replicas on exactly these nodes; the first is the preferred leader
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = |text: &str| text.trim().parse::<NodeId>())]
     nodes: Option<Vec<NodeId>>,
 }
@@ -33,28 +32,28 @@ impl Where {
     }
 }
 
-/// Nodes in words.
+/// Formats node ids for messages.
 pub(crate) fn list(nodes: &[NodeId]) -> String {
     if nodes.is_empty() { "none".into() } else { nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ") }
 }
 
-/// Where a group is, if it is known to be on chosen nodes.
+/// A group's layout, if it is known to have an explicit placement.
 pub(crate) fn placed(client: &mut Client, group: GroupId) -> Option<GroupLayout> {
     client.locate(group).ok()?.filter(|of| of.policy.is_some())
 }
 
-/// The nodes that have a group.
+/// The nodes that have a replica of a group.
 pub(crate) fn holders(cluster: &Connector, group: GroupId) -> Vec<NodeId> {
     let all = || cluster.members.iter().map(|member| member.node).collect();
     placed(&mut cluster.client(), group).map_or_else(all, |of| [of.nodes, of.leaving].concat())
 }
 
-/// Where a group is once the order of this version is carried out; `None` until then.
+/// A group's layout, once the move to placement `version` or later is complete.
 pub(crate) fn moved(client: &mut Client, group: GroupId, version: u64) -> Option<GroupLayout> {
     placed(client, group).filter(|of| of.version >= version && !of.moving)
 }
 
-/// Waits until the order of this version is carried out.
+/// Waits until the move to placement `version` or later is complete.
 pub(crate) fn wait(
     client: &mut Client,
     (group, version): (GroupId, u64),

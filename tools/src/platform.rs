@@ -1,10 +1,10 @@
-//! Everything that differs between systems.
+//! Platform-specific code.
 
 use std::io;
 
 use rustix::process::Signal;
 
-/// Has this process receive a signal when its parent ends, however that happens.
+/// Delivers `signal` to this process when its parent exits, for any reason.
 #[cfg(target_os = "linux")]
 pub(crate) fn signal_on_parent_exit(signal: Signal) -> io::Result<()> {
     Ok(rustix::process::set_parent_process_death_signal(Some(signal))?)

@@ -1,4 +1,4 @@
-//! `synod read`: what a group holds, as fresh as requested.
+//! `synod read`: prints a group's entries at a chosen consistency level.
 
 use std::time::Duration;
 
@@ -23,7 +23,6 @@ serve the read, except a witness. --consistency sets what the output must includ
   at-least      the entry at --index
   stale         only the entries that the node has applied";
 
-/// How fresh the entries must be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 enum Freshness {
     Linearizable,
@@ -32,13 +31,13 @@ enum Freshness {
     Stale,
 }
 
-/// Write a group's committed entries to stdout, as fresh as you need them
+/// Write a group's committed entries to stdout, at a chosen consistency level
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     of: Source,
-    /// How fresh the output must be
+    /// The consistency level
     #[arg(long, value_enum, default_value = "linearizable")]
     consistency: Freshness,
     /// With `at-least`: the index of an entry that must be in the output
@@ -47,7 +46,7 @@ pub(crate) struct Args {
     /// The index of the first entry to write
     #[arg(long, value_name = "INDEX", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     from: u64,
-    /// Give up after so many milliseconds
+    /// Timeout in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 5000)]
     timeout_ms: u32,
 }

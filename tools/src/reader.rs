@@ -1,7 +1,7 @@
-//! `synod reader`: lists and drops the places of readers; also how `synod tail --reader` keeps one.
+//! `synod reader`: lists and drops readers' cursors. Also stores the cursor for `synod tail --reader`.
 //!
-//! A place is kept on every node that answers, so that the log also stays where it is not being read. The furthest
-//! place counts: a node that was away has an earlier one.
+//! A cursor is stored on every reachable replica, so that all of them retain the log. The highest cursor applies,
+//! because a node that was down has a stale one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,16 +40,16 @@ entries. If the nodes show different cursors, the highest one applies.
 Drop readers that are no longer used, or the logs grow until proposals are rejected. Stop the reader's `synod tail` \
 first, or it creates the reader again.";
 
-/// How long a node may take to answer: it writes places down at most twice a second, on a disk that may be busy.
+/// A node persists cursors at most twice a second, and its disk may be busy.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// The same at the end of a command, for a node that has not been answering.
+/// The timeout for the final update on a node that has been unreachable.
 const LITTLE_PATIENCE: Duration = Duration::from_secs(1);
-/// The time between two notes of a place.
+/// The interval between cursor updates.
 const PERIOD: Duration = Duration::from_secs(1);
-/// How long to leave a node alone that cannot note places, because it is a witness or runs an older release.
+/// The retry interval for a node that cannot store cursors: a witness, or an older release.
 const LONG_PERIOD: Duration = Duration::from_secs(30);
 
-/// List or drop readers, for which the nodes keep their logs
+/// List or drop readers (named cursors that keep the log from being trimmed)
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -59,9 +59,9 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Show all readers, and how far they have got
+    /// Show all readers and their cursors
     List(Listed),
-    /// Forget a reader on all nodes, which need not keep their logs for it any more
+    /// Delete a reader on all nodes, so that the log can be trimmed
     Drop(Dropped),
 }
 
@@ -171,8 +171,8 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     )))
 }
 
-/// Where a reader continues at a node, whose log is kept from there on; a new reader begins at `from`, or at the first
-/// entry that is there.
+/// Returns the index at which a reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at the
+/// first retained entry.
 pub(crate) fn find_place(
     client: &mut Client,
     node: NodeId,
@@ -185,9 +185,9 @@ pub(crate) fn find_place(
     };
     let mut first = log.first_index;
     let nodes = holders(client.connector(), group);
-    // Nodes that do not answer have no later place than the others, unless the reader ended when only they were up.
+    // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
     let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), PATIENCE).ok()).flatten();
-    // A node that was away for long may still have an earlier group with this number.
+    // A node that was down for long may still have a dropped group with the same number.
     let place = known.filter(|of| of.name == name && of.uid == log.uid).map(|of| of.index).max();
     if let Some(place) = place {
         client.place_reader(node, group, name, place, PATIENCE)?;
@@ -200,7 +200,7 @@ pub(crate) fn find_place(
             return Err(ClientError::Trimmed { group, first_index: first });
         }
         client.place_reader(node, group, name, begin, PATIENCE)?;
-        // Before this call, it could still be trimmed.
+        // The log may have been trimmed before the pin took effect.
         first = client.log(node, group, PATIENCE)?.map_or(first, |log| log.first_index);
         if first <= begin {
             return Ok(begin);
@@ -208,12 +208,12 @@ pub(crate) fn find_place(
     }
 }
 
-/// While a reader's entries are written, notes at every node of the group how far it has got.
+/// Stores a reader's cursor periodically on every replica, in the background.
 pub(crate) struct Places {
     name: String,
-    /// Gives what became of the last note at each node.
+    /// Returns the result of each node's final update.
     thread: JoinHandle<Vec<Result<(), String>>>,
-    /// The thread ends when this is dropped.
+    /// Dropping this stops the thread.
     over: Sender<()>,
 }
 
@@ -222,7 +222,7 @@ impl Places {
         let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
         let (over, ends) = mpsc::channel();
         let thread = std::thread::spawn(move || {
-            // A thread for each node, so that one that does not answer holds up no other.
+            // One thread per node, so that a hung node does not delay the others.
             let start = |node| {
                 let (over, ends) = mpsc::channel();
                 let (note, client) =
@@ -246,7 +246,7 @@ impl Places {
         Self { name: name.to_owned(), thread, over }
     }
 
-    /// Notes the place one last time. It is enough if one node has it.
+    /// Stores the final cursor. Succeeds if at least one node has it.
     pub(crate) fn finish(self) -> Result<(), ToolError> {
         drop(self.over);
         let ends = self.thread.join().unwrap_or_default();
@@ -262,7 +262,7 @@ impl Places {
     }
 }
 
-/// Keeps the place up to date at one node.
+/// Updates the cursor on one node.
 struct Note {
     node: NodeId,
     group: GroupId,
@@ -283,7 +283,7 @@ impl Note {
                     Ok(()) => (noted, answers) = (Some(place), true),
                     Err(error) if is_last => return Err(error),
                     Err(ClientError::Connection { .. }) => answers = false,
-                    // The group may be on its way there.
+                    // The replica may still be moving to this node.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     Err(_) => rest = LONG_PERIOD,
                 }

@@ -1,4 +1,4 @@
-//! `synod repair`: continues from what is left when a quorum was lost for good.
+//! `synod repair`: disaster recovery after the permanent loss of a quorum.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -56,35 +56,35 @@ run:
      synod repair --config node-2.toml --bring-back
 Then start the nodes with this release. Do not restore a WAL that the node set aside for any other reason.";
 
-/// Make a new cluster from what is left when a quorum is lost for good
+/// Create a new cluster from the surviving nodes after a quorum is permanently lost
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
-    /// The config file of the node that is left; the node must be stopped
+    /// The config file of the surviving node, which must be stopped
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The directory of another node that is left, or a copy of it; can be given several times
+    /// The data directory of another surviving node, or a copy; may be repeated
     #[arg(long, value_name = "DIR")]
     with: Vec<PathBuf>,
-    /// Show only this group; a repair always takes all groups
+    /// Show only this group; a repair always covers all groups
     #[arg(long, conflicts_with = "accept_data_loss")]
     group: Option<GroupId>,
-    /// The config file of the repaired node: the same, except for `cluster` and `dir`
+    /// The config file of the repaired node: the same as --config, except for `cluster` and `dir`
     #[arg(long, value_name = "FILE")]
     into: Option<PathBuf>,
-    /// Carry out the repair; without this flag, nothing is changed
+    /// Perform the repair; without this flag, nothing is changed
     #[arg(long, requires = "into")]
     accept_data_loss: bool,
     /// Do not ask for confirmation, for scripts
     #[arg(long, requires = "accept_data_loss")]
     yes: bool,
-    /// Use the intact part of a damaged log
+    /// Use the intact part of a damaged WAL
     #[arg(long)]
     damaged_too: bool,
-    /// Also repair groups in which this node has no vote
+    /// Also repair groups in which this node is not a voter
     #[arg(long)]
     without_vote_too: bool,
-    /// Put back intact logs that an older release has set aside as "cut short"; makes no new cluster
+    /// Restore intact WALs that an older release set aside as "cut short"; creates no new cluster
     #[arg(long, conflicts_with_all = ["with", "group", "into", "damaged_too", "without_vote_too"])]
     bring_back: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         return bring_back(&config);
     }
     let into = args.into.as_deref().map(read).transpose()?;
-    // A new cluster made from the empty replacements would lose everything that the logs hold.
+    // Repairing from the empty replacement WALs would lose all data in the WALs that were set aside.
     let set_aside = match SetAsideLogs::examine(&config) {
         // An unreadable log that was set aside must not prevent a repair.
         Err(RepairError::Io { .. }) => Vec::new(),
@@ -193,7 +193,7 @@ fn read(path: &Path) -> Result<Config, ToolError> {
     Config::read(path).map_err(|error| ToolError::in_file(path, error))
 }
 
-/// Makes the operator type what will be given up.
+/// Makes the operator confirm by typing the old cluster's id.
 fn confirm(config: &Config) -> Result<(), ToolError> {
     if !std::io::stdin().is_terminal() {
         return Err(ToolError::Usage("stdin is not a terminal to confirm it at: add --yes in scripts".into()));
@@ -213,7 +213,7 @@ fn confirm(config: &Config) -> Result<(), ToolError> {
     }
 }
 
-/// The library's texts name its options; this replaces them by the command's flags.
+/// Replaces the library's option names in a message with this command's flags.
 fn flags(text: &str) -> String {
     text.replace("`damaged_too`", "--damaged-too").replace("`without_vote_too`", "--without-vote-too")
 }
@@ -227,7 +227,7 @@ impl From<RepairError> for ToolError {
     }
 }
 
-/// What may be lost, in plain words.
+/// The data loss warning.
 struct Dangers;
 
 impl std::fmt::Display for Dangers {
@@ -240,7 +240,7 @@ impl std::fmt::Display for Dangers {
     }
 }
 
-/// One group, for people.
+/// Formats the findings for one group.
 struct Described<'a> {
     node: NodeId,
     finding: &'a GroupFinding,

@@ -1,6 +1,6 @@
 //! `synod serve`: one node, in the foreground.
 //!
-//! It never creates the directory: a node that lost it must not silently come back empty.
+//! Never creates the data directory: a node that lost its data must not silently restart empty.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     /// The node's config file
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The process to die with, which must be this one's parent
+    /// Exit when this process exits; it must be the parent
     #[arg(long, value_name = "PID", hide = true)]
     parent: Option<u32>,
 }
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 pub(crate) fn with_default_metrics(mut config: Config) -> Config {
     if config.metrics.is_none() {
-        // Nobody has asked for this port, so it is no fault if another node of this machine has it.
+        // The port is only a default, so it is not an error if another node on this host uses it.
         let metrics = MetricsConfig::default();
         match std::net::TcpListener::bind(metrics.listen) {
             Ok(_) => config.metrics = Some(metrics),
@@ -72,19 +72,19 @@ pub(crate) fn with_default_metrics(mut config: Config) -> Config {
     config
 }
 
-/// Taken before the node starts, so that a signal during recovery is not lost: it stops the node as soon as it runs.
+/// Call before starting the node, so that a signal during recovery is not lost, but stops the node once it is up.
 pub(crate) fn stop_signals() -> Result<Signals, ToolError> {
     Signals::new([SIGINT, SIGTERM]).map_err(|error| ToolError::Io { what: "cannot wait for signals".into(), error })
 }
 
-/// Runs a node, and a server beside it, until a signal arrives.
+/// Runs a node, and the server that `beside` starts, until a signal arrives.
 pub(crate) fn run_node<T>(
     config: &Config,
     mut signals: Signals,
     options: Options,
     beside: impl FnOnce(&Node) -> Result<T, ToolError>,
 ) -> Result<(), ToolError> {
-    // With this, a file beyond the process's size limit is an error, and does not kill the process silently.
+    // Makes exceeding the file size limit a write error instead of a silent kill.
     signal_hook::flag::register(SIGXFSZ, Arc::default())
         .map_err(|error| ToolError::Io { what: "cannot take a signal".into(), error })?;
     let (number, dir) = (config.node, config.dir.clone());
@@ -95,7 +95,7 @@ pub(crate) fn run_node<T>(
     say(format_args!("node {number} is ready: it listens on {}, its log is in {}\n", show(address), dir.display()));
     signals.forever().next();
     say(format_args!("node {number} stops\n"));
-    // The store still serves meanwhile, and sends its clients to the new leaders.
+    // The store keeps serving during the leadership transfers, and redirects clients to the new leaders.
     node.prepare_shutdown();
     drop(beside);
     node.shutdown();
@@ -108,16 +108,16 @@ pub(crate) fn log_to_stderr() -> Result<(), ToolError> {
         .map_err(|error| ToolError::Usage(format!("the environment variable RUST_LOG is malformed: {error}")))?;
     let colours = std::io::stderr().is_terminal();
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(colours);
-    // Otherwise a log line that nobody can read any more would end the thread that writes it.
+    // Otherwise logging to a closed stderr would panic the logging thread.
     log.log_internal_errors(false).init();
     Ok(())
 }
 
-/// Makes the system kill this process as soon as its parent ends, however that happens.
+/// Makes the system kill this process when its parent exits, for any reason.
 fn die_with(parent: u32) -> Result<(), ToolError> {
     signal_on_parent_exit(Signal::KILL)
         .map_err(|error| ToolError::Io { what: "cannot be bound to the parent".into(), error })?;
-    // The parent may already have ended before that; then no signal will come.
+    // If the parent has already exited, no signal will come.
     if getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent)) {
         Ok(())
     } else {

@@ -33,17 +33,17 @@ other members:
 
 docs/deployment.md has files for Docker Compose and Kubernetes.";
 
-/// Run one node from SYNOD_* variables, and create its directory if the volume is empty
+/// Run one node from SYNOD_* variables, and initialize its data directory if empty
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     /// A config file with some or all of the keys; variables must not contradict it
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Never found a cluster, not even if the volumes of all members are empty
+    /// Never bootstrap a new cluster, even if all members have empty data directories
     #[arg(long)]
     existing_cluster: bool,
-    /// Accept an empty directory on the root file system, which otherwise counts as a volume that is not mounted
+    /// Accept an empty data directory on the root file system; by default it is taken for a missing volume mount
     #[arg(long)]
     allow_root_disk: bool,
 }
@@ -55,8 +55,8 @@ impl Args {
         Config::from_env(self.config.as_deref()).map(with_default_metrics).map_err(ToolError::Config)
     }
 
-    /// Returns once the node has a directory. The signals are handled meanwhile, since a container's first process would
-    /// otherwise ignore them.
+    /// Blocks until the node has a data directory. Handles signals meanwhile, because PID 1 in a container ignores them
+    /// by default.
     pub(crate) fn bootstrap(&self, config: &Config) -> Result<Signals, ToolError> {
         let (mut signals, mut logged) = (stop_signals()?, (String::new(), Instant::now()));
         let bootstrap =

@@ -1,4 +1,4 @@
-//! `synod status`: who leads, and how far every node has got.
+//! `synod status`: leaders, replica progress and cluster health.
 
 mod json;
 mod look;
@@ -21,9 +21,8 @@ use crate::target::ClusterFile;
 use crate::terminal::{complain, say};
 use report::Report;
 
-/// How long a node that is up may take to say what it holds.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Empties a terminal.
+/// The escape sequence that clears a terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
 const EXAMPLES: &str = "\
@@ -66,25 +65,25 @@ replicas cannot tolerate a failure: --wait then only waits for those replicas, a
 
 The exit status is 1 if a group has no leader, or if --wait times out.";
 
-/// Show who leads each group, and how far each node is
+/// Show each group's leader and each replica's progress
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// First wait, for at most so many seconds, until you can stop any one node and everything goes on
+    /// First wait, for up to this many seconds, until any one node can be stopped safely
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u32>,
-    /// Show a line for each node instead: its release, certificate and status page, and how it writes its log
+    /// Show one line per node instead: release, certificate expiry, status page and I/O mode
     #[arg(long)]
     nodes: bool,
-    /// Show the groups of each node instead, after those that lack copies or are moving
+    /// Show each node's groups instead, after the under-replicated and the moving groups
     #[arg(long, conflicts_with_all = ["nodes", "json"])]
     placement: bool,
-    /// Print all of it as one line of JSON, as docs/monitoring.md describes it
+    /// Print everything as one line of JSON (see docs/monitoring.md)
     #[arg(long, conflicts_with = "nodes")]
     json: bool,
-    /// Show it again every so many seconds, until Ctrl-C
+    /// Refresh at this interval, until Ctrl-C
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2", conflicts_with = "wait")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     watch: Option<u64>,
@@ -120,13 +119,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
 }
 
-/// Which nodes the groups wait for, and why.
+/// Explains why a group has no leader.
 fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> String {
     let of_node = |(node, peers): (&NodeId, &Vec<PeerInfo>)| {
         let node = *node;
         peers.iter().filter(|of| of.waited_for).map(move |of| (of.node, (node, of.clone()))).collect::<Vec<_>>()
     };
-    // The first node that misses another one is quoted, unless a later one knows the reason.
+    // For each missing node, quote the first node that reports it, unless a later one knows the reason.
     let mut missing = BTreeMap::<NodeId, (NodeId, PeerInfo)>::new();
     for (node, told) in peers.iter().flat_map(of_node) {
         let known = missing.get(&node).is_some_and(|(_, info)| info.away.is_some());
@@ -153,21 +152,20 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
     format!("enough of its voters must be up (a majority, unless `synod member show` says otherwise), and {now}")
 }
 
-/// What each node says about its log of each group.
+/// The log status of each replica.
 type Logs = BTreeMap<(NodeId, GroupId), Held>;
 
-/// What a node holds of a group's log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Held {
     first_index: u64,
     keep: Option<Keep>,
     bytes: u64,
-    /// Why it takes no proposals, and for how many seconds now.
+    /// Why the replica rejects proposals, and for how many seconds it has.
     refuses: Option<(Overload, u64)>,
     health: Option<ReplicaHealth>,
 }
 
-/// Says which nodes take no proposals for lack of room: since when, which group holds most, and what would help.
+/// One message per node that rejects proposals for lack of space: the duration, the largest group, and the remedy.
 fn lacks_room(logs: &Logs) -> Vec<String> {
     let nodes: BTreeSet<NodeId> = logs.keys().map(|(node, _)| *node).collect();
     let of_node = |node: NodeId| {
@@ -258,7 +256,7 @@ fn table(cluster: &Cluster, survey: &Survey, logs: &Logs) -> String {
     out
 }
 
-/// An index, or a dash where 0 stands for none.
+/// Formats an index, with a dash for 0 (none).
 fn index(index: u64) -> String {
     if index == 0 { "-".into() } else { index.to_string() }
 }

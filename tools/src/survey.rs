@@ -1,4 +1,4 @@
-//! What all nodes of a cluster say about themselves.
+//! Queries all nodes of a cluster for their status.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -9,19 +9,18 @@ use synod::client::{Client, ClientError, NodeInfo};
 use synod::placement::Layout;
 use synod::{Cluster, GroupId, NodeId, directory_group};
 
-/// A node that is up answers at once; this limit is for one that hangs.
+/// A running node responds immediately, so this only limits the wait for a hung one.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Every node's answer, in the order of the cluster file; then those of other nodes that hold placed groups or were added.
+/// Each node's response: first those in the cluster file, in order, then nodes with placed groups or added later.
 #[derive(Default)]
 pub(crate) struct Survey {
     pub(crate) nodes: Vec<(NodeId, Result<NodeInfo, ClientError>)>,
-    /// Where the groups are that are placed on nodes.
+    /// The layout, limited to groups with an explicit placement.
     pub(crate) layout: Layout,
 }
 
 impl Survey {
-    /// Asks every node.
     pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
         let mut nodes: Vec<_> =
             cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
@@ -31,7 +30,7 @@ impl Survey {
             up.iter().flat_map(|node| client.forgotten(*node, PATIENCE).unwrap_or_default()).collect();
         nodes.retain(|(node, _)| !forgotten.contains(node));
         up.retain(|node| !forgotten.contains(node));
-        // The node that knows most comes first.
+        // Prefer the layout from the node with the most up-to-date catalog.
         up.sort_by_cached_key(|node| {
             Reverse(
                 client
@@ -49,7 +48,7 @@ impl Survey {
         survey
     }
 
-    /// Asks those of `nodes` that were not asked yet.
+    /// Queries the `nodes` that are not in the survey yet.
     pub(crate) fn add(&mut self, client: &mut Client, mut nodes: BTreeSet<NodeId>) {
         nodes.retain(|node| self.nodes.iter().all(|(asked, _)| asked != node));
         self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, PATIENCE))));
@@ -63,7 +62,7 @@ impl Survey {
         })
     }
 
-    /// The nodes that have a group, or should.
+    /// The nodes that have, or should have, a replica of a group.
     pub(crate) fn holders(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
         let placed = self.layout.group(group);
         let holds = move |node: &NodeId| {
@@ -72,13 +71,13 @@ impl Survey {
         self.nodes.iter().map(|(node, _)| *node).filter(holds)
     }
 
-    /// How many copies of a placed group are not up and voting.
+    /// How many replicas of a placed group are down or not voting.
     pub(crate) fn copies_lacking(&self, group: GroupId) -> usize {
         let voting = self.holders(group).filter(|node| self.group(*node, group).is_some_and(|info| info.votes));
         self.layout.group(group).map_or(0, |of| of.nodes.len().saturating_sub(voting.count()))
     }
 
-    /// What one node says about a group; `None` when the node is down or does not know the group.
+    /// One replica's status; `None` if the node is down or does not have the group.
     pub(crate) fn group(&self, node: NodeId, group: GroupId) -> Option<&GroupInfoV1> {
         let (_, info) = self.nodes.iter().find(|(id, _)| *id == node)?;
         let groups = &info.as_ref().ok()?.groups;
@@ -86,7 +85,7 @@ impl Survey {
         Some(&groups[at])
     }
 
-    /// The node that leads a group. A deposed leader may not know that yet, so the newest epoch counts.
+    /// A group's leader. A deposed leader may still claim leadership, so the highest epoch wins.
     pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
         let leads = |(node, _): &(NodeId, _)| {
             let info = self.group(*node, group)?;
@@ -95,15 +94,15 @@ impl Survey {
         self.nodes.iter().filter_map(leads).max().map(|(_, node)| node)
     }
 
-    /// The groups of the cluster file, and any others that a node has.
+    /// The static groups and all other known groups, except dropped ones.
     pub(crate) fn groups(&self, cluster: &Cluster) -> BTreeSet<GroupId> {
         let known = self.answers().flat_map(|node| node.groups.iter().map(|info| info.group));
         let all = (1..=cluster.groups).chain(known).chain(self.layout.groups.iter().map(|of| of.group));
         all.filter(|group| self.layout.group(*group).is_none_or(|of| !of.is_dropped())).collect()
     }
 
-    /// The first group without a leader. A group created at run time only counts when most of the nodes that are up
-    /// have it and one of its replicas votes: otherwise it is just being created or dropped.
+    /// The first group without a leader. A dynamic group counts only if most running nodes have it and one of its
+    /// replicas votes; otherwise it is being created or dropped.
     pub(crate) fn leaderless(&self, cluster: &Cluster) -> Option<GroupId> {
         let is_there = |group: GroupId| {
             let known: Vec<_> = self.nodes.iter().filter_map(|(node, _)| self.group(*node, group)).collect();

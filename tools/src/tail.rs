@@ -1,7 +1,7 @@
-//! `synod tail`: what a node has committed, byte for byte.
+//! `synod tail`: streams a group's committed entries to stdout, verbatim.
 //!
-//! Passing problems are waited out: a node that restarts, a reader of stdout that pauses. Invariant: an entry counts as
-//! read only when all of it has reached the reader of stdout; if stdout is a pipe, it must have left the pipe.
+//! Tolerates transient problems, such as a node restart or a slow consumer. Invariant: an entry counts as consumed only
+//! when it is completely written and, if stdout is a pipe, has been read from the pipe.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -52,23 +52,22 @@ The cursor passes an entry once the consumer has read it from the pipe, and the 
 exits. After SIGKILL, up to a second of entries may be delivered again. After SIGINT, SIGTERM or a normal exit, none \
 is.";
 
-/// How long a node may hold a read that finds nothing. After that, this checks whether stdout still has a reader.
+/// The long-poll duration of a read. Between reads, the command checks whether stdout is still open.
 const HOLD: Duration = Duration::from_secs(1);
-/// The pauses between attempts grow up to this.
+/// The maximum retry backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a node may be silent before it is dialled again: at first, and after that was too short several times.
+/// The response timeout before reconnecting: the initial value, and the maximum after repeated timeouts.
 const ANSWER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
-/// `--until-end` gives up after this long without progress.
+/// The default of `--patience`.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long to ask for the leader to find the end, as every command does.
+/// The timeout for finding the leader, as in the other commands.
 const LEADER_TIME: Duration = Duration::from_secs(30);
-/// A pipe that is not full takes this much at once (`PIPE_BUF`), so a write never blocks. Files are written in larger
-/// pieces.
+/// `PIPE_BUF`: a write of this size to a writable pipe never blocks. Regular files get larger writes.
 const PIECE_BYTES: usize = 4096;
 const FILE_PIECE_BYTES: usize = 256 << 10;
-/// How often a full pipe is checked.
+/// The polling interval for a full pipe.
 const LOOK: Duration = Duration::from_millis(100);
-/// After a signal, how long the reader of the pipe may still take to empty it.
+/// After a signal, how long to wait for the consumer to drain the pipe.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
 /// Write a group's committed entries to stdout, and follow the log
@@ -77,16 +76,16 @@ const LAST_WORDS: Duration = Duration::from_secs(1);
 pub(crate) struct Args {
     #[command(flatten)]
     of: Source,
-    /// The index of the first entry to write [default: 1; with --reader, the first that is left]
+    /// The index of the first entry to write [default: 1; with --reader, the first retained entry]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
-    /// End with the last entry that was committed when the command began
+    /// Exit after the last entry that was committed when the command started
     #[arg(long)]
     until_end: bool,
-    /// With --until-end: give up after so many seconds without progress [default: 60]
+    /// With --until-end: fail after this many seconds without progress [default: 60]
     #[arg(long, value_name = "SECONDS", requires = "until_end", value_parser = clap::value_parser!(u32).range(1..))]
     patience: Option<u32>,
-    /// Go on where the reader of this name stopped, and remember how far it gets
+    /// Resume from this named cursor, and keep it up to date
     #[arg(long, value_name = "NAME")]
     reader: Option<String>,
 }
@@ -122,7 +121,7 @@ pub(crate) fn copy(client: &mut Client, node: NodeId, group: GroupId, from: u64,
     Copying::new(client, (node, group), end, Some(PATIENCE)).copy(from, &Output::new()?)
 }
 
-/// The index after the last entry of a group, as its leader knows it.
+/// The group's next index, according to its leader.
 fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), patience: Duration) -> Result<u64, ToolError> {
     let patience = patience.min(LEADER_TIME);
     client.set_timeout(patience.min(QUIET));
@@ -140,39 +139,38 @@ fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), patience: Dur
     Ok(found?.1.next_index)
 }
 
-/// Why no entries come.
+/// Why no entries arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Why {
-    /// There is no connection.
     Unreachable,
-    /// The node answers, but not with entries.
+    /// The node responds with an error.
     Refused,
-    /// It does not know who leads.
+    /// The node knows no leader.
     Leaderless,
-    /// It has fewer entries than there are; says whether it makes progress.
+    /// The node is behind; true if it is making progress.
     Lags(bool),
 }
 
-/// Copies a node's entries, waiting out passing problems.
+/// Copies a node's entries to stdout, retrying on transient errors.
 struct Copying<'a> {
     client: &'a mut Client,
     node: NodeId,
     group: GroupId,
-    /// The first index that is not wanted.
+    /// The end index, exclusive.
     end: u64,
-    /// How long there may be no progress; `None` means for ever, once the node has answered.
+    /// The timeout without progress. `None` means no timeout once the node has responded.
     patience: Option<Duration>,
-    /// The reader whose place is kept.
+    /// The value of `--reader`.
     reader: Option<String>,
-    /// No node was named: it goes where the group goes.
+    /// Whether to switch to the leader if the node fails; true without `--node`.
     follows: bool,
-    /// Whether the node has ever answered.
+    /// Whether the node has ever responded.
     met: bool,
-    /// When entries last came.
+    /// When entries last arrived.
     came: Instant,
-    /// When there was progress last.
+    /// When entries last arrived or the node last applied a slot.
     got_on: Instant,
-    /// The last slot that the node had applied when it was last asked.
+    /// The node's applied slot at the last query.
     applied: Option<u64>,
     /// The reason last reported for the current wait.
     told: Option<Why>,
@@ -197,12 +195,12 @@ impl<'a> Copying<'a> {
             applied: None,
             told: None,
             pause: Duration::ZERO,
-            // A caller that gives up at the first failure gives the node more time.
+            // Without a timeout, the first connection failure is fatal, so give the node more time.
             answer: if patience.is_none() { ANSWER.1 } else { ANSWER.0 },
         }
     }
 
-    /// Where a reader continues, or begins.
+    /// The index at which a reader resumes or starts.
     fn find_place(&mut self, name: &str, from: Option<u64>) -> Result<u64, ToolError> {
         self.reader = Some(name.to_owned());
         loop {
@@ -217,13 +215,12 @@ impl<'a> Copying<'a> {
         }
     }
 
-    /// Writes entries from `next` on, until the end or until nobody wants them.
+    /// Writes entries from index `next` on, until `end`, a signal, or a closed stdout.
     fn copy(&mut self, mut next: u64, output: &Output) -> Result<(), ToolError> {
         while next < self.end && !output.is_over() {
             match self.client.read_within(self.node, self.group, next, HOLD, self.answer) {
                 Ok(read) => {
-                    // The time limit for a slow node shrinks only step by step, so that the node is not dialled again
-                    // and again.
+                    // Shrink the timeout gradually, to avoid reconnecting to a slow node repeatedly.
                     self.answer = if self.met { (self.answer / 2).max(ANSWER.0) } else { ANSWER.0 };
                     (self.met, self.pause) = (true, Duration::ZERO);
                     if read.entries.is_empty() {
@@ -238,7 +235,7 @@ impl<'a> Copying<'a> {
                         )));
                     }
                     next = output.write(&read, self.end)?;
-                    // The reader of stdout may take as long as it likes.
+                    // Time spent blocked on stdout does not count towards the timeout.
                     self.came = Instant::now();
                     (self.got_on, self.told) = (self.came, None);
                 }
@@ -248,7 +245,7 @@ impl<'a> Copying<'a> {
         Ok(())
     }
 
-    /// Handles the answer that there is nothing yet. When following without an end, that is normal.
+    /// Handles an empty response, which is normal when following the log.
     fn wait_for_entries(&mut self, next: u64) -> Result<(), ToolError> {
         if self.patience.is_none() {
             (self.came, self.told) = (Instant::now(), None);
@@ -256,7 +253,7 @@ impl<'a> Copying<'a> {
         }
         let info = match self.client.group_info(self.node, self.group, self.answer) {
             Ok(Some(info)) => info,
-            // The group has just gone: the next read will tell.
+            // The group has just been removed. The next read reports that.
             Ok(None) => return Ok(()),
             Err(error) => return self.wait_out(error, next),
         };
@@ -278,7 +275,7 @@ impl<'a> Copying<'a> {
         self.wait(why, &text, next)
     }
 
-    /// Waits a moment if the error is a passing one.
+    /// Backs off after a transient error, and returns a permanent one.
     fn wait_out(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
         if self.follows
             && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
@@ -332,13 +329,13 @@ impl<'a> Copying<'a> {
         Ok(())
     }
 
-    /// Whether any node has the group: one that was just created does not exist everywhere yet.
+    /// Whether any node has the group. A new group does not exist on every node yet.
     fn is_anywhere(&mut self) -> bool {
         let nodes = holders(self.client.connector(), self.group);
         nodes.into_iter().any(|node| matches!(self.client.group_info(node, self.group, ANSWER.0), Ok(Some(_))))
     }
 
-    /// Reports why nothing comes when that has lasted a while, and gives up when it has lasted too long.
+    /// Reports a long stall once per reason, and fails when the timeout expires.
     fn wait(&mut self, why: Why, text: &str, next: u64) -> Result<(), ToolError> {
         if self.patience.is_some_and(|patience| patience <= self.got_on.elapsed()) {
             return Err(ToolError::Failed(format!(
@@ -362,32 +359,31 @@ impl<'a> Copying<'a> {
     }
 }
 
-/// Stdout, and how much of it has been read.
+/// Stdout, and the consumer's position in it.
 pub(crate) struct Output {
     out: File,
     is_pipe: bool,
     piece_bytes: usize,
     taken: Mutex<Taken>,
-    /// A signal has come: nothing more is written.
+    /// Set by SIGINT or SIGTERM, to stop writing.
     over: Arc<AtomicBool>,
 }
 
-/// How far the reader of stdout has got.
+/// The consumer's progress.
 #[derive(Default)]
 struct Taken {
     /// Bytes written.
     written: u64,
-    /// For the entries that may still be in the pipe: the total bytes written up to the end of each, and the index
-    /// after it.
+    /// For each entry that may still be in the pipe: its end offset in the output, and the next index.
     on_their_way: VecDeque<(u64, u64)>,
-    /// The first index that is not read.
+    /// The first unconsumed index.
     next: u64,
 }
 
 impl Output {
     fn new() -> Result<Self, ToolError> {
         let failed = |error| ToolError::Io { what: "cannot use stdout".into(), error };
-        // Without the standard library's buffer: it would accept entries that nobody gets.
+        // Bypass the standard library's buffer, which would accept entries that never reach the consumer.
         let out = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
         let kind = fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
         let piece_bytes = if kind == Ok(FileType::RegularFile) { FILE_PIECE_BYTES } else { PIECE_BYTES };
@@ -400,7 +396,7 @@ impl Output {
         self.taken().next = index;
     }
 
-    /// Makes SIGINT and SIGTERM end the writing instead of the process; a second signal ends the process.
+    /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
     fn end_with_signals(&self) -> Result<(), ToolError> {
         for signal in [SIGINT, SIGTERM] {
             flag::register_conditional_default(signal, Arc::clone(&self.over))
@@ -410,26 +406,25 @@ impl Output {
         Ok(())
     }
 
-    /// Whether nobody wants more.
+    /// Whether a signal has arrived or the pipe is closed.
     fn is_over(&self) -> bool {
         self.over.load(Ordering::Relaxed) || self.has_no_reader()
     }
 
-    /// Whether it is a pipe that nobody reads any more. While there are no entries nothing is written, so a broken pipe
-    /// must be polled for.
+    /// Whether stdout is a broken pipe. This needs polling, because an idle log causes no failing write.
     fn has_no_reader(&self) -> bool {
-        // Errors and hang-ups are always reported.
+        // `poll` reports errors and hang-ups even with no flags.
         self.poll(PollFlags::empty(), Duration::ZERO).contains(PollFlags::ERR)
     }
 
     fn poll(&self, wanted: PollFlags, wait: Duration) -> PollFlags {
         let mut polled = [PollFd::new(&self.out, wanted)];
         let wait = Timespec::try_from(wait).expect("it is short");
-        // A signal may interrupt it.
+        // A signal may interrupt the poll.
         if poll(&mut polled, Some(&wait)).is_ok() { polled[0].revents() } else { PollFlags::empty() }
     }
 
-    /// Writes entries, but none from index `end` on, and returns the next index. Stops early when nobody wants more.
+    /// Writes the entries below index `end`, and returns the next index. Stops early on a signal or a closed pipe.
     fn write(&self, read: &CommittedEntries, end: u64) -> Result<u64, ToolError> {
         let wanted = usize::try_from(end - read.first_index).unwrap_or(usize::MAX);
         let mut entries = read.entries.iter().take(wanted).peekable();
@@ -450,13 +445,13 @@ impl Output {
             piece.clear();
             ends.clear();
         }
-        // Keeps the list of entries in the pipe short.
+        // Prunes the list of entries in the pipe.
         self.place();
         Ok(whole)
     }
 
-    /// Writes whole entries; `ends` says where each ends, and which index comes after it. False when nobody wants more:
-    /// then some of them may be written only in part.
+    /// Writes entries; `ends` has each one's end offset and the next index. Returns false on a signal or a closed pipe,
+    /// possibly after a partial entry.
     fn write_piece(&self, mut piece: &[u8], ends: &[(u64, u64)]) -> std::io::Result<bool> {
         {
             let mut taken = self.taken();
@@ -464,7 +459,7 @@ impl Output {
             taken.on_their_way.extend(ends.iter().map(|(end, next)| (before + end, *next)));
         }
         while !piece.is_empty() {
-            // An entry that has begun is finished if that is possible without waiting.
+            // After a signal, finish the current entry unless that would block.
             if self.poll(PollFlags::OUT, LOOK).is_empty() {
                 if self.over.load(Ordering::Relaxed) {
                     return Ok(false);
@@ -485,7 +480,7 @@ impl Output {
         Ok(!self.over.load(Ordering::Relaxed))
     }
 
-    /// The first index that the reader of stdout has not read.
+    /// The first index that the consumer has not read.
     pub(crate) fn place(&self) -> u64 {
         let mut taken = self.taken();
         let read = taken.written.saturating_sub(self.unread());
@@ -503,7 +498,7 @@ impl Output {
         if self.is_pipe { ioctl_fionread(&self.out).unwrap_or(0) } else { 0 }
     }
 
-    /// Waits until everything written has been read, as long as somebody may read it.
+    /// Waits until the consumer has drained or closed the pipe.
     fn drain(&self) {
         let begun = Instant::now();
         while self.unread() > 0 && !self.has_no_reader() {

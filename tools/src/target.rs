@@ -1,4 +1,4 @@
-//! Which cluster, node and group a command is for: checked before any node is asked.
+//! Flags that select a cluster, node and group, and their validation.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,16 +10,16 @@ use synod::{ClusterConfig, GroupId, NodeId, TlsConfig, directory_group};
 use crate::error::ToolError;
 use crate::waiting::{Waiting, Whom};
 
-/// The flags that all clients share.
+/// The flags shared by all client commands.
 #[derive(clap::Args)]
 pub(crate) struct ClusterFile {
-    /// The cluster file, as `synod local` writes it [default: the variables of `synod start`]
+    /// The cluster file, such as `synod local` writes [default: the SYNOD_* variables of `synod start`]
     #[arg(long, value_name = "FILE", required = std::env::var_os("SYNOD_MEMBERS").is_none())]
     cluster: Option<PathBuf>,
-    /// The certificate to show, instead of the cluster file's
+    /// The client certificate, overriding the cluster file
     #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "TLS")]
     tls_certificate: Option<PathBuf>,
-    /// Its private key
+    /// The certificate's private key
     #[arg(long, value_name = "FILE", requires = "tls_certificate", help_heading = "TLS")]
     tls_key: Option<PathBuf>,
     /// The CAs to trust
@@ -52,7 +52,7 @@ impl ClusterFile {
     }
 }
 
-/// A group of the cluster, and how long what is asked about it may take.
+/// A group, and a request timeout.
 #[derive(clap::Args)]
 pub(crate) struct Target {
     #[command(flatten)]
@@ -60,7 +60,7 @@ pub(crate) struct Target {
     /// The group
     #[arg(long)]
     pub(crate) group: GroupId,
-    /// Give up after so many seconds
+    /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     timeout: u32,
 }
@@ -70,7 +70,7 @@ impl Target {
         Duration::from_secs(self.timeout.into())
     }
 
-    /// A client, whether or not there is such a group.
+    /// A client. Does not check that the group exists.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         Ok(client(self.cluster.read()?, self.timeout))
     }
@@ -82,14 +82,14 @@ fn client(cluster: Connector, timeout_seconds: u32) -> Client {
     client
 }
 
-/// A group or a directory of the cluster, and how long what is asked about it may take.
+/// A group or a catalog, and a request timeout.
 #[derive(clap::Args)]
 pub(crate) struct VotersOf {
     #[command(flatten)]
     cluster: ClusterFile,
     #[command(flatten)]
     whose: Whose,
-    /// Give up after so many seconds
+    /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     timeout: u32,
 }
@@ -100,7 +100,7 @@ struct Whose {
     /// The group
     #[arg(long)]
     group: Option<GroupId>,
-    /// A directory instead of a group, counted from 0: a list of the groups that were created while the cluster runs
+    /// A catalog (a replicated list of dynamic groups) instead of a group, numbered from 0
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(..1024))]
     directory: Option<u64>,
 }
@@ -110,13 +110,13 @@ impl VotersOf {
         self.cluster.read()
     }
 
-    /// The group, or the directory's name.
+    /// The id of the group or catalog.
     pub(crate) fn group(&self) -> GroupId {
         let directory = self.whose.directory.map(directory_group);
         self.whose.group.or(directory).expect("one of them must be given")
     }
 
-    /// A client, for a group that the cluster has.
+    /// A client. Fails if the group does not exist.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         let cluster = self.cluster()?;
         if let Some(group) = self.whose.group {
@@ -126,12 +126,12 @@ impl VotersOf {
     }
 }
 
-/// What one node holds of a group.
+/// One node's replica of a group.
 #[derive(clap::Args)]
 pub(crate) struct Replica {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// The node to ask
+    /// The node
     #[arg(long)]
     pub(crate) node: NodeId,
     /// The group
@@ -140,7 +140,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// A client for a node and a group that the cluster has.
+    /// A client. Fails if the node or the group does not exist.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;
@@ -149,12 +149,12 @@ impl Replica {
     }
 }
 
-/// A group to read, at a node that has it.
+/// A group, and the node to read it from.
 #[derive(clap::Args)]
 pub(crate) struct Source {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// The node to ask [default: the group's leader]
+    /// The node to read from [default: the group's leader]
     #[arg(long)]
     pub(crate) node: Option<NodeId>,
     /// The group
@@ -163,7 +163,7 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    /// A client, and the node to ask.
+    /// A client, and the node to read from.
     pub(crate) fn open(&self) -> Result<(Client, NodeId), ToolError> {
         let cluster = self.cluster.read()?;
         check_group(&cluster, self.group)?;
@@ -177,7 +177,6 @@ impl Source {
     }
 }
 
-/// How long a node may take to say which groups were created at run time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails unless the cluster has the group.
@@ -193,15 +192,14 @@ pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), Too
     }
 }
 
-/// What each node knows about the groups that were created at run time.
+/// Each node's list of dynamic groups.
 fn ask_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
     let mut client = cluster.client();
     let _waiting = Waiting::new(cluster, Whom::All, "to say which groups were created at run time");
     cluster.members.iter().map(|member| client.made_groups(member.node, LIST_TIMEOUT)).collect()
 }
 
-/// The groups that were created at run time, as most nodes know them: where two disagree, one has not heard the news
-/// yet.
+/// The list of dynamic groups that most nodes report, or the longest in a tie. Lists differ while a node lags.
 pub(crate) fn made_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolError> {
     let mut made = Vec::new();
     let mut failure = None;
@@ -211,7 +209,6 @@ pub(crate) fn made_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolE
             Err(error) => failure = Some(error),
         }
     }
-    // The list that most nodes have; in a tie, the longest.
     let votes = |list: &Vec<MadeGroupV1>| (made.iter().filter(|other| *other == list).count(), list.len());
     match (made.iter().max_by_key(|list| votes(list)), failure) {
         (Some(list), _) => Ok(list.clone()),

@@ -1,4 +1,4 @@
-//! Messages for people. A closed terminal is no reason to fail, so nothing here can fail.
+//! Terminal output. Write errors are ignored: a closed terminal must not fail a command.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Write};
@@ -15,21 +15,20 @@ pub(crate) fn say(text: impl Display) {
     let _ = write!(out, "{text}").and_then(|()| out.flush());
 }
 
-/// A line on stderr that is overwritten again and again; nothing at all when stderr is not a terminal.
+/// A progress line on stderr, updated in place. Prints nothing if stderr is not a terminal.
 pub(crate) struct Progress {
     shown: bool,
     last: Option<Instant>,
 }
 
 impl Progress {
-    /// Often enough to look alive, too seldom to cost anything.
     const PERIOD: Duration = Duration::from_millis(200);
 
     pub(crate) fn new() -> Self {
         Self { shown: std::io::stderr().is_terminal(), last: None }
     }
 
-    /// Shows what `text` says now, unless something was shown a moment ago.
+    /// Shows `text`, at most once per [`Self::PERIOD`].
     pub(crate) fn update(&mut self, text: impl FnOnce() -> String) {
         if self.shown && self.last.is_none_or(|last| Self::PERIOD < last.elapsed()) {
             self.last = Some(Instant::now());

@@ -1,4 +1,4 @@
-//! `synod transfer`: hands a group over to another node.
+//! `synod transfer`: leadership transfer.
 
 use std::time::Duration;
 
@@ -19,19 +19,19 @@ The leader keeps serving until node 2 has nearly caught up. New proposals then w
 Before you stop a node, transfer the groups that it leads; `synod status` shows them. The new leader keeps a group \
 until the next failover, or until the group's preferred leader restarts and takes it back a few seconds later.";
 
-/// Make another node the leader of a group
+/// Transfer a group's leadership to another node
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterFile,
-    /// The group to hand over
+    /// The group
     #[arg(long)]
     group: GroupId,
-    /// The node that becomes the leader
+    /// The new leader
     #[arg(long, value_name = "NODE")]
     to: NodeId,
-    /// Give up after so many milliseconds
+    /// Timeout in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 2000)]
     timeout_ms: u32,
 }

@@ -1,4 +1,4 @@
-//! `synod trim`: frees what a node's log no longer has to hold.
+//! `synod trim`: deletes a prefix of a group's log on one node.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(crate) struct Args {
     /// The index of the first entry to keep
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     before: u64,
-    /// Give up after so many milliseconds
+    /// Timeout in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 30_000)]
     timeout_ms: u32,
 }

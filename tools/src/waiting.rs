@@ -1,4 +1,4 @@
-//! What a command waits for, and for whom: reported on stderr when it takes long, once for each wait.
+//! Reports on stderr, once per wait, why a command is taking long.
 
 use std::io::{IsTerminal, Write};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -10,37 +10,34 @@ use synod::{GroupId, Member, NodeId, directory_group};
 
 /// Shorter waits are not reported.
 pub(crate) const QUIET: Duration = Duration::from_secs(2);
-/// How long a node may take to show that it is up.
+/// The timeout for probing whether a node is up.
 const PROBE: Duration = Duration::from_millis(500);
 
-/// Says on stderr what the command is waiting for. That is not an error, so it does not look like one.
+/// Prints the reason for a wait on stderr, with a prefix that differs from that of errors.
 pub(crate) fn note(text: impl std::fmt::Display) {
     let mut err = std::io::stderr();
     // Overwrites the progress line.
     let line = if err.is_terminal() { "\r\x1b[K" } else { "" };
-    // A closed terminal is no reason to fail.
     let _ = writeln!(err, "{line}synod waits: {text}");
 }
 
-/// Who must act.
+/// The party that the command waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Whom {
-    /// One node.
     Node(NodeId),
-    /// The leader of a group, or of a directory, and a quorum of its voters.
+    /// The leader of a group or catalog, and a quorum of its voters.
     Leader(GroupId),
-    /// All nodes.
     All,
 }
 
-/// A wait, which lasts until this is dropped. A separate thread reports it, since the waiting one cannot.
+/// A wait that lasts until dropped. A background thread reports it, because the waiting thread is blocked.
 pub(crate) struct Waiting {
     told: Sender<bool>,
     waits: bool,
 }
 
 impl Waiting {
-    /// Waits for somebody to do something; `what` is worded like "to trim its log".
+    /// Starts a wait. `what` is an infinitive, such as "to trim its log".
     pub(crate) fn new(cluster: &Connector, whom: Whom, what: impl Into<String>) -> Self {
         let (told, tells) = channel();
         let (cluster, what) = (cluster.clone(), what.into());
@@ -48,11 +45,11 @@ impl Waiting {
         Self { told, waits: true }
     }
 
-    /// There was progress, or there is nothing to wait for until the next call.
+    /// Restarts the timer on `progress`. If `waits` is false, pauses the timer until the next call.
     pub(crate) fn note(&mut self, progress: bool, waits: bool) {
         if progress || self.waits != waits {
             self.waits = waits;
-            // The receiving thread ends only when this is dropped.
+            // The receiving thread outlives this sender.
             let _ = self.told.send(waits);
         }
     }
@@ -81,12 +78,12 @@ fn watch(cluster: &Connector, whom: Whom, what: &str, tells: &Receiver<bool>) {
     }
 }
 
-/// What the command is waiting for, and which nodes may be the reason.
+/// Describes the wait, and the nodes that may be causing it.
 fn describe(cluster: &Connector, whom: Whom, what: &str) -> String {
     let group = if let Whom::Leader(group) = whom { group } else { directory_group(0) };
     let is_asked = |member: &&Member| !matches!(whom, Whom::Node(node) if node != member.node);
     let asked = || cluster.members.iter().filter(is_asked).copied();
-    // All at the same time: each of them may hang.
+    // Probe in parallel, because any node may hang.
     let probes: Vec<_> = asked()
         .map(|member| {
             let mut client = cluster.client();
@@ -100,7 +97,7 @@ fn describe(cluster: &Connector, whom: Whom, what: &str) -> String {
     text(whom, what, &asked().zip(leads).collect::<Vec<_>>())
 }
 
-/// `answers`: whether each node that was asked leads the group; `None` if it is silent.
+/// `answers` says whether each probed node leads the group; `None` if it did not respond.
 fn text(whom: Whom, what: &str, answers: &[(Member, Option<bool>)]) -> String {
     let name = |member: &Member| format!("node {} at {}", member.node, show(member.address));
     let silent: Vec<String> =

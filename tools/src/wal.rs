@@ -1,4 +1,4 @@
-//! `synod wal`: what is in a node's logs.
+//! `synod wal`: inspects a node's write-ahead logs.
 
 use std::cmp::Reverse;
 use std::io::{self, BufWriter, Write};
@@ -25,7 +25,7 @@ before the damage are still shown.
 `dump` shows the node's votes: an accepted value is not necessarily chosen, and a slot can appear more than once. \
 `fetch` reads committed entries by index, like `synod export`.";
 
-/// Check a node's logs, and see what is in them
+/// Verify and inspect a node's write-ahead logs (WALs)
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
@@ -35,19 +35,19 @@ pub(crate) struct Args {
 
 #[derive(clap::Subcommand)]
 enum What {
-    /// Check all checksums, the chain of frames, and that no slot is missing
+    /// Verify all checksums, the chain of WAL frames, and that no slot is missing
     #[command(after_help = EXAMPLES)]
     Verify(Logs),
-    /// Show what fills the logs, by kind of record and by group
+    /// Show the space used, by record kind and by group
     #[command(after_help = EXAMPLES)]
     Stat {
         #[command(flatten)]
         logs: Logs,
-        /// Show so many of the largest groups
+        /// How many of the largest groups to show
         #[arg(long, value_name = "NUMBER", default_value_t = 20)]
         top: usize,
     },
-    /// Print the records, one to a line
+    /// Print the records, one per line
     #[command(after_help = EXAMPLES)]
     Dump(Dump),
     /// Write a range of a running node's log to a file
@@ -57,9 +57,9 @@ enum What {
 
 #[derive(clap::Args)]
 struct Logs {
-    /// The node's directory
+    /// The node's data directory
     dir: PathBuf,
-    /// Only the log of this shard, counted from 0
+    /// Only the WAL of this shard, numbered from 0
     #[arg(long)]
     shard: Option<usize>,
 }
@@ -71,13 +71,13 @@ struct Dump {
     /// Only the records of this group
     #[arg(long)]
     group: Option<GroupId>,
-    /// Only values, from this slot on
+    /// Only accepted values, from this slot on
     #[arg(long, value_name = "SLOT")]
     from_slot: Option<u64>,
-    /// Only values, up to this slot
+    /// Only accepted values, up to this slot
     #[arg(long, value_name = "SLOT")]
     to_slot: Option<u64>,
-    /// Print the entries too, with escapes for what is not printable ASCII
+    /// Also print the entries, escaping bytes that are not printable ASCII
     #[arg(long)]
     entries: bool,
 }
@@ -93,7 +93,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             Ok(())
         }),
         What::Dump(dump) => match dump.logs.each(|inspector, survey| dump.print(inspector, survey)) {
-            // The reader has seen enough.
+            // The consumer closed the pipe, as `head` does.
             Err(ToolError::Io { error, .. }) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             printed => printed,
         },
@@ -102,7 +102,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 }
 
 impl Logs {
-    /// Shows each log, and fails afterwards if any is damaged.
+    /// Runs `show` on each shard's WAL, and then fails if any is damaged.
     fn each(&self, show: impl Fn(&Inspector, &LogSurvey) -> Result<(), ToolError>) -> Result<(), ToolError> {
         let inspector = meta::open(&self.dir)?;
         let last = inspector.shards() - 1;

@@ -1,6 +1,6 @@
-//! The bytes of an export.
+//! The export file format.
 //!
-//! A header, then blocks of entries in their order, then an end. All integers are little-endian, all checksums CRC32C.
+//! A header, blocks of entries in log order, and a trailer. Integers are little-endian, and checksums are CRC32C.
 //!
 //! The header:
 //!
@@ -25,7 +25,7 @@
 //! | 24 | 4 each | how long each entry is, up to 64 MiB |
 //! | | | the entries |
 //!
-//! The end; nothing follows it:
+//! The trailer, which ends the file:
 //!
 //! | offset | bytes | field |
 //! |---:|---:|---|
@@ -34,8 +34,8 @@
 //! | 8 | 8 | how many entries there are |
 //! | 16 | 8 | how many bytes they have together |
 //!
-//! The same entries always give the same file. Everything that a file states is checked before it is used: no length
-//! makes the reader take more memory than a block may have.
+//! The encoding is deterministic. The reader validates every field before use, so a corrupt length cannot make it
+//! allocate more than one block.
 
 use std::io::{self, Read, Write};
 
@@ -48,17 +48,16 @@ use super::take;
 const MAGIC: [u8; 8] = *b"SYNODEXP";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
-/// The header of a block, and the size of the whole end.
+/// The size of a block header, and of the trailer.
 const HEAD_BYTES: usize = 24;
-/// The size limit of a block with several entries: their lengths and contents.
+/// The size limit of a block with several entries, including their length fields.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
-/// The size of an entry's length.
 const LENGTH_BYTES: usize = 4;
 
-// A block goes into a group as one batch.
+// An import appends each block as one batch.
 const _: () = assert!(BLOCK_BYTES_MAX + 4 <= BATCH_BYTES_MAX && BLOCK_BYTES_MAX / LENGTH_BYTES <= BATCH_ENTRIES_MAX);
 
-/// What a file is an export of. Since a log only grows, this determines which entry has which place in it.
+/// The source of an export. Logs are append-only, so equal origins mean equal entries at each position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Origin {
     pub(crate) cluster: u128,
@@ -66,7 +65,6 @@ pub(crate) struct Origin {
     pub(crate) first_index: u64,
 }
 
-/// A cluster's id as a number.
 pub(crate) fn number_of(cluster: &Cluster) -> u128 {
     u128::from_str_radix(&cluster.cluster, 16).expect("the id is checked when a cluster file is read")
 }
@@ -85,11 +83,10 @@ impl Origin {
     }
 }
 
-/// What a file contains.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Totals {
     pub(crate) entries: u64,
-    /// The entries' bytes.
+    /// Payload bytes.
     pub(crate) bytes: u64,
 }
 
@@ -107,7 +104,7 @@ pub(crate) struct Writer<W> {
     /// The header's checksum.
     seed: u32,
     written: Totals,
-    /// The block that is being filled.
+    /// The current block.
     lengths: Vec<u8>,
     bytes: Vec<u8>,
 }
@@ -120,7 +117,6 @@ impl<W: Write> Writer<W> {
         Ok(Self { out, origin, seed, written: Totals::default(), lengths: Vec::new(), bytes: Vec::new() })
     }
 
-    /// Adds the next entry.
     pub(crate) fn push(&mut self, entry: &[u8]) -> io::Result<()> {
         let block_bytes = self.lengths.len() + LENGTH_BYTES + self.bytes.len() + entry.len();
         if !self.lengths.is_empty() && BLOCK_BYTES_MAX < block_bytes {
@@ -132,13 +128,13 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// What was added.
+    /// The totals of all pushed entries.
     pub(crate) fn totals(&self) -> Totals {
         let Totals { entries, bytes } = self.written;
         Totals { entries: entries + (self.lengths.len() / LENGTH_BYTES) as u64, bytes: bytes + self.bytes.len() as u64 }
     }
 
-    /// Writes the end, without which the file is not whole.
+    /// Writes the trailer, without which the file counts as truncated.
     pub(crate) fn finish(mut self) -> io::Result<Totals> {
         if !self.lengths.is_empty() {
             self.end_block()?;
@@ -154,7 +150,7 @@ impl<W: Write> Writer<W> {
         let count = (after.entries - self.written.entries) as u32;
         let length = (self.lengths.len() + self.bytes.len()) as u64;
         let crc = crc32c_append(crc32c(&self.lengths), &self.bytes);
-        // The lower half comes first.
+        // Little-endian: the length precedes the checksum.
         let length_and_crc = length | u64::from(crc) << 32;
         self.write_head(count, self.origin.first_index + self.written.entries, length_and_crc)?;
         self.out.write_all(&self.lengths)?;
@@ -176,7 +172,7 @@ impl<W: Write> Writer<W> {
     }
 }
 
-/// Why reading a file cannot continue. Everything before that is intact.
+/// Why an export cannot be read further. All earlier blocks are intact.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Broken {
     #[error("this is not an export of a group: it does not begin like one")]
@@ -203,9 +199,9 @@ pub(crate) struct Reader<R> {
     pub(crate) origin: Origin,
     /// The header's checksum.
     seed: u32,
-    /// What was read and found intact.
+    /// The totals of the blocks verified so far.
     read: Totals,
-    /// Where the next block begins.
+    /// The file offset of the next block.
     byte: u64,
 }
 
@@ -231,19 +227,19 @@ impl<R: Read> Reader<R> {
             group: u64::from_le_bytes(take(&mut rest)),
             first_index: u64::from_le_bytes(take(&mut rest)),
         };
-        // No group ever gets to the upper half of the numbers, so counting on never overflows.
+        // Real indexes never exceed `i64::MAX`, so index arithmetic cannot overflow.
         if header != origin.encode() || !(1..=i64::MAX as u64).contains(&origin.first_index) {
             return Err(Broken::Header);
         }
         Ok(Self { input, origin, seed, read: Totals::default(), byte: HEADER_BYTES as u64 })
     }
 
-    /// What was read and found intact.
+    /// The totals of the blocks verified so far.
     pub(crate) fn totals(&self) -> Totals {
         self.read
     }
 
-    /// The entries of the next block; none at the end of a whole file.
+    /// The entries of the next block, or `None` after a valid trailer.
     pub(crate) fn next_block(&mut self) -> Result<Option<Entries>, Broken> {
         let mut head = Vec::new();
         self.fill(HEAD_BYTES, 0, &mut head)?;
@@ -288,7 +284,6 @@ impl<R: Read> Reader<R> {
         }
     }
 
-    /// The index of the entry that comes next.
     fn next_index(&self) -> u64 {
         self.origin.first_index + self.read.entries
     }
@@ -297,7 +292,7 @@ impl<R: Read> Reader<R> {
         Broken::Damaged { byte: self.byte, index: self.next_index() }
     }
 
-    /// Reads this many bytes, which start `offset` bytes after the beginning of the block.
+    /// Reads exactly `bytes`. `offset` is their position in the block, for error messages.
     fn fill(&mut self, bytes: usize, offset: usize, into: &mut Vec<u8>) -> Result<(), Broken> {
         let (byte, index) = (self.byte + offset as u64, self.next_index());
         match read_up_to(&mut self.input, bytes, into) {
@@ -308,12 +303,12 @@ impl<R: Read> Reader<R> {
     }
 }
 
-/// Reads this many bytes, or fewer if the input ends. Memory is allocated for what arrives, not for what was stated.
+/// Reads up to `bytes`. Allocates only for the data that arrives, because the length is untrusted.
 fn read_up_to(input: &mut impl Read, bytes: usize, into: &mut Vec<u8>) -> io::Result<usize> {
     input.take(bytes as u64).read_to_end(into)
 }
 
-/// Splits the bytes into entries of these lengths; `None` if they do not fit.
+/// Splits `bytes` into entries; `None` if the lengths do not add up.
 fn cut(lengths: &[u8], mut bytes: &[u8]) -> Option<Entries> {
     let mut entries = Entries::new();
     for length in lengths.as_chunks().0 {

@@ -1,4 +1,4 @@
-//! Files that only one process at a time writes.
+//! File locking and directory sync.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -7,10 +7,10 @@ use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Opens a file, creating it if needed, and locks it until it is closed. Its contents stay.
+/// Opens or creates a file without truncating it, and locks it exclusively until it is closed.
 ///
 /// # Errors
-/// Of the kind `WouldBlock` when another process holds it.
+/// `WouldBlock` if another process holds the lock.
 pub(crate) fn hold(path: &Path) -> io::Result<File> {
     loop {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
@@ -18,8 +18,7 @@ pub(crate) fn hold(path: &Path) -> io::Result<File> {
             return Err(io::Error::new(ErrorKind::InvalidInput, "it is not a regular file"));
         }
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        // The previous holder may have renamed or deleted the file since it was opened: then the locked file is not the
-        // one at this path.
+        // The previous lock holder may have renamed or deleted the file since it was opened. If so, retry.
         let id = |of: fs::Metadata| (of.dev(), of.ino());
         let held = id(file.metadata()?);
         if fs::metadata(path).is_ok_and(|there| id(there) == held) {
@@ -28,7 +27,7 @@ pub(crate) fn hold(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Makes the file names in a file's directory durable.
+/// Syncs the parent directory, so that the file's name is durable.
 pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()

@@ -1,7 +1,7 @@
-//! Keeps a group's log from being trimmed while it is exported.
+//! Pins a group's log against trimming during an export.
 //!
-//! Each node grants a short lease, so the hold of a killed export ends by itself. One thread per node renews it: the export
-//! may be blocked on its output, and a node that hangs must not cost the lease on another.
+//! The pin is a short lease on each node, so it expires if the export is killed. One thread per node renews it, because
+//! the export may block on its output, and a hung node must not delay renewals on the others.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -18,10 +18,10 @@ const LEASE: Duration = Duration::from_secs(15);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Holds the log until it is dropped.
+/// Pins the log until dropped.
 pub(crate) struct Hold {
     shared: Arc<Shared>,
-    /// Dropping the sender ends the thread.
+    /// Dropping a sender stops its thread.
     threads: Vec<(Sender<()>, JoinHandle<()>)>,
 }
 
@@ -33,7 +33,8 @@ struct Shared {
 }
 
 impl Hold {
-    /// Holds the log from `index` on, or from its beginning. Also returns where it begins on the nodes that have agreed.
+    /// Pins the log from `index`, or from its start if that is later. Also returns the first index on each node that
+    /// granted the pin.
     pub(crate) fn begin(
         cluster: &Connector,
         group: GroupId,
@@ -56,7 +57,7 @@ impl Hold {
                         shared.failures.lock().expect("no holder panics").insert(node, error.to_string());
                     }
                     if stopped.recv_timeout(RENEW_EVERY) != Err(RecvTimeoutError::Timeout) {
-                        // If this fails, the lease runs out.
+                        // If the release fails, the lease expires.
                         let _ = held.and_then(|_| client.hold_log(node, group, id, 0, Duration::ZERO, TIMEOUT));
                         return;
                     }
@@ -74,10 +75,10 @@ impl Hold {
         self.shared.next.store(index, Ordering::Relaxed);
     }
 
-    /// Why the log was trimmed in spite of the hold.
+    /// Why the log was trimmed despite the pin.
     pub(crate) fn why_lost(&self) -> String {
         let failures = self.shared.failures.lock().expect("no holder panics");
-        // A node can give a hold up and trim between two renewals, so that none is refused.
+        // A node can drop the pin and trim between two renewals, without any renewal failing.
         if failures.is_empty() {
             return "the export was paused, or a log or disk was nearly full: try again, or raise `wal_mib_max`".into();
         }

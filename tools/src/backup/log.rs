@@ -1,4 +1,4 @@
-//! A group's log, from whichever node has it.
+//! Reads a group's log, with failover between its replicas.
 
 use std::time::{Duration, Instant};
 
@@ -11,34 +11,34 @@ use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::waiting::{Waiting, Whom};
 
-/// How long all nodes together may fail to answer: an election, or the restart of a node, takes less than that.
+/// How long to retry while all nodes fail. Longer than an election or a node restart.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// The pause between two rounds of questions.
+/// The pause between retry rounds.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long one node may take to have what the group has committed. After that, another one is asked.
+/// How long to wait for one node to reach the commit index before trying another.
 const HOLD: Duration = Duration::from_secs(3);
 
-/// The nodes that have a group's entries, and what was read last.
+/// A group's full replicas, and the most recently read entries.
 pub(crate) struct Log {
     pub(crate) client: Client,
     pub(crate) group: GroupId,
-    /// The first one is asked first. Each with the first index that it had when this was created, or when the hold began.
+    /// In order of preference, each with its first index as of opening or pinning.
     nodes: Vec<(NodeId, u64)>,
     /// Whether a node has a checkpoint of the group.
     has_checkpoint: bool,
     hold: Option<Hold>,
-    /// The first index that one of them had then.
+    /// The lowest first index in `nodes`.
     pub(crate) first_index: u64,
     read: CommittedEntries,
     pub(crate) waiting: Waiting,
 }
 
 impl Log {
-    /// Finds out which nodes have the entries of a group; with `only`, just that node is asked for them.
+    /// Finds the nodes that store a group's entries. With `only`, reads use just that node.
     pub(crate) fn open(cluster: &Connector, group: GroupId, only: Option<NodeId>) -> Result<Self, ToolError> {
         let mut client = cluster.client();
         let waiting = Waiting::new(cluster, Whom::Leader(group), "to answer");
-        // A group that was just created takes a moment.
+        // A newly created group needs a moment to elect a leader.
         let (leader, _) = client.leader(group)?;
         let survey = Survey::take(&mut client, cluster);
         let mut nodes = Vec::new();
@@ -50,9 +50,9 @@ impl Log {
                     )));
                 }
                 Some(info) if info.witness => {}
-                // The node that has most is asked first. Among several, the leader comes last: it has enough to do.
+                // Prefer the node with the longest history, and among equals a follower, to spare the leader.
                 Some(info) => nodes.push((info.first_index, node == leader, node)),
-                // It may come back.
+                // The node is down, but may come back.
                 None => nodes.push((u64::MAX, false, node)),
             }
         }
@@ -79,7 +79,7 @@ impl Log {
         })
     }
 
-    /// Keeps the nodes from trimming the entries from `index` on before they are read.
+    /// Pins the entries from `index` on until they have been read.
     pub(crate) fn hold(&mut self, index: u64) {
         let nodes: Vec<NodeId> = self.nodes.iter().map(|(node, _)| *node).collect();
         let (hold, beginnings) = Hold::begin(self.client.connector(), self.group, &nodes, index);
@@ -90,7 +90,7 @@ impl Log {
         (self.first_index, self.hold) = (self.nodes[0].1, Some(hold));
     }
 
-    /// What each node says about its log now.
+    /// Queries each node's log status.
     pub(crate) fn logs(&mut self) -> Vec<(NodeId, Result<LogInfo, ClientError>)> {
         let ask = |&(node, _): &(NodeId, u64)| {
             let log = self.client.log(node, self.group, HOLD);
@@ -99,18 +99,18 @@ impl Log {
         self.nodes.iter().map(ask).collect()
     }
 
-    /// Whether the group has a state machine. On nodes of earlier releases, only a checkpoint shows it.
+    /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.
     pub(crate) fn has_machine(&mut self) -> bool {
         self.has_checkpoint
             || self.logs().into_iter().any(|(_, log)| log.is_ok_and(|log| log.has_machine == Some(true)))
     }
 
-    /// The index of the last entry that was committed when this was called; 0 if there is none.
+    /// The commit index, from a quorum read; 0 if the log is empty.
     pub(crate) fn last_index(&mut self) -> Result<u64, ToolError> {
         Ok(self.ask(|client, node, group| client.read_index(node, group, Consistency::Quorum, HOLD))?)
     }
 
-    /// Entries from a committed index on: at least one.
+    /// At least one entry, starting at `index`, which must be committed.
     pub(crate) fn entries_from(&mut self, index: u64) -> Result<impl Iterator<Item = &[u8]>, ToolError> {
         let read = &self.read;
         if !(read.first_index..read.first_index + read.entries.len() as u64).contains(&index) {
@@ -123,7 +123,7 @@ impl Log {
                 Ok(read)
             });
             self.read = read.map_err(|error| match error {
-                // The entry was there when the command began.
+                // The entry was trimmed after the command started.
                 ClientError::Trimmed { .. } => {
                     let why = self.hold.as_ref().map_or("try again".into(), Hold::why_lost);
                     ToolError::Failed(format!("{error} since a moment ago; {why}"))
@@ -135,7 +135,7 @@ impl Log {
         Ok(self.read.entries.iter().skip(before))
     }
 
-    /// Asks one node after another until one answers.
+    /// Tries the nodes in turn until one succeeds.
     fn ask<T>(
         &mut self,
         question: impl Fn(&mut Client, NodeId, GroupId) -> Result<T, ClientError>,
@@ -158,7 +158,7 @@ impl Log {
                 }
                 self.nodes.rotate_left(1);
             }
-            // What all nodes have trimmed does not come back.
+            // Retrying is pointless if all nodes have trimmed the entry.
             if let Some(error) = last
                 && (trimmed == self.nodes.len() || PATIENCE < start.elapsed())
             {

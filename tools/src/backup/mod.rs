@@ -1,4 +1,4 @@
-//! What `synod export` and `synod import` share: a group's log as a file, and as the nodes have it.
+//! Code shared by `synod export` and `synod import`.
 
 pub(crate) mod format;
 pub(crate) mod held;

@@ -1,11 +1,11 @@
-//! What an import notes down, so that the next one can continue if it is interrupted.
+//! The progress file (`--note`), which lets an interrupted import resume.
 //!
-//! The last batch of a killed import may still be in flight, and be committed at any time. Only ending its session can
-//! prevent that: so the session's id is durable here before anything is appended in it.
+//! The last batch of a killed import may still be in flight, and can commit at any time until its session is closed. So
+//! the session id is persisted here before the session's first append.
 //!
-//! The file holds the same record twice, at the offsets 0 and 4,096. The first is written and synced when a session
-//! begins; at that time nothing is in flight, so nothing is lost if a power cut tears it. The second is rewritten with
-//! every batch, and only counts if its session is that of the first. All integers are little-endian:
+//! The file holds the record twice, at offsets 0 and 4,096. The first copy is written and synced when a session starts;
+//! no batch is in flight then, so a torn write loses nothing. The second is rewritten after every batch, and is valid
+//! only if its session matches the first's. Integers are little-endian:
 //!
 //! | offset | bytes | field |
 //! |---:|---:|---|
@@ -33,12 +33,12 @@ use crate::error::ToolError;
 
 const MAGIC: [u8; 8] = *b"SYNODIM1";
 const RECORD_BYTES: usize = 84;
-/// Where the second record is: on its own page, and so on its own sector.
+/// The offset of the second record: a separate page, and so a separate sector.
 const SECOND: usize = 4096;
-/// A power cut loses at most the updates to the second record from this period.
+/// A power failure loses at most this much of the second record's updates.
 const SYNC_EVERY: Duration = Duration::from_secs(5);
 
-/// The cluster, by its id, and the group that are imported into.
+/// The destination's cluster id and group.
 pub(crate) type Target = (u128, GroupId);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +80,7 @@ impl Record {
     }
 }
 
-/// The note of an import, which no other import can use at the same time.
+/// An import's progress file, locked against concurrent imports.
 pub(crate) struct Note {
     path: PathBuf,
     file: File,
@@ -88,15 +88,15 @@ pub(crate) struct Note {
     of: Origin,
     /// The session of the interrupted import.
     pub(crate) session: Option<u64>,
-    /// How many of the export's entries that import knew to be in the group.
+    /// How many of the export's entries are known to be committed.
     pub(crate) entries: u64,
-    /// Whether it holds something that the next import must know.
+    /// Whether a later import needs the file. If not, it is deleted on drop.
     needed: bool,
     synced: Instant,
 }
 
 impl Note {
-    /// Reads the note at a path, or begins a new one there.
+    /// Opens or creates the progress file.
     pub(crate) fn open(path: &Path, into: Target, of: Origin) -> Result<Self, ToolError> {
         let fail = |why: String| ToolError::Failed(format!("{}: {why}; nothing was appended", path.display()));
         let file = hold(path).map_err(|error| match error.kind() {
@@ -129,14 +129,13 @@ impl Note {
             }
             let second = Record::decode(&bytes, SECOND).filter(|second| second.session == first.session);
             note.session = Some(first.session);
-            // About another export it says nothing.
+            // The count is meaningless for a different export.
             note.entries = if first.of == of { second.unwrap_or(first).entries } else { 0 };
         }
         Ok(note)
     }
 
-    /// Notes durably that entries will be appended in this session, and that the first `entries` entries of the export
-    /// are already in the group.
+    /// Persists the session that will append, and that the export's first `entries` entries are committed.
     pub(crate) fn begin(&mut self, session: u64, entries: u64) -> Result<(), ToolError> {
         self.needed = true;
         (self.session, self.entries) = (Some(session), entries);
@@ -145,7 +144,7 @@ impl Note {
         synced.map_err(|error| self.failed(error))
     }
 
-    /// Notes that the first `entries` entries of the export are in the group.
+    /// Records that the export's first `entries` entries are committed.
     pub(crate) fn advance(&mut self, entries: u64) -> Result<(), ToolError> {
         self.entries = entries;
         self.write(SECOND).map_err(|error| self.failed(error))?;
@@ -156,7 +155,7 @@ impl Note {
         Ok(())
     }
 
-    /// The import is done: the note is deleted.
+    /// Deletes the file, because the import is complete.
     pub(crate) fn end(mut self) {
         self.needed = false;
     }
@@ -175,7 +174,7 @@ impl Note {
 impl Drop for Note {
     fn drop(&mut self) {
         if !self.needed {
-            // If it stays, the next import will find that it is of no use.
+            // A leftover file is harmless to the next import.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -188,7 +187,7 @@ mod tests {
     const INTO: Target = (7, 2);
     const OF: Origin = Origin { cluster: 9, group: 1, first_index: 501 };
 
-    /// What the note at a path says; it stays as it is.
+    /// Reads the session and the entry count without changing the file.
     fn noted(path: &Path, of: Origin) -> (Option<u64>, u64) {
         let note = Note::open(path, INTO, of).unwrap();
         (note.session, note.entries)
@@ -211,7 +210,7 @@ mod tests {
         note.advance(20).unwrap();
         drop(note);
         assert_eq!(noted(&path, OF), (Some(33), 20));
-        // The session must be ended all the same.
+        // For a different export, the session must still be closed.
         assert_eq!(noted(&path, Origin { group: 3, ..OF }), (Some(33), 0));
         Note::open(&path, INTO, OF).unwrap().end();
         assert!(!path.exists());

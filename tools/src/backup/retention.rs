@@ -1,7 +1,7 @@
-//! Makes sure that the group of an import keeps all that the import brings.
+//! Ensures that the destination group retains all imported entries.
 //!
-//! A group with a state machine keeps the entries' effects there. Any other has only its log, which must have room for the
-//! entries, and must not be a window.
+//! A state machine keeps the entries' effects. Without one, the log must have space for all entries, and its retention
+//! must not be `window`.
 
 use std::io::Write;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Records and padding add less than this fraction to an export's size in the log.
 const OVERHEAD_DIVISOR: u64 = 32;
 
-/// What each node of the group says about its log.
+/// Each node's log status.
 type Logs = Vec<(NodeId, Result<LogInfo, ClientError>)>;
 
 fn answers(logs: &Logs) -> impl Iterator<Item = (NodeId, &LogInfo)> {
@@ -37,17 +37,16 @@ fn first_index(logs: &Logs) -> u64 {
 /// How an import treats its group's retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Retention {
-    /// The state machine has the entries' effects.
+    /// The state machine keeps the entries' effects, so the log may be trimmed.
     Machine,
     /// The log must keep every entry.
     All,
-    /// The user accepts that a window drops the oldest entries.
+    /// Leave the retention unchanged (`--window`), even if that deletes the oldest entries.
     AsItIs,
 }
 
 impl Retention {
-    /// Called before the first append, when about `bytes` of the export are left, if that is known. If it fails, the group is
-    /// as it was.
+    /// Runs before the first append. `bytes` is the approximate remaining size of the export, if known.
     pub(crate) fn prepare(self, log: &mut Log, bytes: Option<u64>) -> Result<(), ToolError> {
         let (group, logs) = (log.group, log.logs());
         if self == Self::Machine || self == Self::AsItIs && is_window(&logs) {
@@ -73,11 +72,11 @@ impl Retention {
             return Err(refused(older));
         }
         check_whole(log, &logs, is_window(&logs))?;
-        // A node that is down may have `window` as its default. That alone does not justify a failure.
+        // A node that is down may default to `window`, but that alone is no reason to fail.
         let changed = log.client.keep_log(group, Keep::UntilTrimmed);
         if is_window(&logs) || answers(&logs).next().is_none() {
             changed.map_err(|error| refused(&error))?;
-            // This is no error, so it does not look like one.
+            // A notice, so it lacks the `synod:` prefix of errors.
             let _ = writeln!(
                 std::io::stderr(),
                 "synod import: group {group} kept only its newest entries; from now on it keeps all until they are trimmed \
@@ -89,7 +88,7 @@ impl Retention {
         Ok(())
     }
 
-    /// Called when all entries are committed.
+    /// Runs after the last entry is committed.
     pub(crate) fn verify(self, log: &mut Log) -> Result<(), ToolError> {
         let logs = log.logs();
         match self {
@@ -106,7 +105,7 @@ impl Retention {
     }
 }
 
-/// Fails if a window has dropped entries. In a log that is no window, somebody has trimmed them on purpose.
+/// Fails if `window` retention has deleted entries. With other retention, trimming was deliberate.
 fn check_whole(log: &Log, logs: &Logs, is_window: bool) -> Result<(), ToolError> {
     match first_index(logs) {
         first if is_window && first > 1 => Err(ToolError::Failed(format!(

@@ -1,4 +1,4 @@
-//! The marks that `--drain` and `--undrain` set in the directories, and how a command that fails takes them back.
+//! Sets the nodes' drain flags in the catalogs, and reverts them if the command fails.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use synod::placement::{Layout, Order};
 use crate::error::ToolError;
 use crate::orders::{insist, may_have_taken_effect};
 
-/// How long a command that has failed tries to take each mark back.
+/// The timeout for reverting each flag.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One node's mark in one directory.
+/// One node's drain flag in one catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Mark {
     directory: u64,
@@ -20,13 +20,13 @@ struct Mark {
     drained: bool,
 }
 
-/// The marks that a command has changed, or may have, oldest first.
+/// The flags that this command has or may have changed, oldest first.
 #[derive(Default)]
 pub(super) struct Marks(Vec<Mark>);
 
 impl Marks {
-    /// Marks a node in all directories. `before` is the layout as it was found, and `planned` the one that the plan is for:
-    /// a drain is refused if another node was drained meanwhile.
+    /// Sets a node's flag in all catalogs. `before` is the current layout, and `planned` the one that the plan assumes:
+    /// the drain is rejected if another node was drained concurrently.
     pub(super) fn set(
         &mut self,
         client: &mut Client,
@@ -60,7 +60,7 @@ impl Marks {
         Ok(())
     }
 
-    /// Takes all marks back, and adds to the error what became of them.
+    /// Reverts all flags, and appends the result to `error`.
     pub(super) fn undo(self, client: &mut Client, error: ToolError) -> ToolError {
         if self.0.is_empty() {
             return error;

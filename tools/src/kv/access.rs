@@ -1,4 +1,4 @@
-//! How a tool gets into a store.
+//! Connection flags and credentials for a store.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use synod_kv::client::Endpoint;
 
 use crate::error::ToolError;
 
-/// In the environment, so that other users of the machine do not see it.
+/// A variable instead of a flag, so that other users of the host cannot see the password.
 const PASSWORD: &str = "SYNOD_KV_PASSWORD";
 
 pub(crate) const HELP: &str = "\
@@ -18,7 +18,7 @@ pub(crate) struct Access {
     /// With rediss://, trust these CAs instead of the system's
     #[arg(long, value_name = "FILE")]
     tls_ca: Option<PathBuf>,
-    /// With rediss://, show this certificate
+    /// With rediss://, present this client certificate
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_certificate: Option<PathBuf>,
     /// The certificate's private key
@@ -26,7 +26,8 @@ pub(crate) struct Access {
     tls_key: Option<PathBuf>,
 }
 
-/// An address, with the password of this variable of the environment. An error does not repeat it: it may hold a password too.
+/// Parses an address, with the password from the environment `variable`. Errors omit the address, which may contain a
+/// password too.
 pub(super) fn endpoint(flag: &str, address: &str, variable: &str) -> Result<Endpoint, ToolError> {
     let endpoint: Endpoint = address.parse().map_err(|error| ToolError::Usage(format!("{flag}: {error}")))?;
     let password = std::env::var(variable).ok().filter(|password| !password.is_empty());

@@ -36,12 +36,12 @@ Copies one Redis database, or a whole Redis Cluster, with types and expiry times
 The source is not modified; its password is read from SYNOD_KV_FROM_PASSWORD. Stop the source's writers first, or \
 their changes may be missed. To resume an interrupted copy, run the same command again.";
 
-/// How often progress is logged where no terminal shows it.
+/// How often progress is logged when stderr is not a terminal.
 const LOG_PERIOD: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 struct Store {
-    /// Any node of the store. Its user needs the role admin
+    /// Any node of the store; the user needs the admin role
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:6379")]
     store: String,
     #[command(flatten)]
@@ -54,7 +54,7 @@ impl Store {
     }
 }
 
-/// Write all keys of a running store into one file
+/// Back up all keys of a running store to one file
 #[derive(clap::Args)]
 #[command(after_help = format!("{BACKUP_HELP}\n\n{}", access::HELP))]
 pub(super) struct BackupArgs {
@@ -64,30 +64,30 @@ pub(super) struct BackupArgs {
     store: Store,
 }
 
-/// Fill an empty store from a backup
+/// Restore a backup into an empty store
 #[derive(clap::Args)]
 #[command(after_help = format!("{RESTORE_HELP}\n\n{}", access::HELP))]
 pub(super) struct RestoreArgs {
-    /// The file of `synod kv backup`
+    /// A file written by `synod kv backup`
     file: PathBuf,
-    /// Only check that the file is whole
+    /// Only verify the file
     #[arg(long)]
     check: bool,
     #[command(flatten)]
     store: Store,
 }
 
-/// Fill an empty store from a running Redis
+/// Copy a running Redis into an empty store
 #[derive(clap::Args)]
 #[command(after_help = format!("{COPY_HELP}\n\n{}", access::HELP))]
 pub(super) struct CopyArgs {
-    /// The Redis; /N after a redis:// address names its database
+    /// The source Redis; /N after a redis:// address selects the database
     #[arg(long, value_name = "ADDRESS")]
     from: String,
-    /// With rediss://, trust these CAs for the Redis instead of the system's
+    /// With rediss://, trust these CAs for the source instead of the system's
     #[arg(long, value_name = "FILE")]
     from_ca: Option<PathBuf>,
-    /// Leave out keys that the store cannot hold, such as streams, instead of copying nothing
+    /// Skip unsupported keys, such as streams, instead of failing
     #[arg(long)]
     skip_unsupported: bool,
     #[command(flatten)]

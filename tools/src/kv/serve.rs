@@ -39,28 +39,27 @@ Set the variables from `synod help start`, and run this on each host:
 
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How each node serves its clients.
 #[derive(clap::Args)]
 struct Serving {
-    /// Serve every key on every node, for clients that know no cluster
+    /// Forward commands to each key's leader, for clients that are not cluster-aware
     #[arg(long)]
     forward: bool,
-    /// Memory for all keys on the node, in MiB: beyond it, commands that need more are refused
+    /// The node's memory limit for keys, in MiB; above it, commands that need more memory are rejected
     #[arg(long, value_name = "MIB", default_value_t = 1024)]
     memory_mib: usize,
-    /// The most clients at a time
+    /// Maximum number of client connections
     #[arg(long, value_name = "NUMBER", default_value_t = 10_000)]
     clients_max: usize,
-    /// Clients must log in as one of these users: see `synod kv user`
+    /// Require clients to log in as a user from this file: see `synod kv user`
     #[arg(long, value_name = "FILE")]
     users: Option<PathBuf>,
-    /// Clients must use TLS, and are shown this certificate
+    /// Require TLS from clients, and present this certificate
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_certificate: Option<PathBuf>,
     /// The certificate's private key
     #[arg(long, value_name = "FILE", requires = "tls_certificate")]
     tls_key: Option<PathBuf>,
-    /// Clients must show a certificate from one of these CAs
+    /// Require a client certificate from one of these CAs
     #[arg(long, value_name = "FILE", requires = "tls_certificate")]
     tls_client_ca: Option<PathBuf>,
 }
@@ -87,13 +86,13 @@ impl Serving {
     }
 }
 
-/// Run a cluster on this machine, in the foreground
+/// Run a cluster on this host, in the foreground
 #[derive(clap::Args)]
 #[command(after_help = LOCAL_EXAMPLES)]
 pub(super) struct LocalArgs {
     #[command(flatten)]
     cluster: local::Args,
-    /// The first node's port for clients; the others have the next ones
+    /// The first node's client port; the other nodes use the following ports
     // There are 15 nodes at most.
     #[arg(long, default_value_t = 6379, value_parser = clap::value_parser!(u16).range(1..=65521))]
     port: u16,
@@ -107,7 +106,7 @@ pub(super) struct LocalArgs {
 pub(super) struct ServeArgs {
     #[command(flatten)]
     node: serve::Args,
-    /// Where clients reach a node; this node must be among them. The host may be a name
+    /// A node's client address; required for this node. HOST may be a name
     #[arg(long = "client", value_name = "NODE=HOST:PORT", required = true, value_parser = node_address)]
     clients: Vec<(NodeId, SocketAddr)>,
     /// Where this node listens for clients [default: its --client]
@@ -117,13 +116,13 @@ pub(super) struct ServeArgs {
     store: StoreArgs,
 }
 
-/// Run one node from SYNOD_* variables, and create its directory if the volume is empty
+/// Run one node from SYNOD_* variables, and initialize its data directory if empty
 #[derive(clap::Args)]
 #[command(after_help = START_EXAMPLES)]
 pub(super) struct StartArgs {
     #[command(flatten)]
     node: start::Args,
-    /// Where clients reach this node [default: its host among the members, with the port of --listen or 6379]
+    /// The address announced to clients [default: this member's host, with the port of --listen or 6379]
     #[arg(long, value_name = "HOST:PORT", value_parser = hosts::parse)]
     announce: Option<SocketAddr>,
     /// Where this node listens for clients [default: its --announce]
@@ -135,17 +134,17 @@ pub(super) struct StartArgs {
 
 #[derive(clap::Args)]
 struct StoreArgs {
-    /// How many groups share the keys of a new store; those that the config lacks are made. A store keeps its first
-    /// number [default: `groups` of the config]
+    /// Number of groups that a new store's keys are partitioned over; missing groups are created. Fixed after the first
+    /// start [default: `groups` in the config]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..=16_384))]
     groups: Option<u64>,
     #[command(flatten)]
     serving: Serving,
-    /// Threads that serve clients; with 0, the shards' own threads do [default: 0, unless the shards leave two cores or
-    /// more]
+    /// Number of threads that serve clients; 0 uses the shard threads [default: 0, unless the shards leave two or more
+    /// cores free]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(0..=1024))]
     threads: Option<u16>,
-    /// How long a script may run, in milliseconds: one that takes longer fails and has no effect
+    /// The time limit for a script, in milliseconds; a script that exceeds it fails and has no effect
     #[arg(long, value_name = "MS", default_value_t = 5000, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     script_timeout_ms: u64,
 }
@@ -167,7 +166,7 @@ pub(super) fn local(args: &LocalArgs) -> Result<(), ToolError> {
         ["kv".into(), "serve".into()].into_iter().chain(clients).chain(serving.flags()).collect()
     };
     let flags = [
-        // Without forwarding, this client has to follow where the key is.
+        // Without forwarding, redis-cli must follow redirects.
         (!serving.forward, "-c "),
         (serving.tls_certificate.is_some(), "--tls --cacert CA "),
         (serving.users.is_some(), "--user NAME --askpass "),
@@ -185,7 +184,7 @@ pub(super) fn local(args: &LocalArgs) -> Result<(), ToolError> {
     })
 }
 
-/// The address to listen on for an announced one.
+/// Resolves an announced address to a listen address, preferring IPv4.
 fn look_up(address: SocketAddr) -> Result<SocketAddr, ToolError> {
     let failed = |error| ToolError::Io { what: format!("{}: give --listen", hosts::show(address)), error };
     let found = hosts::resolve(address, LOOK_UP_TIMEOUT).map_err(failed)?;
@@ -219,7 +218,7 @@ fn run(
         let announced = *nodes.get(&config.node).ok_or_else(|| {
             ToolError::Usage(format!("no `--client {}=HOST:PORT` says where clients reach this node", config.node))
         })?;
-        // Nodes with names say them by themselves.
+        // Nodes announce their own host names.
         nodes.retain(|_, address| !hosts::is_name(*address));
         let (listen, tls) = (listen.map_or_else(|| look_up(announced), Ok)?, serving.tls());
         if config.tls.is_some() && tls.is_none() && !config.allow_plaintext && !listen.ip().is_loopback() {
@@ -232,7 +231,7 @@ fn run(
             tracing::warn!(%listen, "whoever reaches the store's port may read and change everything: give --users");
         }
         let groups = groups.unwrap_or(config.groups);
-        // With fewer, an older store would lose sight of the keys in the others.
+        // With fewer groups, an existing store could not reach the keys in the remaining ones.
         if !(config.groups..=config.groups + GROUPS_MADE_MAX as u64).contains(&groups) {
             return Err(ToolError::Usage(format!(
                 "`--groups {groups}`: a store has the {} groups of the config, and at most {GROUPS_MADE_MAX} more",
@@ -251,11 +250,11 @@ fn run(
     })
 }
 
-/// Raises the limit of open files as far as allowed, and returns how many clients fit: they must not take the log's files away.
+/// Raises the open-file limit to its maximum, and caps the client count so that the WAL keeps enough descriptors.
 fn within_file_limit(clients_max: usize) -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
-    // If that fails, the lower limit counts.
+    // On failure, the current limit applies.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
     let room = files - (files / 4).min(1024);

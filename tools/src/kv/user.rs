@@ -1,4 +1,4 @@
-//! `synod kv user`: edits a file of users.
+//! `synod kv user`: edits the users file.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, Write};
@@ -32,7 +32,7 @@ To rotate a password without downtime, add the new one with --another, update th
 pub(super) struct Args {
     #[command(subcommand)]
     what: What,
-    /// The file of users
+    /// The users file
     #[arg(long, value_name = "FILE", global = true, default_value = "users")]
     users: PathBuf,
 }
@@ -53,13 +53,13 @@ enum What {
     Add {
         /// The user's name
         name: String,
-        /// What the user may do
+        /// The user's permissions
         #[arg(long)]
         role: Role,
-        /// Take the password from the first line of standard input instead
+        /// Read the password from the first line of stdin instead
         #[arg(long)]
         password_stdin: bool,
-        /// Give an existing user one more password
+        /// Add another password to an existing user
         #[arg(long)]
         another: bool,
     },
@@ -67,11 +67,11 @@ enum What {
     Remove {
         /// The user's name
         name: String,
-        /// Only remove all its passwords but the newest
+        /// Keep the user, and remove all its passwords except the newest
         #[arg(long)]
         older: bool,
     },
-    /// Print each password's user and role
+    /// Print the user and role of each password
     List,
 }
 
@@ -83,7 +83,7 @@ fn is_of(line: &str, name: &str) -> bool {
     fields(line).first() == Some(&name)
 }
 
-/// Replaces the file at once, so that no node reads a part of it. Its owner and permissions stay.
+/// Replaces the file atomically, so that no node reads a partial file. Preserves its owner and permissions.
 fn replace(file: &Path, lines: &[String]) -> io::Result<()> {
     let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
     let mut new = file.clone();

@@ -1,7 +1,7 @@
-//! The files of a cluster on this machine.
+//! The files of a local cluster.
 //!
-//! `DIR/node-N.toml`, the directories `DIR/node-N` and, last of all, `DIR/cluster.toml`: once that exists, everything
-//! does. `DIR/lock` is held by the one process that runs the cluster.
+//! `DIR/node-N.toml` and the data directories `DIR/node-N` are created before `DIR/cluster.toml`, which marks the
+//! cluster as complete. The process that runs the cluster locks `DIR/lock`.
 
 use std::fs::{self, File, OpenOptions};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -17,7 +17,7 @@ const LOCK: &str = "lock";
 const CERTS: &str = "certs";
 const CLUSTER: &str = "cluster.toml";
 
-/// What the flags ask for; `None` means what exists already, or the default.
+/// The flags; `None` means the existing cluster's value, or the default.
 pub(super) struct Wanted {
     pub(super) nodes: Option<u64>,
     pub(super) groups: Option<u64>,
@@ -25,11 +25,11 @@ pub(super) struct Wanted {
     pub(super) tls: bool,
 }
 
-/// A cluster's directory, held until this is dropped.
+/// A local cluster's directory, locked until dropped.
 pub(super) struct Layout {
     pub(super) dir: PathBuf,
     pub(super) cluster: Cluster,
-    /// Whether it was created just now.
+    /// Whether this process created the cluster.
     pub(super) new: bool,
     _lock: File,
 }
@@ -58,22 +58,18 @@ impl Layout {
         Ok(Self { dir, cluster, new, _lock: lock })
     }
 
-    /// The cluster file, for clients.
     pub(super) fn cluster_file(&self) -> PathBuf {
         self.dir.join(CLUSTER)
     }
 
-    /// A node's config file.
     pub(super) fn config_file(&self, node: NodeId) -> PathBuf {
         config_file(&self.dir, node)
     }
 
-    /// Where a node's output goes.
     pub(super) fn log_file(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{node}.log"))
     }
 
-    /// Where the process id of a running node is written.
     pub(super) fn pid_file(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{node}.pid"))
     }
@@ -101,7 +97,7 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
         // Relative to the file, so that the whole directory can be moved.
         let mut config = Config::new(id, node, format!("node-{node}"), members.clone());
         (config.groups, config.shards) = (groups, wanted.shards.unwrap_or(super::SHARDS));
-        // Nobody who is just trying it out should lose what they have appended.
+        // A trial cluster should not silently delete appended entries.
         config.keep = Keep::UntilTrimmed;
         config.tls = tls(Principal::Node(node));
         config.metrics = Some(MetricsConfig::new(for_metrics[node as usize - 1].address));
@@ -147,13 +143,12 @@ fn check_wanted(file: &Path, cluster: &Cluster, wanted: &Wanted) -> Result<(), T
     check("shards", wanted.shards.map(|shards| shards as u64), cluster.shards as u64)
 }
 
-/// Nodes numbered from 1, at loopback ports that are free now.
+/// Members numbered from 1, on random free loopback ports.
 fn draw_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
-    // Below the range from which the system assigns ports to outgoing connections: one of those could hold a node's
-    // port when the node is restarted.
+    // Below the ephemeral range, so that no outgoing connection takes a node's port during a restart.
     const PORTS: std::ops::Range<u16> = 10_000..32_000;
     const TRIES: usize = 1000;
-    // Held until all are drawn, so that none is drawn twice.
+    // Keep the ports bound until all are chosen, to avoid duplicates.
     let mut held: Vec<(SocketAddr, TcpListener)> = Vec::new();
     for _ in 0..TRIES {
         if held.len() as u64 == nodes {

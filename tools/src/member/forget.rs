@@ -31,7 +31,7 @@ pub(super) struct Args {
     /// The node
     #[arg(long)]
     node: NodeId,
-    /// Give up after so many seconds
+    /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     timeout: u32,
 }

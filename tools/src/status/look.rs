@@ -1,4 +1,4 @@
-//! Gathers the facts that the [verdict](super::verdict) needs. Nodes of earlier releases report only some of them.
+//! Collects the inputs of the [verdict](super::verdict). Nodes of earlier releases report only some of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,33 +10,33 @@ use synod::{Cluster, GroupId, NodeId, directory_group};
 use super::{Held, Logs, PATIENCE};
 use crate::survey::Survey;
 
-/// One look at a cluster.
+/// A snapshot of the cluster's state.
 #[derive(Default)]
 pub(super) struct Look {
-    /// The nodes of the cluster file and of placed groups, and all other voters.
+    /// The nodes in the cluster file, the nodes with placed groups, and all other voters.
     pub(super) survey: Survey,
-    /// The nodes that are up, with their directories in the place of groups.
+    /// The running nodes, with their catalogs listed as groups.
     pub(super) directories: Survey,
     pub(super) directory_count: u64,
     pub(super) logs: Logs,
     pub(super) peers: BTreeMap<NodeId, Vec<PeerInfo>>,
-    /// The voters of the groups and directories in which some voter may be missing from the survey, or may not vote yet.
+    /// The voters of each group or catalog for which the survey does not show all voters voting.
     pub(super) voters: BTreeMap<GroupId, Vec<NodeId>>,
-    /// The nodes that were introduced to the running cluster.
+    /// The nodes that were registered at run time.
     pub(super) introduced: BTreeSet<NodeId>,
-    /// The first node that answered the survey, and failed to answer later.
+    /// The first node that responded to the survey but failed a later request.
     pub(super) silent: Option<NodeId>,
 }
 
 impl Look {
     pub(super) fn take(client: &mut Client, cluster: &Cluster) -> Self {
         let survey = Survey::take(client, cluster);
-        // The first release has no layout, and cannot change its number of shards.
+        // The first release reports no layout, and cannot change its shard count.
         let directory_count =
             Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
         let mut look = Self { survey, directory_count, ..Self::default() };
         look.ask_nodes_from(client, 0);
-        // With a node down the verdict is clear, and each of its groups would cost a request.
+        // If a node is down, the verdict is already negative, and each of its groups would cost a request.
         let known = look.survey.nodes.len();
         if look.survey.answers().count() == known {
             look.ask_for_voters(client, cluster);
@@ -46,7 +46,7 @@ impl Look {
         look
     }
 
-    /// All groups and then all directories, each with the survey that has it.
+    /// All groups and then all catalogs, each with the survey that covers it.
     pub(super) fn electorates(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
         let directories = (0..self.directory_count).map(|number| (directory_group(number), &self.directories));
         self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
@@ -61,7 +61,7 @@ impl Look {
         }
     }
 
-    /// The requests that the first release does not know come last.
+    /// Requests that the first release does not support come last, so that their failure loses nothing else.
     fn ask_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
         let names = || (0..self.directory_count).map(directory_group);
         let groups = names().filter_map(|name| client.group_info(node, name, PATIENCE).transpose());
@@ -81,7 +81,7 @@ impl Look {
         Ok(())
     }
 
-    /// Asks for a group's voters only if the survey cannot account for all of them: there may be very many groups.
+    /// Queries a group's voters only if the survey does not account for all of them, because there may be many groups.
     fn ask_for_voters(&mut self, client: &mut Client, cluster: &Cluster) {
         let is_unclear = |(group, survey): (GroupId, &Survey)| {
             let (node, newest) = survey.replicas(group).max_by_key(|(_, info)| (info.configuration, info.votes))?;

@@ -8,10 +8,10 @@ use synod::placement::GroupLayout;
 use crate::placement::list;
 use crate::survey::Survey;
 
-/// How many of a node's groups are named.
+/// The maximum number of groups listed per line.
 const NAMED_MAX: usize = 12;
 
-/// The placed groups that lack copies, the worst first, and then those that are moving.
+/// The under-replicated placed groups, worst first, and then the moving groups. Each with its missing replica count.
 fn unsettled(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
     let all = survey.layout.groups.iter().map(|of| (survey.copies_lacking(of.group), of));
     let mut unsettled: Vec<_> = all.filter(|(lacking, of)| *lacking > 0 || of.moving).collect();

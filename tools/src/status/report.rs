@@ -1,4 +1,4 @@
-//! One look at a cluster: all that its nodes say, and what is wrong.
+//! Polls a cluster, and collects its state and its problems.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -14,26 +14,26 @@ use crate::survey::Survey;
 use crate::terminal::Progress;
 use crate::waiting::{QUIET, Waiting, Whom, note};
 
-/// Two nodes that are up may take so many seconds to find each other.
+/// A connection between two running nodes may be down this long before it is reported.
 const CONNECT_SECONDS: u64 = 5;
-/// The pause between two looks at a cluster.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Without `--wait`: how long entries may be in flight before a node counts as lagging.
+/// Without `--wait`: how long a node may be behind before it is reported as lagging.
 const LAG_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) struct Report {
     pub(super) survey: Survey,
     pub(super) logs: Logs,
-    /// Nodes of an older release do not say.
+    /// Missing for nodes of an older release.
     pub(super) health: BTreeMap<NodeId, NodeHealth>,
     pub(super) verdict: Verdict,
-    /// Together with `failure`, this is empty only if the verdict is good and all nodes but witnesses are ready.
+    /// This and `failure` are both empty only if the verdict is positive and all nodes except witnesses are ready.
     pub(super) problems: Vec<String>,
     /// Why the command fails.
     pub(super) failure: Option<String>,
 }
 
-/// Looks until the verdict is good or the time is up. Without a `timeout`, only a lag is given time.
+/// Polls until the verdict is positive or `timeout` expires. Without a timeout, waits only for lagging nodes.
 fn look_until_good(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Look, Verdict) {
     let waiting = Waiting::new(cluster, Whom::All, "to say how far it is");
     let mut look = Look::take(client, cluster);
@@ -57,7 +57,7 @@ fn look_until_good(client: &mut Client, cluster: &Connector, timeout: Option<Dur
 }
 
 impl Report {
-    /// With `wait`, first waits for so many seconds until any one node can be stopped.
+    /// With `wait`, first waits up to that many seconds until any one node can be stopped.
     pub(super) fn take(client: &mut Client, cluster: &Connector, wait: Option<u32>) -> Self {
         let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
         let (Look { survey, logs, peers, .. }, verdict) = look_until_good(client, cluster, timeout);
@@ -109,7 +109,7 @@ impl Report {
         Self { survey, logs, health, verdict, problems, failure }
     }
 
-    /// Says which groups are exempt from the promise of `--wait`.
+    /// Describes the groups that are exempt from the guarantee of `--wait`.
     pub(super) fn note(&self) -> Option<String> {
         let exempt: &[GroupId] = self.verdict.as_ref().ok()?;
         let first = name(*exempt.first()?);
@@ -141,7 +141,7 @@ impl Report {
     }
 }
 
-/// Nodes that are up, and have both been without each other for a while.
+/// Reports pairs of running nodes that both have had no connection to each other for a while.
 fn apart(peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> Vec<String> {
     let away = |from, to: &NodeId| {
         let (seconds, why) = peers[from].iter().find(|peer| peer.node == *to)?.away.as_ref()?;

@@ -1,8 +1,8 @@
-//! The promise of `status --wait`: any one node can be stopped now, and every group and directory goes on.
+//! Checks the guarantee of `status --wait`: any one node can be stopped, and every group and catalog stays available.
 //!
-//! It holds if each has a leader, all its voters could lead or vote at once, and its configuration
-//! [survives](FaultTolerance) the loss of one. All voters must be well even where there are some to spare, and learners must have
-//! caught up: a script that restarts one node after the other must wait for the last one.
+//! Each group must have a leader, all its voters must be ready to lead or vote, and its configuration must
+//! [tolerate](FaultTolerance) one failure. Even spare voters must be healthy, and learners must have caught up, because
+//! a rolling restart must wait for the node that it restarted last.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use synod::{Cluster, GroupId, NodeId, directory_group};
 use super::look::Look;
 use crate::survey::Survey;
 
-/// Why the promise does not hold.
+/// Why the guarantee does not hold.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum Obstacle {
     #[error("node {0} does not answer")]
@@ -66,14 +66,14 @@ pub(super) fn name(group: GroupId) -> String {
     group.checked_sub(directory_group(0)).map_or(format!("group {group}"), |number| format!("directory {number}"))
 }
 
-/// If the promise holds: the groups and directories that are exempt, because they were given one or two copies.
+/// On success, the groups and catalogs that are exempt because they are configured with one or two replicas.
 pub(super) type Verdict = Result<Vec<GroupId>, Obstacle>;
 
-/// Newly chosen entries need a moment to reach all nodes, so a node only has to have what was chosen at the look `before`.
+/// Checks the guarantee. Replication takes a moment, so a node only needs the slots chosen in the snapshot `before`.
 pub(super) fn judge(cluster: &Cluster, look: &Look, before: &Look) -> Verdict {
     let down = look.survey.nodes.iter().find(|(_, answer)| answer.is_err()).map(|(node, _)| *node);
     if let Some(node) = down.or(look.silent) {
-        // Voters are looked up only when the nodes of the file answer.
+        // Voters are queried only if all nodes in the cluster file respond.
         let votes_in = look.voters.iter().find(|(_, voters)| down.is_some() && voters.contains(&node));
         return Err(votes_in.map_or(Obstacle::Down(node), |(group, _)| Obstacle::LostVoter(node, *group)));
     }
@@ -86,12 +86,12 @@ pub(super) fn judge(cluster: &Cluster, look: &Look, before: &Look) -> Verdict {
         let leader = match survey.leader(group).and_then(|node| survey.group(node, group)) {
             Some(leader) => leader,
             None if is_directory => return Err(Obstacle::NoLeader(group)),
-            // It is just being created or dropped.
+            // The group is being created or dropped.
             None => continue,
         };
         check_placement(survey, group)?;
         let voters = voters(look, survey, leader)?;
-        // No client reads a directory's learners.
+        // Clients never read from a catalog's learners, so their lag does not matter.
         let replicas: Vec<_> = survey.replicas(group).filter(|(_, info)| info.votes || !is_directory).collect();
         for (node, info) in &replicas {
             check_replica(look, *node, info, &voters)?;
@@ -157,7 +157,7 @@ fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId
     Ok(())
 }
 
-/// Judges a group's configuration; true if the group was given one or two copies.
+/// Checks a group's fault tolerance. Returns true if it is configured with only one or two replicas.
 fn is_exempt(look: &Look, survey: &Survey, leader: &GroupInfoV1, voters: &[NodeId]) -> Result<bool, Obstacle> {
     let GroupInfoV1 { group, configuration, phase_1, phase_2, .. } = *leader;
     let learners = survey.replicas(group).filter(|(node, _)| !voters.contains(node));
@@ -177,7 +177,7 @@ fn first_lag(replicas: &[(NodeId, &GroupInfoV1)], before: &Survey, leader: &Grou
     Some(Obstacle::Lags { node: *node, group, slots: chosen - info.applied_slot })
 }
 
-/// The first group of which two nodes have applied as much, but not the same. One of them is about to stop.
+/// Finds two replicas with the same applied slot but different checksums. One of them is about to stop.
 pub(super) fn differing(survey: &Survey) -> Option<Obstacle> {
     let mut seen = BTreeMap::new();
     let replicas = survey.answers().flat_map(|up| up.groups.iter().map(|info| (up.node, info)));
