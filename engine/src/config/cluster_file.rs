@@ -1,10 +1,58 @@
 //! `cluster.toml` as a whole. [`Cluster`] was released with all its fields, so what came later stands beside it.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, ConfigError, Member, TlsConfig, check, check_cluster, typed_file};
+use super::validation::{check, check_cluster};
+use super::{ConfigError, TlsConfig, as_text, typed_file};
+use crate::api::outcome::NodeId;
+
+/// One node of the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Member {
+    /// Its number; never 0.
+    pub node: NodeId,
+    /// Where the other nodes dial it. It may name a host: see [`hosts`](crate::hosts).
+    #[serde(with = "as_text")]
+    pub address: SocketAddr,
+}
+
+/// What a client needs to know about a cluster: the file that `synod local` writes.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Cluster {
+    /// The cluster's id, as 32 hexadecimal digits.
+    pub cluster: String,
+    /// How many groups there are, numbered from 1.
+    pub groups: u64,
+    /// How many shards the largest node has. With another number, requests take a detour through a second shard.
+    pub shards: usize,
+    /// All nodes.
+    pub members: Vec<Member>,
+}
+
+impl Cluster {
+    /// Reads and checks a file, and leaves out its `[tls]`: for that, see [`Connector`](crate::client::Connector).
+    ///
+    /// # Errors
+    /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
+    pub fn read(path: &Path) -> Result<Self, ConfigError> {
+        ClusterConfig::read(path).map(|config| config.cluster)
+    }
+
+    /// The cluster's id as a number; `None` if it is malformed.
+    pub fn id(&self) -> Option<u128> {
+        cluster_id(&self.cluster)
+    }
+}
+
+pub(super) fn cluster_id(text: &str) -> Option<u128> {
+    let hexadecimal = text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    u128::from_str_radix(text, 16).ok().filter(|id| hexadecimal && *id != 0)
+}
 
 /// What a client's file says.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The key `io`: which driver runs a node's shards.
+//! The I/O settings: `io`, `sync`, `disk` and `lone_write`.
 
 use std::fmt;
 
@@ -66,4 +66,40 @@ impl fmt::Display for IoDriver {
             Self::Portable => "portable",
         })
     }
+}
+
+/// When a vote counts as durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Sync {
+    /// After fdatasync: survives a power cut.
+    #[default]
+    Durable,
+    /// Once the operating system has it: survives only a crash of the process. For measurements.
+    Os,
+}
+
+/// How the log reaches the disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskBackend {
+    /// In the background, by the node's [`IoDriver`]: an io_uring or a writer thread for each shard.
+    #[default]
+    Uring,
+    /// Blocking system calls on the shard's thread: for fault injection.
+    Blocking,
+}
+
+/// How a page of the log is written when nothing else waits for the shard's thread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum LoneWrite {
+    /// By a blocking call while such writes take less than 2 ms on average, otherwise through the ring.
+    #[default]
+    Auto,
+    /// By a blocking call, which saves two wake-ups.
+    Blocking,
+    /// Through the ring or the writer thread, like every other write: the shard serves reads meanwhile.
+    Ring,
 }
