@@ -1,4 +1,4 @@
-//! What users and state machines see of a group: types that need no shard.
+//! The types that users and state machines see. None of them depends on a shard.
 
 pub(crate) mod answers;
 pub mod batch;

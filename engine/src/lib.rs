@@ -4,8 +4,9 @@
 //! Multi-Paxos. Each core of a node is a *shard*: it owns some of the groups, and has its own write-ahead log on its own
 //! io_uring and its own TCP connections. Shards share nothing and talk over lock-free channels.
 //!
-//! # Use
-//! Make a [`Config`], [`Node::init`] its directory once, [`Node::start`] it, and take a [`Handle`]:
+//! # Getting started
+//! Create a [`Config`], initialize the data directory once with [`Node::init`], call [`Node::start`], and get a
+//! [`Handle`]:
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -19,8 +20,9 @@
 //! # }
 //! ```
 //!
-//! [`Handle::submit`] works at any node, and waits for a leader. At the leader, [`Handle::propose`] is faster, and a
-//! [`Producer`] on the shard's own thread is fastest. [`client`] talks to a node in another process.
+//! [`Handle::submit`] works on any node: it waits for a leader and forwards the entry. On the leader,
+//! [`Handle::propose`] is faster, and a [`Producer`] on the shard's own thread is fastest. [`client`] connects to nodes
+//! in other processes.
 //!
 //! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
 //! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].
@@ -28,13 +30,20 @@
 //! The Cargo features `uring`, `tls` and `metrics` are on by default. Without io_uring, nodes use a [portable driver](IoDriver).
 //! With the feature `testing`, the module `testing` has a cluster and a simulator for your own tests.
 //!
-//! # What an outcome means
-//! `Ok`: the entry is durable on a quorum and applied here; every replica's log will have it at this index. Of the errors,
-//! [`ProposeError::Rejected`] and [`ProposeError::Superseded`] mean that it never takes effect, and [`ProposeError::Unknown`]
-//! that it may. In a [`Session`] an unknown proposal can safely be repeated: it takes effect once. `submit` does that for you.
+//! # Proposal outcomes
+//! `Ok` means that the entry is durable on a quorum and applied locally; every replica will have it at this index.
+//! After [`ProposeError::Rejected`] or [`ProposeError::Superseded`] the entry never takes effect; after
+//! [`ProposeError::Unknown`] it may. A [`Session`] deduplicates retries, so such an entry takes effect exactly once.
+//! `submit` retries for you.
 //!
-//! # Parts
-//! `ARCHITECTURE.md` has the map of the folders, and the order in which they may know each other.
+//! # Terms
+//! - A *slot* is one Paxos instance and holds a batch of entries. An *index* numbers a single entry.
+//! - *Static* groups come from [`Config::groups`]. *Dynamic* groups ([`MadeGroup`]) are created at run time.
+//! - A *catalog* is a replicated list of groups; names in the API say "directory" ([`directory_group`]).
+//! - A *checkpoint* is a snapshot of a state machine. To *trim* a log is to delete a prefix of it.
+//! - An *answer* is the result that a state machine returns for an entry ([`CommittedBatch::answer`]).
+//!
+//! `ARCHITECTURE.md` describes the modules and their layering.
 
 mod api;
 mod checkpoint;
@@ -68,11 +77,10 @@ pub use api::{batch, limits, placement};
 pub use config::hosts;
 pub use start::{inspect, repair};
 
-/// How nodes are connected: the interface for bringing your own connections, through
-/// [`Options::transport`](crate::Options::transport).
+/// The interface for custom connections between nodes; see [`Options::transport`](crate::Options::transport).
 pub use synod_transport::net::transport;
 
-/// Whom certificates name, and certificates for trials. [`TlsConfig`] turns TLS on.
+/// Certificate identities and roles, and a CA for development. [`TlsConfig`] enables TLS.
 pub mod tls {
     #[cfg(feature = "tls")]
     pub use synod_transport::tls::DevAuthority;

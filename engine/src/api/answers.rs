@@ -1,7 +1,7 @@
-//! What state machines answer to entries whose proposers wait on this node.
+//! State machine answers (the results of entries) for proposers that wait on this node.
 //!
-//! Invariants: an answer is made only if someone waits for it, or if its request may be repeated. The first kind stays until the
-//! proposer learns the outcome; the second takes a bounded number of bytes.
+//! Invariants: an answer is computed only if a proposer awaits it or its request may be retried. An awaited answer is
+//! kept until the proposer gets the outcome; answers cached for retries use bounded memory.
 
 mod kept;
 
@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use self::kept::KeptAnswers;
 use crate::api::outcome::Committed;
 
-/// The answers of one group, by index. Behind a lock, since a machine may apply a batch on several threads.
+/// One group's answers, by index. Locked because a state machine may apply a batch on several threads.
 #[derive(Debug, Default)]
 pub(crate) struct Answers(Mutex<Wanted>);
 
@@ -28,7 +28,7 @@ struct Awaited {
     answer: Option<Vec<u8>>,
 }
 
-/// Where an index is. Usually there is no gap before it.
+/// The position of `index` in `all`. Fast path: the indexes are usually contiguous.
 fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
     let guess = index.checked_sub(all.front()?.index)? as usize;
     if all.get(guess).is_some_and(|awaited| awaited.index == index) {
@@ -38,18 +38,18 @@ fn find(all: &VecDeque<Awaited>, index: u64) -> Option<usize> {
 }
 
 impl Answers {
-    /// Someone waits for the answer to the entry at this index. Calls come in ascending order of index.
+    /// Registers a waiter for the entry at `index`. Must be called in ascending index order.
     pub(crate) fn expect(&self, index: u64) {
         self.lock().awaited.push_back(Awaited { index, answer: None });
     }
 
-    /// Stores the answer to an entry, if it is wanted.
+    /// Computes and stores the answer if it is awaited or should be cached.
     pub(crate) fn give(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         let is_wanted = |wanted: &Wanted| find(&wanted.awaited, index).is_some() || wanted.kept.wants(index);
         if !is_wanted(&self.lock()) {
             return;
         }
-        // Called without the lock, because it is the machine's code.
+        // Run the state machine's code without holding the lock.
         let answer = answer();
         let wanted = &mut *self.lock();
         wanted.kept.give(index, &answer);
@@ -58,35 +58,35 @@ impl Answers {
         }
     }
 
-    /// Ends the wait for the entry at this index and returns its answer, if there is one.
+    /// Removes the waiter for `index` and returns its answer, if any.
     pub(crate) fn take(&self, index: u64) -> Option<Vec<u8>> {
         let all = &mut self.lock().awaited;
         all.remove(find(all, index)?)?.answer
     }
 
-    /// The same for all entries of a run.
+    /// Like [`Answers::take`], for a range of entries.
     pub(crate) fn take_all(&self, committed: Committed) -> Vec<Option<Vec<u8>>> {
         let indexes = committed.first_index..committed.first_index + u64::from(committed.count);
         let all = &mut self.lock().awaited;
         indexes.map(|index| find(all, index).and_then(|at| all.remove(at)?.answer)).collect()
     }
 
-    /// Keeps the answers to a request that the machine is about to apply.
+    /// Starts caching the answers to a request that is about to be applied.
     pub(crate) fn keep(&self, first_index: u64, count: usize) {
         self.lock().kept.expect(first_index, count);
     }
 
-    /// The kept answers to the request at this index, which the machine has applied.
+    /// The cached answers to the applied request that starts at `first_index`.
     pub(crate) fn recall(&self, first_index: u64) -> Option<Vec<Option<Vec<u8>>>> {
         self.lock().kept.get(first_index).map(<[_]>::to_vec)
     }
 
-    /// The requests that begin at these indexes can no longer be repeated.
+    /// Evicts the requests that start in this range, which can no longer be retried.
     pub(crate) fn release(&self, first_indexes: Range<u64>) {
         self.lock().kept.release(first_indexes);
     }
 
-    /// Each change is a single step, so a thread that panics leaves the answers consistent.
+    /// Ignores poisoning: each update is a single step, so a panic leaves the answers consistent.
     fn lock(&self) -> MutexGuard<'_, Wanted> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

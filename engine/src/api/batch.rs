@@ -1,32 +1,32 @@
 //! Batches: how entries are laid out in the value of a slot.
 //!
-//! `[count u32][end u32 x count][bytes]`, little-endian; an end is relative to the first byte of the entries. An entry
-//! therefore costs 4 bytes, and the entries of an open batch are only ever copied as a single run.
+//! `[count u32][end u32 x count][bytes]`, little-endian. Each end offset is relative to the start of `bytes`. The
+//! overhead is 4 bytes per entry, and an open batch's entries are always copied as one contiguous block.
 
 use smallvec::SmallVec;
 
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX};
 
-/// Entries on their way into a batch: their ends and their bytes.
+/// An owned list of entries that fits into one batch.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
-    /// Those of a few entries take no allocation.
+    /// Each entry's end offset in `bytes`. Inline for small batches, to avoid an allocation.
     pub(crate) ends: SmallVec<[u32; 4]>,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// Why an entry does not fit.
+/// An entry or a batch exceeds its size limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("an entry is larger than 64 MiB, or a batch of several than 512 KiB or 65536 entries: split it")]
 pub struct TooLarge;
 
 impl Entries {
-    /// No entries yet.
+    /// Creates an empty list.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// One entry.
+    /// Creates a list with one entry.
     pub fn one(entry: &[u8]) -> Result<Self, TooLarge> {
         let mut entries = Self::new();
         entries.push(entry)?;
@@ -36,7 +36,7 @@ impl Entries {
     /// Adds an entry, which may be empty.
     ///
     /// # Errors
-    /// When the entry is larger than 64 MiB, or the batch would have two entries and more than 512 KiB.
+    /// If the entry exceeds 64 MiB, or a batch of several entries would exceed 512 KiB or 65536 entries.
     pub fn push(&mut self, entry: &[u8]) -> Result<(), TooLarge> {
         if entry.len() > LARGE_ENTRY_BYTES_MAX || self.ends.len() == BATCH_ENTRIES_MAX {
             return Err(TooLarge);
@@ -49,18 +49,18 @@ impl Entries {
         Ok(())
     }
 
-    /// Entries whose ends and bytes came from elsewhere; `None` if they do not match.
+    /// Builds a list from end offsets and bytes; `None` if they are inconsistent.
     pub(crate) fn from_parts(ends: Vec<u32>, bytes: Vec<u8>) -> Option<Self> {
         let ordered = ends.is_sorted() && ends.last().map_or(0, |end| *end as usize) == bytes.len();
         ordered.then_some(Self { ends: ends.into(), bytes })
     }
 
-    /// How many entries.
+    /// The number of entries.
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there are none.
+    /// Whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
     }
@@ -70,13 +70,13 @@ impl Entries {
         4 + 4 * self.ends.len() + self.bytes.len()
     }
 
-    /// Whether `entries` more, of `bytes` in total, fit into the same batch without exceeding `entries_max`.
+    /// Whether `entries` more entries, totalling `bytes`, fit into the batch without exceeding `entries_max`.
     pub(crate) fn has_room(&self, entries: usize, bytes: usize, entries_max: usize) -> bool {
         self.ends.is_empty()
             || (self.body_bytes() + 4 * entries + bytes <= BATCH_BYTES_MAX && self.ends.len() + entries <= entries_max)
     }
 
-    /// Appends another run; the caller has checked that there is room.
+    /// Appends all of `more`; the caller has checked that there is room.
     pub(crate) fn append(&mut self, more: &Self) {
         let base = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&more.bytes);
@@ -94,7 +94,7 @@ impl Entries {
         self.bytes.clear();
     }
 
-    /// The three parts of the body in order, with the ends as bytes in `scratch`.
+    /// The encoded body as two slices: the count and end offsets (written to `scratch`), then the entries' bytes.
     pub(crate) fn parts<'a>(&'a self, scratch: &'a mut Vec<u8>) -> [&'a [u8]; 2] {
         scratch.clear();
         scratch.extend_from_slice(&(self.ends.len() as u32).to_le_bytes());
@@ -102,7 +102,7 @@ impl Entries {
         [scratch, &self.bytes]
     }
 
-    /// Hands `f` the [`parts`](Self::parts). For one entry, that allocates nothing.
+    /// Calls `f` with the [`parts`](Self::parts). Does not allocate for a single entry.
     pub(crate) fn with_parts<R>(&self, f: impl FnOnce(&[&[u8]]) -> R) -> R {
         match self.ends[..] {
             [end] => f(&[[1, end].map(u32::to_le_bytes).as_flattened(), &self.bytes]),
@@ -121,23 +121,23 @@ impl Entries {
     }
 }
 
-/// A batch that has been checked: its ends are in order and within its bytes.
+/// A borrowed, validated batch: its end offsets are sorted and in bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
     ends: &'a [u8],
     bytes: &'a [u8],
 }
 
-/// These bytes are not a batch.
+/// The bytes are not a valid batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the body of a batch is malformed")]
 pub struct MalformedBatch;
 
 impl<'a> Batch<'a> {
-    /// Checks a body.
+    /// Validates an encoded batch.
     ///
     /// # Errors
-    /// When the count or an end does not match the bytes.
+    /// If the count or an end offset is inconsistent with the bytes.
     pub fn decode(body: &'a [u8]) -> Result<Self, MalformedBatch> {
         let (count, rest) = body.split_first_chunk::<4>().ok_or(MalformedBatch)?;
         let count = u32::from_le_bytes(*count) as usize;
@@ -157,7 +157,7 @@ impl<'a> Batch<'a> {
         if last == bytes.len() { Ok(batch) } else { Err(MalformedBatch) }
     }
 
-    /// The batch of the two [parts](Entries::parts) of a body.
+    /// Builds a batch from the two [parts](Entries::parts) of an encoded body.
     pub(crate) fn of_parts(head: &'a [u8], bytes: &'a [u8]) -> Self {
         Self { ends: &head[4..], bytes }
     }
@@ -173,20 +173,20 @@ impl<'a> Batch<'a> {
         u32::from_le_bytes(end) as usize
     }
 
-    /// How many entries; at least one.
+    /// The number of entries; at least one.
     pub fn len(&self) -> usize {
         self.ends.len() / 4
     }
 
-    /// Never: a batch has at least one entry.
+    /// Always false: a batch has at least one entry.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// The entry at `at`.
+    /// The entry at position `at`.
     ///
     /// # Panics
-    /// When `at` is not below [`Batch::len`].
+    /// If `at` is not less than [`Batch::len`].
     pub fn get(&self, at: usize) -> &'a [u8] {
         let start = if at == 0 { 0 } else { self.end(at - 1) };
         &self.bytes[start..self.end(at)]

@@ -1,27 +1,27 @@
-//! Requests between the programs that embed a cluster's nodes.
+//! RPC between the applications that embed a cluster's nodes.
 
 use std::fmt;
 
 use crate::api::outcome::NodeId;
 
-/// Why a [call](crate::Handle::call) has no response.
+/// Why a [call](crate::Handle::call) got no response.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// The request was not sent: there is no connection, for this reason.
+    /// The request was not sent: there is no connection. Contains the reason.
     #[error("the node cannot be reached: {0}")]
     Unreachable(String),
-    /// The request was not sent: the node runs a release without calls.
+    /// The request was not sent: the node's release does not support calls.
     #[error("the node runs a release that takes no calls")]
     NeedsUpgrade,
-    /// The request was not sent: it is longer than 512 MiB, or 64 MiB are already waiting for this node.
+    /// The request was not sent: it exceeds 512 MiB, or 64 MiB are already queued for the node.
     #[error("the request is too long, or too much is waiting to be sent to the node")]
     Overloaded,
-    /// The node has received the request, and has no [handler](crate::Handle::on_call).
+    /// The node received the request but has no [handler](crate::Handle::on_call).
     #[error("the node's program takes no calls")]
     NoHandler,
-    /// The request may have been handled. The timeout has passed, the connection broke, or the handler gave no response that
-    /// could be sent.
+    /// The request may have been handled: the call timed out, the connection broke, or the handler produced no response
+    /// that could be sent.
     #[error("the node has not responded")]
     NoResponse,
 }
@@ -40,17 +40,17 @@ impl Call {
         Self { from, request, respond: Some(respond) }
     }
 
-    /// The calling node. With [TLS](crate::TlsConfig), its certificate has proved this.
+    /// The calling node. With [TLS](crate::TlsConfig), it is authenticated by its certificate.
     pub fn from(&self) -> NodeId {
         self.from
     }
 
-    /// The bytes that it has sent.
+    /// The request payload.
     pub fn request(&self) -> &[u8] {
         &self.request
     }
 
-    /// Sends the response, of at most 512 MiB. Any thread may do so, at any time. This does not block.
+    /// Sends the response (at most 512 MiB) without blocking. May be called from any thread, at any time.
     pub fn respond(mut self, response: Vec<u8>) {
         if let Some(respond) = self.respond.take() {
             respond(Some(response));

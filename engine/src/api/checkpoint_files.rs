@@ -5,21 +5,23 @@ use std::path::{Path, PathBuf};
 
 use crate::api::machine::Checkpoint;
 
-/// A checkpoint that consists of the files in a directory and below it. Return it from
-/// [`StateMachine::checkpoint`](crate::StateMachine::checkpoint); replicas get it in
+/// A checkpoint that consists of the files in a directory tree. Return it from
+/// [`StateMachine::checkpoint`](crate::StateMachine::checkpoint); replicas receive it in
 /// [`StateMachine::restore_files`](crate::StateMachine::restore_files).
 ///
-/// The node takes hard links to the files and deletes the directory. So nothing is copied, unless the directory is on another
-/// file system than the node's. The files must never change: one that does is noticed, and another checkpoint is taken.
+/// The node hard-links the files and deletes the directory, so nothing is copied unless the directory is on a different
+/// file system than the data directory. The files must be immutable: a change is detected and triggers a new
+/// checkpoint.
 ///
-/// Names are UTF-8, symbolic links are refused, and a [`Router`](crate::Router) cannot take such a checkpoint.
+/// File names must be UTF-8, symbolic links are rejected, and a [`Router`](crate::Router) does not support such
+/// checkpoints.
 #[derive(Debug)]
 pub struct CheckpointFiles {
     directory: PathBuf,
 }
 
 impl CheckpointFiles {
-    /// Takes over a directory that was made for this checkpoint. After a crash it may still be there.
+    /// Takes ownership of a directory created for this checkpoint. A crash may leave the directory behind.
     pub fn new(directory: impl Into<PathBuf>) -> Self {
         Self { directory: directory.into() }
     }
@@ -46,7 +48,7 @@ impl Drop for CheckpointFiles {
     }
 }
 
-/// The files of a checkpoint, complete and checked.
+/// The files of a checkpoint, complete and verified.
 pub struct ReceivedFiles<'a> {
     install: &'a mut dyn FnMut(&Path) -> io::Result<()>,
 }
@@ -56,11 +58,12 @@ impl<'a> ReceivedFiles<'a> {
         Self { install }
     }
 
-    /// Creates `directory`, with the files under their original names, and makes it durable. They are hard links, unless the
-    /// directory is on another file system than the node's. Switch to it only afterwards, in one step such as a rename.
+    /// Durably creates `directory` with the files under their original names. They are hard links, unless `directory`
+    /// is on a different file system than the data directory. Afterwards, switch to it atomically, for example by a
+    /// rename.
     ///
     /// # Errors
-    /// Those of the system; the directory must not exist. A part of it may be left then, as after a crash.
+    /// On I/O errors, or if `directory` exists. As after a crash, a partial directory may be left behind.
     pub fn install(self, directory: &Path) -> io::Result<()> {
         (self.install)(directory)
     }

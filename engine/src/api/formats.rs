@@ -1,12 +1,13 @@
-//! Formats of stored data that an earlier version of a program cannot read.
+//! Downgrade protection: data formats that an earlier version of the application cannot read.
 
 use std::fmt;
 use std::sync::Arc;
 
-/// A version of a format of entries or checkpoints that an earlier version of the program would misread.
+/// A version of an entry or checkpoint format that an earlier version of the application would misread.
 ///
-/// Before a node stores anything in such a format, it records the format in its data directory. From then on, a program that
-/// knows only a lower version refuses to start in that directory. See [`StateMachine::formats`](crate::StateMachine::formats).
+/// A node records the format in its data directory before it stores any data in that format. An application that
+/// supports only a lower version then refuses to start there. See
+/// [`StateMachine::formats`](crate::StateMachine::formats).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Format {
     name: &'static str,
@@ -14,18 +15,18 @@ pub struct Format {
 }
 
 impl Format {
-    /// A version of the format with this name. Each version includes all lower ones. Names that begin with `synod.` belong to
-    /// the engine.
+    /// Creates a format. Supporting a version implies supporting all lower ones. Names that start with `synod.` are
+    /// reserved for the engine.
     pub const fn new(name: &'static str, version: u32) -> Self {
         Self { name, version }
     }
 
-    /// Its name.
+    /// The format's name.
     pub const fn name(self) -> &'static str {
         self.name
     }
 
-    /// Its version.
+    /// The format's version.
     pub const fn version(self) -> u32 {
         self.version
     }
@@ -39,7 +40,7 @@ impl fmt::Display for Format {
 
 type EntryTest = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
-/// The formats that a state machine reads, each with a test for the entries that need it.
+/// The formats that a state machine supports, each with a predicate that recognizes its entries.
 ///
 /// ```
 /// use synod::{Format, Formats};
@@ -52,17 +53,17 @@ type EntryTest = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 pub struct Formats(Vec<(Format, EntryTest)>);
 
 impl Formats {
-    /// Adds a format. `needs` tells whether an entry is in that format.
+    /// Adds a format. `needs` returns whether an entry uses that format.
     ///
-    /// Every replica calls `needs` before it writes an entry to its log, until it has returned true once. So it must be
-    /// fast, and accept any bytes. It should decide by the first few: of an entry above 1 MiB it sees only the beginning.
+    /// Every replica calls `needs` before it writes an entry to its WAL, until the first `true`. It must be fast and
+    /// accept arbitrary bytes. It should check only a short prefix: it sees just the start of an entry above 1 MiB.
     #[must_use]
     pub fn with(mut self, format: Format, needs: impl Fn(&[u8]) -> bool + Send + Sync + 'static) -> Self {
         self.0.push((format, Arc::new(needs)));
         self
     }
 
-    /// Adds the formats of a state machine whose entries follow `prefix`.
+    /// Adds the formats of a nested state machine whose entries are prefixed with `prefix`.
     pub(crate) fn with_nested<const N: usize>(self, prefix: [u8; N], nested: Self) -> Self {
         nested.0.into_iter().fold(self, |all, (format, needs)| {
             all.with(format, move |entry| entry.strip_prefix(&prefix).is_some_and(&*needs))
@@ -77,7 +78,7 @@ impl Formats {
         self.0.iter().map(|(format, _)| *format)
     }
 
-    /// Removes the formats that an entry needs, and appends them to `needed`.
+    /// Moves the formats that `entry` uses into `needed`.
     pub(crate) fn take_needed(&mut self, entry: &[u8], needed: &mut Vec<Format>) {
         needed.extend(self.0.extract_if(.., |(_, needs)| needs(entry)).map(|(format, _)| format));
     }

@@ -3,34 +3,35 @@
 use crate::api::limits::{GROUPS_MADE_MAX, GROUPS_PLACED_MAX, GROUPS_TOLD_MAX};
 use crate::api::outcome::{GroupId, Rejection};
 
-/// Group numbers are below this; from here on, numbers name directories.
+/// Group ids are below this value; ids from here on identify catalogs.
 pub(crate) const DIRECTORY_NUMBERS: GroupId = 1 << 62;
 const DIRECTORY_NUMBERS_END: GroupId = DIRECTORY_NUMBERS + (1 << 16);
 
-/// The name of a directory: the group whose log records which groups were created at run time, and where groups were placed.
-/// There are as many directories as the cluster had shards at first, counted from 0. Group G belongs to the directory whose
-/// number is G modulo that count.
+/// The group id of a *catalog* ("directory" in names and flags): the internal group whose log records dynamic groups
+/// and group placement. There is one catalog for each shard that the cluster began with, numbered from 0. Group G
+/// belongs to catalog G modulo that count.
 ///
-/// A directory is a group like any other, but you can only look up and change who votes in it, with [`Handle::info`],
-/// [`Handle::membership`] and [`Handle::change_membership`]: to remove a node for good, take it out of every directory.
+/// A catalog is replicated like any other group, but you can only inspect it and change its membership, with
+/// [`Handle::info`], [`Handle::membership`] and [`Handle::change_membership`]. To remove a node permanently, remove it
+/// from every catalog.
 ///
 /// [`Handle::info`]: crate::Handle::info
 /// [`Handle::membership`]: crate::Handle::membership
 /// [`Handle::change_membership`]: crate::Handle::change_membership
 ///
 /// # Panics
-/// When no cluster can have that many.
+/// If `number` is 65536 or more.
 pub const fn directory_group(number: u64) -> GroupId {
     assert!(number < DIRECTORY_NUMBERS_END - DIRECTORY_NUMBERS, "a node has fewer shards");
     DIRECTORY_NUMBERS + number
 }
 
-/// The number of the directory with this name.
+/// The catalog number of a group id, if it identifies a catalog.
 pub(crate) fn directory_number(group: GroupId) -> Option<u64> {
     (DIRECTORY_NUMBERS..DIRECTORY_NUMBERS_END).contains(&group).then(|| group - DIRECTORY_NUMBERS)
 }
 
-/// How a group or directory is called in messages.
+/// The name of a group or catalog in messages.
 pub(crate) fn name_of(group: GroupId) -> String {
     match directory_number(group) {
         Some(number) => format!("directory {number}"),
@@ -38,18 +39,18 @@ pub(crate) fn name_of(group: GroupId) -> String {
     }
 }
 
-/// A group that was created at run time.
+/// A dynamic group: one that was created at run time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MadeGroup {
-    /// Its name, which becomes free again once the group is dropped.
+    /// The group id, which can be reused once the group is dropped.
     pub group: GroupId,
-    /// Its uid, which no other group ever has.
+    /// The group's uid, which is never reused.
     pub uid: u128,
-    /// It is being dropped: nothing more is committed in it.
+    /// Whether the group is being dropped: it commits nothing more.
     pub ending: bool,
 }
 
-/// The groups with numbers above `behind`, in order, as many as fit one reply to a client.
+/// One page of a group listing: the first groups with ids above `behind`, in order.
 pub(crate) fn told_at_once(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<MadeGroup> {
     groups.retain(|made| made.group > behind);
     groups.sort_unstable_by_key(|made| made.group);
@@ -57,14 +58,14 @@ pub(crate) fn told_at_once(mut groups: Vec<MadeGroup>, behind: GroupId) -> Vec<M
     groups
 }
 
-/// What a caller wants done.
+/// An admin command on a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum GroupChange {
-    /// The group, and how many of its voters choose a value; 0 means a majority.
+    /// The group and its phase 2 quorum; 0 means a majority.
     Create(GroupId, u16),
-    /// The group, and the uid that it must have, if that matters.
+    /// The group and, optionally, the uid that it must have.
     Drop(GroupId, Option<u128>),
-    /// The group, and the shard that it should be on.
+    /// The group and the shard to migrate it to.
     Place(GroupId, usize),
 }
 
@@ -76,37 +77,37 @@ impl GroupChange {
     }
 }
 
-/// Why a group was not created or dropped. Only [`GroupError::Unknown`] leaves open whether it was, and
-/// [`GroupError::Ending`] says that it will be dropped.
+/// Why creating, dropping or migrating a group failed. After [`GroupError::Unknown`] the command may have taken effect;
+/// after [`GroupError::Ending`] the group will eventually be dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GroupError {
-    /// The node does not take the order: see [`Rejection`]. The leader it names is that of the shard's directory.
+    /// The node rejected the command: see [`Rejection`]. The leader that it names is the catalog's leader.
     #[error("{0}")]
     Rejected(#[from] Rejection),
-    /// A group with this name exists already.
+    /// A group with this id already exists.
     #[error("group {0} exists already: drop it first, or choose another number")]
     Exists(GroupId),
-    /// No group has this name.
+    /// No group has this id.
     #[error("there is no group {0}: see `synod group list`")]
     UnknownGroup(GroupId),
-    /// The group is one of those that the config names.
+    /// The group is a static group, defined by the config.
     #[error("group {0} is one of the `groups` in the config, which always exist: choose a number after them")]
     Configured(GroupId),
-    /// No group can have this number.
+    /// The id is out of range.
     #[error("{0} cannot be a group's number: choose one below 2^62")]
     BadNumber(GroupId),
-    /// There are fewer voters than should choose a value, or the witnesses among them would suffice to choose one.
+    /// There are fewer voters than the phase 2 quorum, or witnesses alone would form that quorum.
     #[error(
         "{phase_2} of {voters} voters cannot choose an entry: take at most {voters}, but more than there are witnesses; 0 is a \
          majority"
     )]
     Quorum {
-        /// How many should choose a value.
+        /// The requested phase 2 quorum.
         phase_2: u16,
-        /// How many voters there are.
+        /// The number of voters.
         voters: usize,
     },
-    /// The shard has as many groups as it may have.
+    /// The shard has the maximum number of dynamic groups.
     #[error(
         "this shard has {GROUPS_MADE_MAX} groups that were created at run time, which is the limit: drop one first"
     )]
@@ -114,30 +115,30 @@ pub enum GroupError {
     /// The node has no such shard.
     #[error("there is no shard {shard}: the nodes have {shards}, counted from 0")]
     NoSuchShard {
-        /// The shard that was asked for.
+        /// The requested shard.
         shard: usize,
-        /// How many there are.
+        /// The number of shards.
         shards: usize,
     },
-    /// As many groups of the config have been moved as may be.
+    /// The maximum number of static groups has been migrated.
     #[error("{GROUPS_PLACED_MAX} groups have been moved, which is the limit: only those can be moved again")]
     TooManyPlaced,
     /// The shard has no memory left to remember dropped groups.
     #[error("too many groups were dropped since this node started: restart it, or ask another node")]
     UsedUp,
-    /// Another order for the same group is under way.
+    /// Another command for this group is in progress.
     #[error("another change of this group is under way: try again when it is done")]
     Busy,
-    /// The group is still being dropped: that waits for a quorum of its voters.
+    /// The group is still being dropped, which requires a quorum of its voters.
     #[error("the group is being dropped, which takes a quorum of its voters: bring them back")]
     Ending,
-    /// The order took no effect, because another leader took over first. Try again.
+    /// The command had no effect, because the leader changed first. Retry it.
     #[error("another leader took over first, so nothing has changed: try again")]
     Superseded,
-    /// The order was proposed, but its outcome is not known.
+    /// The command was proposed, but its outcome is unknown.
     #[error("the change was proposed, but its outcome is unknown: see `synod group list`")]
     Unknown,
 }
 
-/// The outcome: the group that was created or dropped.
+/// The outcome of a group command: the affected group.
 pub type GroupOutcome = Result<MadeGroup, GroupError>;

@@ -1,25 +1,25 @@
-//! How long a group's log keeps its entries.
+//! Log retention policies.
 
 use serde::{Deserialize, Serialize};
 
-/// What a group promises to those who have not read its entries yet.
+/// A group's retention policy: how long entries remain available to readers.
 ///
-/// It matters for groups whose entries exist nowhere else: those without a state machine, or with one that takes no
-/// checkpoints. Whatever a durable checkpoint covers may always be trimmed.
+/// The policy matters when the log is the only copy of the data: the group has no state machine, or one that takes no
+/// checkpoints. Entries covered by a durable checkpoint may always be trimmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Keep {
-    /// An entry is removed only when someone trims it. When the log is full, proposals are refused.
+    /// Entries are removed only by an explicit trim. When the WAL is full, proposals are rejected.
     UntilTrimmed,
-    /// The newest entries of the group stay, up to an equal share of `retain_mib` among the groups of its shard, no matter
-    /// how much the others write.
+    /// The group retains its newest entries, up to an equal share of `retain_mib` among its shard's groups, however
+    /// much the other groups write.
     #[default]
     Window,
 }
 
 impl Keep {
-    /// As a number, in the log and on the wire; 0 means unset.
+    /// The encoding in the WAL and on the wire; 0 means unset.
     pub(crate) fn number(self) -> u64 {
         match self {
             Self::UntilTrimmed => 1,
@@ -27,7 +27,7 @@ impl Keep {
         }
     }
 
-    /// What a number stands for; `None` if it stands for nothing.
+    /// The inverse of [`Keep::number`]; `None` for unknown values.
     pub(crate) fn of_number(number: u64) -> Option<Self> {
         [Self::UntilTrimmed, Self::Window].into_iter().find(|keep| keep.number() == number)
     }

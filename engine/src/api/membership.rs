@@ -1,47 +1,47 @@
-//! Who votes in a group, and how to change that.
+//! Group membership and reconfiguration.
 
 use crate::api::outcome::{NodeId, Rejection};
 
-/// Who votes in a group.
+/// A group's voters, learners and quorum sizes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Membership {
-    /// Counts the changes; a change names the version that it applies to.
+    /// Incremented by each change. A change request names the version that it applies to.
     pub version: u64,
-    /// How many voters it takes to elect a leader.
+    /// The phase 1 quorum: the number of voters needed to elect a leader.
     pub phase_1: usize,
-    /// How many voters it takes to choose a value.
+    /// The phase 2 quorum: the number of voters needed to choose a value.
     pub phase_2: usize,
-    /// Both quorums are majorities, and stay so when voters come and go. Otherwise `phase_2` stays fixed.
+    /// Whether both quorums are majorities that follow the number of voters. Otherwise `phase_2` is fixed.
     pub majority: bool,
     /// The nodes whose replicas vote.
     pub voters: Vec<NodeId>,
-    /// The voters whose replicas are witnesses: they keep votes but no entries.
+    /// The voters that are witnesses: they store votes but no entries.
     pub witnesses: Vec<NodeId>,
-    /// The nodes whose replicas only learn.
+    /// The nodes whose replicas receive the log but do not vote.
     pub learners: Vec<NodeId>,
 }
 
-/// A change of who votes in a group, or of how many votes it takes; one at a time.
+/// A change to a group's voters or quorum sizes. A group processes one change at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MembershipChange {
-    /// The node's replica, which is a learner so far, gets a vote once it has caught up.
+    /// Promotes the node's replica from learner to voter, once it has caught up.
     Add(NodeId),
-    /// Like [`MembershipChange::Add`], for a node that is a witness. Each of the two refuses the other kind of node. A node's
-    /// own config says which kind it is, and the leader's config or the node's introduction must agree.
+    /// Like [`MembershipChange::Add`], for a witness. The variant must match the node's kind. The node's own config
+    /// sets its kind, and the leader's config or the node's [registration](crate::Introduction) must agree.
     AddWitness(NodeId),
-    /// The node's replica loses its vote, and remains as a learner.
+    /// Demotes the node's replica from voter to learner.
     Remove(NodeId),
-    /// The first node's vote goes to the second node's replica in a single step, once that has caught up, so the number of
-    /// voters never changes. Both must be witnesses, or neither.
+    /// Atomically replaces the first node with the second, once the second has caught up, so the number of voters never
+    /// changes. Both must be witnesses, or neither.
     Replace(NodeId, NodeId),
-    /// From now on this many voters choose a value, at least 1; 0 means a majority. If q of n voters choose a value, n + 1 -
-    /// q must elect a leader, so that every new leader learns of everything chosen. An entry is only as safe as this number
-    /// is high: with 1, it is on a single disk when it is reported as committed.
+    /// Sets the phase 2 quorum; 0 means a majority. If q of n voters choose a value, electing a leader takes n + 1 - q,
+    /// so that the quorums intersect. The quorum determines durability: with 1, an entry is on a single disk when it is
+    /// reported as committed.
     Quorum(u16),
 }
 
 impl MembershipChange {
-    /// The node that the change is about, if any; of two, the one that gets a vote.
+    /// The affected node, if any; for `Replace`, the new voter.
     pub fn node(self) -> Option<NodeId> {
         match self {
             Self::Add(node) | Self::AddWitness(node) | Self::Remove(node) | Self::Replace(_, node) => Some(node),
@@ -50,19 +50,19 @@ impl MembershipChange {
     }
 }
 
-/// Why a group's voters were not changed. Only [`MembershipError::Unknown`] leaves open whether they were.
+/// Why a membership change failed. Only after [`MembershipError::Unknown`] may it have taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MembershipError {
-    /// The node does not take the change: see [`Rejection`].
+    /// The node rejected the request: see [`Rejection`].
     #[error("{0}")]
     Rejected(#[from] Rejection),
-    /// The voters have changed since that version.
+    /// The membership has changed since the given version.
     #[error("the group's voters have changed: they have version {version} now: look at them again")]
     VersionConflict {
-        /// The version in force.
+        /// The current version.
         version: u64,
     },
-    /// The node has a vote already.
+    /// The node is already a voter.
     #[error("node {0} votes already")]
     VotesAlready(NodeId),
     /// The node is a witness.
@@ -74,57 +74,57 @@ pub enum MembershipError {
     /// One of the two nodes is a witness and the other is not.
     #[error("only one of nodes {0} and {1} is a witness: add the one and remove the other")]
     OtherKind(NodeId, NodeId),
-    /// Witnesses alone could choose a value, which would then be stored nowhere.
+    /// Witnesses alone would form a phase 2 quorum, so a chosen value might be stored nowhere.
     #[error(
         "{phase_2} of {voters} voters would choose an entry, and {witnesses} of them would be witnesses, which keep no entries: \
          add other voters, or choose a larger quorum (`synod member quorum`)"
     )]
     Witnesses {
-        /// How many would choose a value.
+        /// The resulting phase 2 quorum.
         phase_2: usize,
-        /// How many voters there would be.
+        /// The resulting number of voters.
         voters: usize,
-        /// How many of them would be witnesses.
+        /// The resulting number of witnesses.
         witnesses: usize,
     },
-    /// The node has no vote.
+    /// The node is not a voter.
     #[error("node {0} does not vote")]
     DoesNotVote(NodeId),
     /// The cluster has no such node.
     #[error("there is no node {0} in this cluster")]
     UnknownNode(NodeId),
-    /// A group without voters would be lost.
+    /// The last voter cannot be removed: the group would be lost.
     #[error("node {0} is the last voter, and a group without voters would be lost: give another node a vote first")]
     LastVoter(NodeId),
-    /// The group has as many voters as it may have, or has had as many over time as it may.
+    /// The group has reached its limit on current voters, or on voters over its lifetime.
     #[error("the group has as many voters as it can have")]
     TooMany,
-    /// Without the node, the remaining voters could not commit: too few of them can be reached.
+    /// Without the node, too few voters would be reachable to commit.
     #[error("without node {0}, too few voters can be reached: bring the others back first")]
     WouldStop(NodeId),
-    /// There would be fewer voters than should choose a value.
+    /// There would be fewer voters than the phase 2 quorum.
     #[error(
         "{phase_2} of {voters} voters cannot choose an entry: choose a smaller quorum first (`synod member quorum`)"
     )]
     Quorum {
-        /// How many should choose a value.
+        /// The phase 2 quorum.
         phase_2: u16,
-        /// How many voters there would be.
+        /// The resulting number of voters.
         voters: usize,
     },
-    /// After the change, too few voters could be reached to elect a leader and choose values.
+    /// After the change, too few voters would be reachable to elect a leader and choose values.
     #[error(
         "of the {voters} voters after the change, {needed} must be reachable, but only {reached} are: bring the others back first"
     )]
     TooFew {
-        /// How many voters there would be.
+        /// The resulting number of voters.
         voters: usize,
-        /// How many of them must be reached.
+        /// The number of voters that must be reachable.
         needed: usize,
-        /// How many can be reached.
+        /// The number of voters that are reachable.
         reached: usize,
     },
-    /// Another change is under way.
+    /// Another membership change is in progress.
     #[error("another change of this group's voters is under way: try again when it is done")]
     Busy,
     /// The node did not catch up in time. Nothing has changed.
@@ -135,6 +135,6 @@ pub enum MembershipError {
     Unknown,
 }
 
-/// The outcome of a change: the resulting voters. It is reported once something is chosen under them; from then on, a node
-/// that lost its vote may be switched off.
+/// The outcome of a membership change. The new membership is reported once a value has been chosen under it; a removed
+/// voter may then be shut down.
 pub type MembershipOutcome = Result<Membership, MembershipError>;

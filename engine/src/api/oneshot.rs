@@ -1,16 +1,16 @@
-//! One value from one thread to a task on another, in a single allocation.
+//! A one-shot channel from a thread to a task, in a single allocation.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
 pub(crate) struct Shared<T> {
-    /// Until it is final, the value for a sender that is dropped.
+    /// Until `is_final`, holds the fallback for a dropped sender.
     value: Option<T>,
     is_final: bool,
     waker: Option<Waker>,
 }
 
-/// Sends a value, once.
+/// The sending half.
 pub(crate) struct Completer<T>(Option<Arc<Mutex<Shared<T>>>>);
 
 pub(crate) struct Receiver<T>(Arc<Mutex<Shared<T>>>);
@@ -36,12 +36,12 @@ impl<T> Completer<T> {
         self.finish(Some(value))
     }
 
-    /// The memory that a completion writes, for a prefetch.
+    /// The memory that completion writes to, for prefetching.
     pub(crate) fn memory(&self) -> Option<&Mutex<Shared<T>>> {
         self.0.as_deref()
     }
 
-    /// The reference is dropped before the wake-up, so the receiver's thread, which has allocated the memory, also frees it.
+    /// Drops the `Arc` before the wake-up, so that the receiver's thread, which allocated the memory, also frees it.
     fn finish(&mut self, value: Option<T>) -> Option<Waker> {
         let shared = self.0.take()?;
         let mut locked = lock(&shared);

@@ -1,4 +1,4 @@
-//! What becomes of a proposal, and the types that describe it.
+//! Proposal outcomes and errors.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ pub type GroupId = u64;
 /// A node's number in its cluster; never 0.
 pub type NodeId = u64;
 
-/// A leader's ballot as users see it: it grows with every change of leader.
+/// A leader's ballot, like a Raft term: it increases with every leader change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Epoch(pub(crate) Ballot);
 
 impl Epoch {
-    /// A number that grows with every change of leader of the group.
+    /// The epoch as an integer that increases with every leader change in the group.
     pub fn number(self) -> u64 {
         self.0.pack()
     }
@@ -28,65 +28,66 @@ impl std::fmt::Display for Epoch {
     }
 }
 
-/// Where entries were committed: durably, on a quorum, in this order for ever.
+/// The log position of committed entries. They are durable on a quorum, and their order is final.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Committed {
-    /// The slot that holds them; for an entry that is cut into parts, the last of its slots.
+    /// The slot that holds the entries; for a large entry that spans several slots, the last one.
     pub slot: u64,
-    /// The index of the first of them; the others follow without a gap.
+    /// The index of the first entry; the others follow consecutively.
     pub first_index: u64,
-    /// How many.
+    /// The number of entries.
     pub count: u32,
 }
 
-/// What became of an entry that was proposed with [`Handle::execute`](crate::Handle::execute).
+/// The result of an entry proposed with [`Handle::execute`](crate::Handle::execute).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Executed {
     /// Where the entry was committed.
     pub committed: Committed,
-    /// What the group's state machine on this node answered ([`CommittedBatch::answer`](crate::CommittedBatch::answer));
-    /// `None` if it gave no answer, or was being restored from a checkpoint that contains the entry.
+    /// The local state machine's result ([`CommittedBatch::answer`](crate::CommittedBatch::answer)); `None` if it gave
+    /// none, or was being restored from a checkpoint that covers the entry.
     pub answer: Option<Vec<u8>>,
 }
 
-/// What became of entries that were proposed with [`Handle::execute_batch`](crate::Handle::execute_batch).
+/// The results of entries proposed with [`Handle::execute_batch`](crate::Handle::execute_batch).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExecutedBatch {
     /// Where the entries were committed.
     pub committed: Committed,
-    /// What the group's state machine on this node answered to each of them, as in [`Executed::answer`].
+    /// The local state machine's result for each entry, as in [`Executed::answer`].
     pub answers: Vec<Option<Vec<u8>>>,
 }
 
-/// What has no room for a proposal.
+/// The exhausted resource that caused backpressure on a proposal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Overload {
-    /// The mailbox of the group's shard: its thread cannot keep up.
+    /// The shard's mailbox is full: its thread cannot keep up.
     Shard,
-    /// The queue of the group: its slots cannot keep up.
+    /// The group's proposal queue is full: replication cannot keep up.
     Group,
-    /// The shard's memory for proposals that wait for a slot, or for values that are not applied yet.
+    /// The shard's memory for queued proposals or unapplied values is full.
     Memory,
-    /// The log has reached `wal_mib_max`, and something prevents trimming: a replica that is away, a reader's pin, a missing
-    /// checkpoint. A new session is refused so, too, when the sessions of all groups take a fifth of it.
+    /// The WAL has reached `wal_mib_max`, and trimming is blocked by an unreachable replica, a reader's pin or a
+    /// missing checkpoint. Also returned for a new session when the sessions of all groups take a fifth of
+    /// `wal_mib_max`.
     Log,
-    /// The log's index has reached twice `index_mib`.
+    /// The WAL index has reached twice `index_mib`.
     Index,
-    /// The disk of this node, or those of so many voters that the others are no quorum.
+    /// The disk is full on this node, or on so many voters that the rest are not a quorum.
     Disk,
     /// Nothing is full, but the proposal waited longer than `queue_ms_max`.
     Wait,
-    /// The session has as many unsettled batches as it may.
+    /// The session has the maximum number of batches in flight.
     Session,
-    /// The state machine: it is 16 MiB behind on an apply thread, or it prepares proposals and is being restored.
+    /// The state machine is 16 MiB behind on an apply thread, or it uses `before_propose` and is being restored.
     Machine,
-    /// The shard or the node has as many large entries waiting to be proposed as it may.
+    /// The shard or the node has the maximum number of large entries queued.
     Large,
 }
 
 impl Overload {
-    /// All of them; archives store a position in this list.
+    /// All variants. The wire format encodes a variant as its position in this list.
     pub(crate) const ALL: [Self; 10] = [
         Self::Shard,
         Self::Group,
@@ -100,7 +101,7 @@ impl Overload {
         Self::Large,
     ];
 
-    /// When it is worth trying again, where nothing is measured.
+    /// The default retry delay, used when no measurement is available.
     pub(crate) fn retry_after_ms(self) -> u32 {
         match self {
             // The next tick.
@@ -111,7 +112,6 @@ impl Overload {
         }
     }
 
-    /// The rejection to return.
     pub(crate) fn rejection(self) -> Rejection {
         Rejection::Overloaded { what: self, retry_after_ms: self.retry_after_ms() }
     }
@@ -137,21 +137,21 @@ impl std::fmt::Display for Overload {
     }
 }
 
-/// Why a proposal was refused before it was proposed: it never takes effect, and may be tried again.
+/// Why a proposal was rejected before replication. It never takes effect, so a retry is safe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Rejection {
     /// Another node leads the group, or no leader is elected yet.
     #[error("this node does not lead the group{}", match leader { Some(l) => format!("; node {l} does"), None => String::new() })]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// There is no room for it now. Try again later.
+    /// Backpressure: retry later.
     #[error("overloaded: {what}; try again in {}", time_text(Duration::from_millis(u64::from(*retry_after_ms))))]
     Overloaded {
-        /// What is full.
+        /// The exhausted resource.
         what: Overload,
-        /// An estimate of when there may be room again, in milliseconds.
+        /// The suggested retry delay, in milliseconds.
         retry_after_ms: u32,
     },
     /// An entry or a batch exceeds its limit.
@@ -160,46 +160,46 @@ pub enum Rejection {
     /// There is no such group.
     #[error("there is no such group on this node")]
     UnknownGroup,
-    /// The handle's epoch has ended, or one of its proposals was refused: open a new one.
+    /// The [`Proposer`](crate::Proposer)'s epoch has ended, or one of its proposals was rejected: open a new one.
     #[error("the handle's epoch has ended or a proposal of it was refused: open a new one")]
     HandleClosed,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// The group is being dropped and takes no more proposals.
+    /// The group is being dropped and accepts no more proposals.
     #[error("the group is being dropped, and takes nothing more")]
     GroupDropped,
-    /// The group's state machine refuses it: see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
+    /// The state machine rejected the entry: see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
     #[error("the group's state machine refuses the entry: the leader's log at level debug says why")]
     Refused,
 }
 
-/// What became of a proposal that was not committed.
+/// Why a proposal did not return a committed position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// It was never proposed.
+    /// The entry was never proposed.
     #[error("rejected: {0}")]
     Rejected(#[from] Rejection),
-    /// Its slot holds another value, or it is void: it never takes effect.
+    /// The entry never takes effect: another value was chosen for its slot, or a leader change voided its batch.
     #[error("superseded by another leader: it never takes effect")]
     Superseded,
-    /// Its session committed it before, so long ago that the position is no longer known. It is in the log once: treat it as
-    /// done. (A repeated batch that was committed recently gives `Ok`, with its position.)
+    /// The session already committed the entry, but no longer remembers its position. The entry is in the log exactly
+    /// once: treat this as success. (Retrying a recently committed batch returns `Ok` with its position.)
     #[error("already committed in this session, at a position that is no longer remembered: take it for done")]
     Duplicate,
-    /// Its sequence number does not follow on from its session's, so it does not take effect. First repeat what comes before
-    /// it.
+    /// The sequence number is not the next one in the session, so the entry has no effect. Retry the earlier entries
+    /// first.
     #[error("the sequence does not follow the session: repeat first what comes before it")]
     OutOfSession,
-    /// Its session has ended: closed, unused for too long, or displaced by others. It will not take effect now or later in
-    /// this session, but it is not known whether it did before. Look for it in the log, and open a new session.
+    /// The session was closed, timed out or was evicted. This attempt has no effect, but an earlier one may have. Check
+    /// the log for the entry, and open a new session.
     #[error(
         "the session has expired, and whether these entries were committed before is unknown: look for them in the log, \
          then open a new session"
     )]
     SessionExpired,
-    /// It may or may not take effect: leadership was lost, or the time ran out, while it was in flight. Look for it in the
-    /// log, or repeat it in a session.
+    /// The entry may or may not take effect: leadership was lost, or the timeout expired, while it was in flight. Check
+    /// the log for the entry, or retry it in a session.
     #[error("unknown: it may take effect or not; look for it in the log, or use a session")]
     Unknown,
 }
@@ -207,28 +207,28 @@ pub enum ProposeError {
 /// The outcome of a proposal.
 pub type Outcome = Result<Committed, ProposeError>;
 
-/// Why leadership was not handed over.
+/// Why a leadership transfer failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TransferError {
     /// This node does not lead the group.
     #[error("this node does not lead the group{}: ask its leader", match leader { Some(l) => format!("; node {l} does"), None => String::new() })]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
     /// There is no such group.
     #[error("there is no group {0} on this node")]
     UnknownGroup(GroupId),
-    /// That node is a witness, which keeps no entries and never leads.
+    /// The target is a witness, which stores no entries and never leads.
     #[error("node {0} is a witness, which never leads: hand the group to another")]
     Witness(NodeId),
-    /// That node has no vote in the group, or no connection to this one.
+    /// The target is not a voter of the group, or is not connected to this node.
     #[error("node {0} has no vote in the group now, or no connection to its leader: see `synod status`")]
     NotReady(NodeId),
-    /// The group is already being handed over.
+    /// A leadership transfer is already in progress.
     #[error("the group is being handed over already: wait for that")]
     Busy,
-    /// The other node did not take over in time; this node still leads.
+    /// The target did not take over in time; this node is still the leader.
     #[error("the other node did not take over in time: it lags or cannot be reached; this node leads on")]
     TimedOut,
     /// The node is stopping, or its mailbox is full.

@@ -1,9 +1,9 @@
-//! Which nodes hold a group.
+//! Replica placement: which nodes host a group.
 //!
-//! A group has a replica on every node until it is *placed*. From then on only the nodes chosen for it have one, and all of
-//! them vote. Give an [`Order`] with [`Handle::place`](crate::Handle::place) or [`Client::place`](crate::client::Client::place).
-//! Once it is accepted, the cluster carries it out by itself, whoever crashes. A [`Layout`] shows how far that is, and [`plan`]
-//! finds the moves that balance one.
+//! A group has a replica on every node until it is *placed*. From then on only the assigned nodes have a replica, and
+//! all of them vote. Send a command ([`Order`]) with [`Handle::place`](crate::Handle::place) or
+//! [`Client::place`](crate::client::Client::place). Once it is accepted, the cluster completes it on its own, even if
+//! nodes crash. A [`Layout`] shows the progress, and [`plan`] computes the replica moves that balance a layout.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -23,17 +23,18 @@ use serde::{Deserialize, Serialize};
 use crate::api::outcome::{GroupId, NodeId, Rejection};
 pub use balance::{Load, Plan, plan};
 
-// These types are sent as they are: new variants go last, and fields stay (`formats_test.rs`).
+// Wire format: add new variants at the end, and do not change fields (`formats_test.rs`).
 
 /// Where a group's replicas should be.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Replicas {
-    /// On this many nodes, each in another zone: those that have the group already, then those with the fewest groups.
+    /// On this many nodes, in distinct zones. Prefers nodes that already host the group, then those with the fewest
+    /// groups.
     Copies(usize),
-    /// One in each of these zones. Name a zone twice for two.
+    /// One replica in each of these zones. Repeat a zone to get several replicas there.
     Zones(Vec<String>),
-    /// On exactly these nodes. The first one leads when it can.
+    /// On exactly these nodes. The first is the preferred leader.
     Nodes(Vec<NodeId>),
 }
 
@@ -55,11 +56,11 @@ impl Replicas {
     }
 }
 
-/// What balancing may do with a group. It follows from the [`Replicas`] that were asked for.
+/// How the balancer may move a group's replicas. Derived from the requested [`Replicas`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Policy {
-    /// A replica may go to any zone that has no other.
+    /// A replica may move to any zone that has no other replica of the group.
     Free,
     /// A replica stays in its zone.
     Zones,
@@ -67,53 +68,54 @@ pub enum Policy {
     Pinned,
 }
 
-/// A change to where groups are.
+/// A placement command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Order {
     /// Creates a group on some of the nodes.
     Create {
-        /// Its number, which must be above those of the config.
+        /// The group id, which must be above those of the static groups.
         group: GroupId,
-        /// Where.
+        /// Where to put the replicas.
         replicas: Replicas,
-        /// How many voters choose a value; 0 means a majority.
+        /// The phase 2 quorum; 0 means a majority.
         phase_2: u16,
     },
-    /// Moves a group. All other nodes delete it once the chosen ones have it and vote.
+    /// Moves a group's replicas. The other nodes delete theirs once the new nodes have caught up and vote.
     Place {
         /// The group.
         group: GroupId,
-        /// Where.
+        /// Where to put the replicas.
         replicas: Replicas,
-        /// Replace a move that is under way, for example because its new node is lost.
+        /// Overrides a move in progress, for example because its target node has failed.
         force: bool,
     },
-    /// Carries out a step of a [`Plan`]. The group keeps its [`Policy`].
+    /// Executes one step of a [`Plan`]. The group keeps its [`Policy`].
     Move(Move),
-    /// Closes a node to new replicas, or opens it again. A [`Plan`] takes all replicas off such a node.
+    /// Marks a node as drained, or clears the mark. A drained node gets no new replicas, and a [`Plan`] moves all
+    /// replicas off it.
     Drain {
-        /// Each directory has to be told: see [`Layout::directories`].
+        /// The catalog. Send the command to each one: see [`Layout::directories`].
         directory: u64,
         /// The node.
         node: NodeId,
-        /// False opens it again.
+        /// False clears the mark.
         drained: bool,
     },
-    /// Drains a node only if no node but these is drained. So of two concurrent drains, the second is refused until it has
-    /// been planned with the first. Give this to directory 0, and then [`Order::Drain`] to the others.
+    /// Drains a node only if all drained nodes are listed in `drained`. Of two concurrent drains, the second is thus
+    /// rejected until its plan accounts for the first. Send this to catalog 0, then [`Order::Drain`] to the others.
     DrainBeside {
-        /// The directory.
+        /// The catalog.
         directory: u64,
         /// The node.
         node: NodeId,
-        /// The nodes that the plan takes for drained.
+        /// The nodes that the plan assumes to be drained.
         drained: Vec<NodeId>,
     },
 }
 
 impl Order {
-    /// A number that leads to the directory that decides.
+    /// The key that selects the responsible catalog: a group id or a catalog number.
     pub(crate) fn key(&self) -> GroupId {
         match self {
             Self::Create { group, .. } | Self::Place { group, .. } | Self::Move(Move { group, .. }) => *group,
@@ -122,94 +124,94 @@ impl Order {
     }
 }
 
-/// Other nodes for a group, provided that nobody has placed it in the meantime.
+/// A replica move. It applies only if the group's placement is still at `version`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Move {
     /// The group.
     pub group: GroupId,
-    /// The [`GroupLayout::version`] that this starts from.
+    /// The expected [`GroupLayout::version`].
     pub version: u64,
-    /// Its new nodes. The first one leads when it can.
+    /// The new nodes. The first is the preferred leader.
     pub nodes: Vec<NodeId>,
 }
 
-/// Why an order was not accepted. Only [`PlacementError::Unknown`] leaves open whether it was.
+/// Why a placement command failed. Only after [`PlacementError::Unknown`] may it have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementError {
-    /// The node does not take the order. The leader that it names is that of the group's directory.
+    /// The node rejected the command. The leader that it names is the leader of the group's catalog.
     #[error("{0}")]
     Rejected(#[from] Rejection),
-    /// It cannot be done; the text says what can.
+    /// The command cannot be satisfied; the text explains why and suggests an alternative.
     #[error("{0}")]
     Refused(String),
-    /// The order was proposed, but its outcome is not known.
+    /// The command was proposed, but its outcome is unknown.
     #[error("the order was proposed, but its outcome is unknown: see `synod status --placement`")]
     Unknown,
 }
 
-/// The outcome of an order: the [`GroupLayout::version`] that it made.
+/// The outcome of a placement command: the new [`GroupLayout::version`].
 pub type PlacementOutcome = Result<u64, PlacementError>;
 
-/// Where the groups are, as one node knows it.
+/// One node's view of the placement of all groups.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Layout {
-    /// How many [directories](crate::directory_group) there are.
+    /// The number of [catalogs](crate::directory_group).
     pub directories: u64,
-    /// All nodes, by number.
+    /// All nodes, sorted by id.
     pub nodes: Vec<NodeLayout>,
-    /// The groups, by number.
+    /// The groups, sorted by id.
     pub groups: Vec<GroupLayout>,
 }
 
-/// A node, as a place for replicas.
+/// A node's properties that matter for placement.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeLayout {
-    /// Its number.
+    /// The node id.
     pub node: NodeId,
-    /// The `zone` of its config. A node without one is a zone by itself.
+    /// The node's configured `zone`. A node without one counts as its own zone.
     pub zone: Option<String>,
-    /// The `capacity` of its config; 0 if that is not known.
+    /// The node's configured `capacity`; 0 if unknown.
     pub capacity: u16,
-    /// It keeps no entries, and gets replicas only if it is named.
+    /// Whether the node is a witness, which stores no entries and gets replicas only when named explicitly.
     pub witness: bool,
-    /// It can be reached, and its release can place groups. Only a directory's voters know that of every node: others take
-    /// a node for up if they have nothing to do with it.
+    /// Whether the node is reachable and its release supports placement. Only a catalog's voters know this for every
+    /// node; the others assume that a node they do not communicate with is up.
     pub up: bool,
-    /// Its disk is full.
+    /// Whether the node's disk is full.
     pub full: bool,
-    /// It should have no replicas.
+    /// Whether the node is drained: it should host no replicas.
     pub drained: bool,
 }
 
-/// Where one group is.
+/// The placement of one group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupLayout {
-    /// Its number.
+    /// The group id.
     pub group: GroupId,
-    /// Grows with each order for it.
+    /// Increases with each placement command for the group.
     pub version: u64,
-    /// `None` if it was never placed: then every node has a replica.
+    /// `None` if the group was never placed: every node then has a replica.
     pub policy: Option<Policy>,
-    /// The nodes chosen for it; none if it is dropped. If it was never placed: its voters, or none if they are not known.
+    /// The assigned nodes; empty if the group is dropped. For a group that was never placed: its voters, if known.
     pub nodes: Vec<NodeId>,
-    /// Nodes chosen earlier, which keep their replicas until the move is done.
+    /// Previously assigned nodes, which keep their replicas until the move completes.
     pub leaving: Vec<NodeId>,
-    /// The last order is not carried out yet.
+    /// Whether the last command is still in progress.
     pub moving: bool,
 }
 
 impl NodeLayout {
-    /// What one more replica or leadership costs a node that has `count`: how much count² / capacity grows. The sum of those is
-    /// least when counts are in proportion to capacities.
+    /// The marginal cost of one more replica or leadership on a node that has `count`: the increase in count² /
+    /// capacity. The sum over all nodes is minimal when counts are proportional to capacities.
     fn cost(&self, count: usize) -> u64 {
         ((2 * count as u64 + 1) << 24) / u64::from(self.capacity.max(1))
     }
 
-    /// Why it gets no new replica, if so.
+    /// The reason why the node cannot take new replicas, if any.
     pub fn obstacle(&self) -> Option<&'static str> {
         let obstacles = [
             (self.drained, "is drained"),
@@ -223,14 +225,14 @@ impl NodeLayout {
         !self.witness && self.obstacle().is_none()
     }
 
-    /// Whether the two may fail together.
+    /// Whether the two nodes are in the same failure domain.
     pub fn shares_zone(&self, other: &Self) -> bool {
         self.node == other.node || self.zone.is_some() && self.zone == other.zone
     }
 }
 
 impl GroupLayout {
-    /// Whether it is dropped, or is being dropped.
+    /// Whether the group is dropped or being dropped.
     pub fn is_dropped(&self) -> bool {
         self.policy.is_some() && self.nodes.is_empty()
     }
@@ -242,17 +244,17 @@ impl GroupLayout {
 }
 
 impl Layout {
-    /// The node with this number.
+    /// Looks up a node by id.
     pub fn node(&self, node: NodeId) -> Option<&NodeLayout> {
         self.nodes.binary_search_by_key(&node, |of| of.node).ok().map(|at| &self.nodes[at])
     }
 
-    /// The group with this number.
+    /// Looks up a group by id.
     pub fn group(&self, group: GroupId) -> Option<&GroupLayout> {
         self.groups.binary_search_by_key(&group, |of| of.group).ok().map(|at| &self.groups[at])
     }
 
-    /// Puts a layout together. `part` gives the next groups of a directory, from a number on.
+    /// Assembles a layout from pages. `part(catalog, from)` returns the catalog's next page, starting at group `from`.
     pub(crate) fn gather<E>(mut part: impl FnMut(u64, GroupId) -> Result<Self, E>) -> Result<Self, E> {
         let mut all = Self { directories: 1, ..Self::default() };
         let (mut directory, mut from) = (0, 0);
@@ -260,7 +262,7 @@ impl Layout {
             let Self { directories, mut nodes, groups } = part(directory, from)?;
             for node in &mut nodes {
                 let Some(known) = all.node(node.node) else { continue };
-                // A drain may not have reached all directories, and not all know the zone of a node that is away.
+                // A drain may not have reached all catalogs, and some may not know the zone of an unreachable node.
                 node.drained |= known.drained;
                 node.capacity = node.capacity.max(known.capacity);
                 node.zone = node.zone.take().or_else(|| known.zone.clone());

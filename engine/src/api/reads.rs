@@ -1,32 +1,32 @@
-//! Reads of a group: how stale a read may be, and what it returns.
+//! Read consistency levels, results and errors.
 
 use crate::api::batch::Entries;
 use crate::api::outcome::{Epoch, GroupId};
 
-/// How stale a read may be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Consistency {
-    /// The read sees everything that was acknowledged to anyone before it began. It costs no message while the leader has a
-    /// lease, which relies on clocks that drift apart by no more than `clock_drift_percent`. A virtual machine that is
-    /// paused, and whose clock then resumes where it stopped, breaks that: until it hears of the next leader, its reads can
-    /// miss what was acknowledged meanwhile. Where that may happen, set `quorum_reads`.
+    /// The read sees every write acknowledged before it began. While the leader holds a lease, no quorum round trip is
+    /// needed; this assumes that clock drift stays within `clock_drift_percent`. A paused virtual machine whose clock
+    /// resumes where it stopped breaks that assumption: its reads can be stale until it learns of the new leader. If
+    /// that can happen, set `quorum_reads`.
     Linearizable,
-    /// The same guarantee without relying on clocks: every read asks a quorum.
+    /// Linearizable without relying on clocks: a quorum confirms every read (ReadIndex).
     Quorum,
-    /// The read sees at least the entry with this index, as reported to whoever proposed or read it: a session reads its own
-    /// writes.
+    /// The read sees at least the entry with this index. Pass the index from an earlier write or read to get
+    /// read-your-writes or monotonic reads.
     AtLeast(u64),
-    /// Whatever this node has applied. The read waits only while the group's state machine is being restored from a
+    /// The read sees whatever this node has applied. It waits only while the state machine is being restored from a
     /// checkpoint.
     Stale,
 }
 
-/// The point of a read: all entries up to `index` are applied on this node.
+/// A read index: this node has applied all entries up to `index`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadPoint {
-    /// The last index applied.
+    /// The last applied index.
     pub index: u64,
-    /// The epoch of the leader that confirmed it, if the consistency needs one.
+    /// The epoch of the leader that confirmed the read, if the consistency level requires confirmation.
     pub epoch: Option<Epoch>,
 }
 
@@ -39,17 +39,17 @@ pub struct CommittedEntries {
     pub entries: Entries,
     /// The index that the next committed entry of the group will get on this node.
     pub next_index: u64,
-    /// The number of parts of the first entry, if it comes in parts and is not included here; otherwise 0.
+    /// If the first entry is large and must be fetched separately, its number of parts; otherwise 0.
     pub(crate) parts: u32,
 }
 
-/// Why entries cannot be read.
+/// Why a read failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The log begins after the requested index.
+    /// The requested index has been trimmed.
     #[error("the log of this group was trimmed: it begins at index {first_index}")]
     Trimmed {
-        /// The first index that is still there.
+        /// The first index still available.
         first_index: u64,
     },
     /// There is no such group.
@@ -67,22 +67,22 @@ pub enum ReadError {
         /// The leader, if one is known by now.
         leader: Option<crate::NodeId>,
     },
-    /// What was requested did not arrive in time.
+    /// The read timed out.
     #[error(
         "the time is up: no quorum has answered, the index is not there yet, or the state machine is being restored from a \
          checkpoint; read again, or with more time"
     )]
     TimedOut,
-    /// Too many reads are waiting already.
+    /// Too many reads are pending.
     #[error("too many reads wait: read again later")]
     Overloaded,
-    /// The group is being moved to another shard of the node.
+    /// The group is migrating to another shard of this node.
     #[error("the group is being moved to another shard of this node, which takes a moment: read again")]
     Moving,
-    /// This node keeps no entries.
+    /// This node is a witness and stores no entries.
     #[error("this node is a witness: it keeps no entries and answers no reads; ask another")]
     Witness,
-    /// The group has no such state machine on this node.
+    /// The group has no state machine of the requested type on this node.
     #[error("the group has no state machine of this type on this node")]
     NoMachine,
 }

@@ -1,9 +1,8 @@
-//! Several state machines in one group: each entry begins with the number of the machine it is for.
+//! Multiplexes several state machines in one group: each entry is prefixed with its state machine's number.
 //!
-//! Invariants: a machine gets the entries with its number, stripped of that number, in order and each once. A machine that
-//! holds more than the others is not given again what it holds. The router's durable index is never above what all machines
-//! hold. Whether an entry is skipped is the same on all replicas: only an entry too short to name a machine is, unless the
-//! user says otherwise.
+//! Invariants: each state machine gets its own entries without the prefix, in order, exactly once, even if it is ahead
+//! of the others. The router's durable index never exceeds what all of them have persisted. All replicas skip the same
+//! entries: those too short for a prefix, and those excluded by [`Router::without`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -12,16 +11,16 @@ use crate::api::batch::{Batch, Entries};
 use crate::api::formats::{Format, Formats};
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
-/// Bytes of the number before an entry.
+/// Size of the entry prefix.
 const NUMBER_BYTES: usize = 4;
-/// The largest piece of a section of a checkpoint.
+/// Maximum chunk size within a checkpoint section.
 const PIECE_BYTES: usize = 64 << 10;
 
 struct Routed {
     machine: Box<dyn StateMachine>,
-    /// The index up to which it was given its entries, or held them at the start.
+    /// The index up to which the state machine is up to date: entries up to here are not delivered again.
     held: u64,
-    /// The index of the last entry that it was given.
+    /// The index of the last entry delivered to it.
     given: u64,
 }
 
@@ -31,36 +30,35 @@ impl Routed {
         Self { machine, held, given: held }
     }
 
-    /// What it holds durably, when the group has applied everything up to `applied`.
+    /// The effective durable index: `applied`, if the state machine has persisted all of its own entries.
     fn durable(&self, applied: u64) -> u64 {
         let durable = self.machine.durable_index();
         if durable >= self.given { durable.max(applied) } else { durable }
     }
 }
 
-/// A state machine that hands each entry to the machine whose number precedes it, little-endian in four bytes.
+/// A state machine that routes each entry to a nested state machine, selected by a 4-byte little-endian prefix.
 ///
-/// The machines may keep their data in memory or on disk, each with its own durable index: the log is kept as far back as the
-/// machine that holds least needs it. A machine on disk that gets few entries should store the index that [passed] gives it.
+/// Nested state machines may be in memory or on disk, each with its own durable index; the lowest one limits log
+/// trimming. An on-disk state machine that gets few entries should persist the index that it receives in [passed].
 ///
-/// The leader refuses an entry that does not begin with the number of one of its machines. If such an entry is in the log all
-/// the same: one that is too short for a number cannot belong to a machine on any node, so it is skipped, with an error in
-/// the node's log; one with a number that this node lacks stops the node, since other nodes may have that machine. See
-/// [`Router::without`].
+/// The leader rejects entries without a known prefix. If such an entry reaches the log anyway, there are two cases. An
+/// entry too short for a prefix is invalid on every node, so it is skipped and an error is logged. An entry with an
+/// unknown number stops the node, because other nodes may have that state machine. See [`Router::without`].
 ///
 /// [passed]: StateMachine::passed
 pub struct Router {
     machines: BTreeMap<u32, Routed>,
-    /// Numbers of machines that no node has any more.
+    /// Numbers of state machines that were removed on all nodes.
     without: BTreeSet<u32>,
     applied: u64,
-    /// The last indexes of applied batches that are not durable in all machines.
+    /// The last index of each applied batch that is not yet durable in every state machine.
     ends: VecDeque<u64>,
     durable_at_start: u64,
 }
 
 impl Router {
-    /// A router to these machines, by number. Every replica of the group must have the same numbers.
+    /// Creates a router from numbered state machines. Every replica of the group must use the same numbers.
     pub fn new(machines: impl IntoIterator<Item = (u32, Box<dyn StateMachine>)>) -> Self {
         let machines: BTreeMap<u32, Routed> =
             machines.into_iter().map(|(number, machine)| (number, Routed::new(machine))).collect();
@@ -69,8 +67,8 @@ impl Router {
         Self { machines, without, applied: durable, ends: VecDeque::new(), durable_at_start: durable }
     }
 
-    /// Skips whatever the log and checkpoints hold for machines with these numbers, because they were removed or never
-    /// existed. Set this on all nodes, because no node has the state of such a machine any more.
+    /// Skips the entries and checkpoint sections of state machines that were removed or never existed. Set this on all
+    /// nodes: their state is discarded.
     #[must_use]
     pub fn without(mut self, numbers: impl IntoIterator<Item = u32>) -> Self {
         self.without.extend(numbers);
@@ -78,17 +76,18 @@ impl Router {
         self
     }
 
-    /// The machine with this number, if it has this type: for [`Handle::query`](crate::Handle::query), which gets the router.
+    /// The nested state machine with this number, if it has type `M`. Useful in
+    /// [`Handle::query`](crate::Handle::query).
     pub fn machine<M: StateMachine>(&self, number: u32) -> Option<&M> {
         (&*self.machines.get(&number)?.machine as &dyn std::any::Any).downcast_ref()
     }
 
-    /// An entry for the machine with this number.
+    /// Prefixes `entry` with a state machine's number.
     pub fn entry(number: u32, entry: &[u8]) -> Vec<u8> {
         [&number.to_le_bytes(), entry].concat()
     }
 
-    /// The number of the machine that an entry is for, and the entry without it; `None` if no machine on any node gets it.
+    /// Splits an entry into its state machine number and payload; `None` if all nodes skip it.
     fn number_of<'a>(&self, index: u64, entry: &'a [u8]) -> Option<(u32, &'a [u8])> {
         let Some((number, rest)) = entry.split_first_chunk::<NUMBER_BYTES>() else {
             tracing::error!(
@@ -102,7 +101,7 @@ impl Router {
         (!self.without.contains(&number)).then_some((number, rest))
     }
 
-    /// Hands consecutive entries to one machine, except those it holds already.
+    /// Delivers consecutive entries to one state machine, skipping those it has already applied.
     fn hand_over(
         &mut self,
         batch: &CommittedBatch<'_>,
@@ -131,7 +130,7 @@ impl Router {
 impl StateMachine for Router {
     fn durable_index(&self) -> u64 {
         let durable = self.machines.values().map(|routed| routed.durable(self.applied)).min().unwrap_or(self.applied);
-        // Only the end of a batch counts, so that what is handed over again starts at the beginning of one.
+        // Round down to a batch boundary, so that replay starts at the beginning of a batch.
         let at = self.ends.partition_point(|end| *end <= durable);
         at.checked_sub(1).map_or(self.durable_at_start, |at| self.ends[at])
     }
@@ -168,7 +167,7 @@ impl StateMachine for Router {
         Ok(())
     }
 
-    /// An entry that no machine can take must not get into the log.
+    /// Keeps entries without a valid prefix out of the log.
     fn prepares_proposals(&self) -> bool {
         true
     }
@@ -197,7 +196,7 @@ impl StateMachine for Router {
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
         let mut sections = Vec::new();
         for (number, routed) in &mut self.machines {
-            // A machine that is ahead of the others has everything it holds in its section.
+            // A state machine may be ahead of the router; its section records its own index.
             let index = routed.held.max(self.applied);
             sections.push(Section { number: *number, index, view: routed.machine.checkpoint()? });
         }
@@ -220,7 +219,7 @@ impl StateMachine for Router {
                 routed.machine.restore(held, &mut section)?;
                 (routed.held, routed.given) = (held, held);
             }
-            // A machine need not read to the end of its section.
+            // A state machine need not read its section to the end.
             io::copy(&mut section, &mut io::sink())?;
         }
         if let Some((number, _)) = own.next() {
@@ -257,8 +256,8 @@ struct Section {
     view: Box<dyn Checkpoint>,
 }
 
-/// `[count]`, then for each machine its number, its index, and pieces: `[length][bytes]`, the last of length 0. Numbers take
-/// 8 bytes.
+/// `[count]`, then for each state machine `[number][index]` and chunks of `[length][bytes]`, ended by length 0. All
+/// integers are 8 bytes.
 struct Sections(Vec<Section>);
 
 impl Checkpoint for Sections {
@@ -330,7 +329,7 @@ mod tests {
 
     use super::*;
 
-    /// What a machine was given: (index, entry).
+    /// The (index, entry) pairs delivered to a state machine.
     type Seen = Arc<Mutex<Vec<(u64, Vec<u8>)>>>;
 
     struct Remembers {

@@ -1,14 +1,14 @@
-//! Which shard each group is on, and which replica it is there.
+//! Maps groups to shards and to replica ids.
 //!
-//! Every group has a *home*, a number that never changes: the group is on the shard whose number is the home modulo the
-//! node's number of shards. The home of a group of the config is its own number. Groups created at run time have the
-//! home of their directory; there are as many directories as the cluster had shards at first, and that never changes.
+//! Every group has a *home*, a sharding key that never changes: the group's home shard is its home modulo the node's
+//! shard count. A static group's home is its id. A dynamic group's home is its catalog's number; the number of catalogs
+//! is fixed at the cluster's initial shard count.
 //!
-//! A replica keeps its id when resharding copies its log into the logs of another number of shards. So a log may hold groups
-//! that are different replicas, and *rules* say which: the last rule that fits a home applies.
+//! A replica keeps its id when resharding copies it into another WAL, so the groups in one WAL may have different
+//! replica ids. *Rules* map homes to replica ids; the last matching rule wins.
 //!
-//! A group that was placed on another shard of a running node is a *guest* there ([`crate::shard::moving`]): it keeps its
-//! home and its replica id, which the rules of that shard do not cover.
+//! A group migrated to another shard at run time ([`crate::shard::moving`]) keeps its home and its replica id, which
+//! that shard's rules do not cover.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,19 +20,19 @@ use synod_transport::hello::ReplicaRule;
 use crate::api::groups::directory_number;
 use crate::api::outcome::GroupId;
 
-/// Which shard each group is on.
+/// Maps groups to their home shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ShardMap {
-    /// The groups of the config.
+    /// The number of static groups.
     pub(crate) groups: u64,
-    /// How many shards the cluster began with.
+    /// The cluster's initial shard count.
     pub(crate) first_shards: u64,
-    /// How many shards there are now.
+    /// The current shard count.
     pub(crate) shards: u64,
 }
 
 impl ShardMap {
-    /// The home of a group.
+    /// A group's sharding key.
     pub(crate) fn home(&self, group: GroupId) -> u64 {
         match directory_number(group) {
             Some(directory) => directory,
@@ -41,7 +41,7 @@ impl ShardMap {
         }
     }
 
-    /// The directory whose log decides about a group.
+    /// The number of the catalog responsible for a group.
     pub(crate) fn directory(&self, group: GroupId) -> u64 {
         group % self.first_shards
     }
@@ -51,13 +51,13 @@ impl ShardMap {
         self.shard_of(self.home(group))
     }
 
-    /// Whether a group is at home on the shard of its directory. Only such a group can be placed on nodes.
+    /// Whether a group's home shard also hosts its catalog. Only such a group can be placed on nodes.
     pub(crate) fn is_with_directory(&self, group: GroupId) -> bool {
         self.shard(group) == self.shard_of(self.directory(group))
     }
 
-    /// Fails if a node cannot have this many shards once the group is placed. Only the directory's log says whether the node
-    /// has a replica, so the two must be in one log.
+    /// Fails if this shard count would separate a placed group from its catalog. Only the catalog's log says whether
+    /// the node has a replica, so both must share a WAL.
     pub(crate) fn check_with_directory(&self, group: GroupId) -> Result<(), String> {
         if self.is_with_directory(group) {
             return Ok(());
@@ -69,13 +69,13 @@ impl ShardMap {
         ))
     }
 
-    /// The shard of a home.
+    /// The shard that a home maps to.
     pub(crate) fn shard_of(&self, home: u64) -> usize {
-        // This is asked several times for each slot, and a division is slow.
+        // Hot path, called several times per slot: avoid the division if possible.
         (if self.shards.is_power_of_two() { home & (self.shards - 1) } else { home % self.shards }) as usize
     }
 
-    /// The directories that are on a shard.
+    /// The catalogs that a shard hosts.
     pub(crate) fn directories(&self, shard: usize) -> impl Iterator<Item = u64> + use<> {
         let shards = self.shards;
         (0..self.first_shards).filter(move |directory| directory % shards == shard as u64)
@@ -86,18 +86,18 @@ impl ShardMap {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct ShardOf {
     pub(crate) shard: usize,
-    /// How many the node has.
+    /// The node's shard count.
     pub(crate) shards: usize,
 }
 
 impl ShardOf {
-    /// Whether some home is on both.
+    /// Whether some home maps to both shards.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         let step = self.step(other.shards);
         self.shard % step == other.shard % step
     }
 
-    /// The shards of a node with `shards` that overlap this one, in order.
+    /// The shards that overlap this one on a node with `shards` shards, in order.
     pub(crate) fn counterparts(self, shards: usize) -> impl ExactSizeIterator<Item = Self> {
         let step = self.step(shards);
         (self.shard % step..shards).step_by(step).map(move |shard| Self { shard, shards })
@@ -108,27 +108,27 @@ impl ShardOf {
     }
 }
 
-/// A group that is a guest on a shard other than its home.
+/// A group that has migrated away from its home shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Away {
-    /// The slot of the order that created it; 0 for a group of the config.
+    /// The catalog slot that created the group; 0 for a static group.
     pub(crate) made: Slot,
-    /// Where it is.
+    /// The group's current shard.
     pub(crate) shard: usize,
 }
 
-/// Where the groups of a running node are: at home, or as guests on other shards.
+/// The current shard of each group on a running node, including migrations.
 #[derive(Debug)]
 pub(crate) struct Placement {
     shard_map: ShardMap,
-    /// The groups that are not at home, and where they are.
+    /// The migrated groups.
     away: RwLock<BTreeMap<GroupId, Away>>,
-    /// Whether there may be any: lookups check this first, without the lock.
+    /// Whether `away` may be non-empty: lets lookups skip the lock.
     is_any_away: AtomicBool,
 }
 
 impl Placement {
-    /// All groups are at home except those in `away`.
+    /// All groups are on their home shards, except those in `away`.
     pub(crate) fn new(shard_map: ShardMap, away: impl IntoIterator<Item = (GroupId, Away)>) -> Self {
         let away: BTreeMap<GroupId, Away> = away.into_iter().collect();
         Self { shard_map, is_any_away: AtomicBool::new(!away.is_empty()), away: RwLock::new(away) }
@@ -139,18 +139,18 @@ impl Placement {
         self.away(group).map_or_else(|| self.shard_map.shard(group), |away| away.shard)
     }
 
-    /// Where the group with this name is, if it is a guest.
+    /// The group's location, if it has migrated.
     pub(crate) fn away(&self, group: GroupId) -> Option<Away> {
         self.is_any_away.load(Ordering::Acquire).then(|| self.guests().get(&group).copied()).flatten()
     }
 
-    /// The groups created at run time that are guests.
+    /// The dynamic groups that have migrated.
     pub(crate) fn made_away(&self) -> Vec<(GroupId, Away)> {
         let made = |(group, away): (&GroupId, &Away)| (away.made > Slot::ZERO).then_some((*group, *away));
         self.guests().iter().filter_map(made).collect()
     }
 
-    /// The shard that takes requests for this target.
+    /// The shard that handles requests for `target`.
     pub(crate) fn shard_for(&self, target: Target) -> usize {
         match target {
             Target::Group(group) => self.shard(group),
@@ -159,12 +159,12 @@ impl Placement {
         }
     }
 
-    /// The shard whose directory decides about a group.
+    /// The shard that hosts a group's catalog.
     pub(crate) fn directory_shard(&self, group: GroupId) -> usize {
         self.shard_map.shard_of(self.shard_map.directory(group))
     }
 
-    /// From now on the group is there.
+    /// Records a group's new shard.
     pub(crate) fn put(&self, group: GroupId, there: Away) {
         self.change(|away| {
             if there.shard == self.shard_map.shard(group) {
@@ -175,7 +175,7 @@ impl Placement {
         });
     }
 
-    /// The group created by the order in this slot no longer exists.
+    /// Removes a dropped group, identified by the catalog slot that created it.
     pub(crate) fn forget(&self, group: GroupId, made: Slot) {
         self.change(|away| {
             if away.get(&group).is_some_and(|away| away.made == made) {
@@ -191,82 +191,81 @@ impl Placement {
     }
 
     fn guests(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Away>> {
-        // No thread leaves a change half done while it holds the lock.
+        // Poisoning is harmless: no update is left half done.
         self.away.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Whether a rule fits a home.
+/// Whether a rule matches a home.
 fn fits(rule: &ReplicaRule, home: u64) -> bool {
     home % u64::from(rule.shards) == u64::from(rule.shard)
 }
 
-/// Which replicas the groups of one shard are.
+/// The replica ids of one shard's groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Names {
     rules: Vec<ReplicaRule>,
-    /// The replica that all of them are, if they are all the same one.
+    /// The replica id, if the rules give all groups the same one.
     only: Option<u128>,
-    /// Groups, by uid, whose replica differs from what the rules say: current and former guests.
+    /// Overrides of the rules, by group uid, for groups that are or were migrated.
     named: BTreeMap<u128, u128>,
 }
 
 impl Names {
-    /// All groups are this replica.
+    /// All groups have this replica id.
     pub(crate) fn all(replica: u128) -> Self {
         Self { rules: Vec::new(), only: Some(replica), named: BTreeMap::new() }
     }
 
-    /// Adds groups, by uid, that are other replicas.
+    /// Adds overrides, as (group uid, replica id).
     pub(crate) fn with(mut self, named: impl IntoIterator<Item = (u128, u128)>) -> Self {
         self.named.extend(named);
         self
     }
 
-    /// Makes a group, by uid, this replica, whatever the rules say.
+    /// Overrides one group's replica id.
     pub(crate) fn name(&mut self, uid: u128, replica: u128) {
         self.named.insert(uid, replica);
     }
 
-    /// The groups whose replica differs from what the rules say, by uid.
+    /// The overrides, as (group uid, replica id).
     pub(crate) fn named(&self) -> impl Iterator<Item = (u128, u128)> + '_ {
         self.named.iter().map(|(uid, replica)| (*uid, *replica))
     }
 
-    /// How many of these there are.
+    /// The number of overrides.
     pub(crate) fn named_len(&self) -> usize {
         self.named.len()
     }
 
-    /// The replica of this group no longer matters.
+    /// Removes a group's override.
     pub(crate) fn forget(&mut self, uid: u128) {
         self.named.remove(&uid);
     }
 
-    /// The replica that was set for this group, if any.
+    /// A group's override, if any.
     pub(crate) fn of_named(&self, uid: u128) -> Option<u128> {
         self.named.get(&uid).copied()
     }
 
-    /// The names of a shard, as the handshake gives them. Without rules, all groups are the log's own replica.
+    /// A shard's replica ids, from its handshake. Without rules, all groups use the WAL's own id, `log`.
     pub(crate) fn of_shard(shard: (usize, usize), log: u128, rules: &[ReplicaRule]) -> Self {
         let Some(last) = rules.last() else { return Self::all(log) };
         Self { rules: rules.to_vec(), only: fits_shard(last, shard).then_some(last.replica), named: BTreeMap::new() }
     }
 
-    /// The replica that the rules give the groups with this home, if they are at home here; 0, which is no replica, if no
-    /// rule covers them.
+    /// The replica id that the rules assign to a home on this shard; 0 (invalid) if no rule matches.
     pub(crate) fn of(&self, home: u64) -> u128 {
         self.only.unwrap_or_else(|| named(&self.rules, home))
     }
 }
 
-/// The replica named by the last rule that fits; 0 if none does.
+/// The replica id of the last matching rule; 0 if none matches.
 pub(crate) fn named(rules: &[ReplicaRule], home: u64) -> u128 {
     rules.iter().rev().find(|rule| fits(rule, home)).map_or(0, |rule| rule.replica)
 }
 
-/// Whether a rule fits all homes on a shard.
+/// Whether a rule matches all homes on a shard.
 fn fits_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
     (shards as u64).is_multiple_of(u64::from(rule.shards)) && fits(rule, shard as u64)
 }
@@ -280,7 +279,7 @@ pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<R
     rules[from..].iter().filter(meets).copied().collect()
 }
 
-/// Adds a rule after the others, and removes those that can no longer apply.
+/// Appends a rule, and removes the rules that it shadows.
 pub(crate) fn add_rule(rules: &mut Vec<ReplicaRule>, new: ReplicaRule) {
     rules.retain(|old| !(old.shards.is_multiple_of(new.shards) && fits(&new, u64::from(old.shard))));
     rules.push(new);
@@ -290,28 +289,27 @@ fn divisor(a: u64, b: u64) -> u64 {
     if b == 0 { a } else { divisor(b, a % b) }
 }
 
-/// In requests about all groups of a shard, this number plus the shard's number stands for the shard. No group has such a
-/// number.
+/// In a request's group field, `SHARDS + n` addresses all groups of shard `n`. No group id is this large.
 pub const SHARDS: GroupId = 1 << 63;
 
-/// Which shard takes a request.
+/// Selects the shard that handles a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Target {
     /// The shard that this group is on.
     Group(GroupId),
-    /// The shard with the directory that this group is in, or will be.
+    /// The shard that hosts this group's catalog. The group need not exist yet.
     Directory(GroupId),
-    /// This shard itself.
+    /// A shard, by number.
     Shard(usize),
 }
 
 impl Target {
-    /// What a client names: a group, or a shard by way of [`SHARDS`].
+    /// Decodes a request's group field: a group, or a shard via [`SHARDS`].
     pub(crate) fn named(number: GroupId, shards: usize) -> Self {
         number.checked_sub(SHARDS).map_or(Self::Group(number), |shard| Self::Shard(shard as usize % shards))
     }
 
-    /// The number that names it.
+    /// Encodes the target as a request's group field.
     pub(crate) fn number(self) -> GroupId {
         match self {
             Self::Group(group) | Self::Directory(group) => group,
@@ -368,7 +366,7 @@ mod tests {
     }
 
     proptest! {
-        /// A shard's handshake names the same replicas as the full set of rules, and every home has one.
+        /// A shard's handshake yields the same replica ids as the full set of rules, and every home has one.
         #[test]
         fn the_rules_of_a_shard_are_enough(
             first in 1u32..6,

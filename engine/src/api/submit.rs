@@ -1,44 +1,45 @@
-//! What becomes of entries that are [submitted](crate::Handle::submit).
+//! Request ids and errors for [submitted](crate::Handle::submit) entries.
 
 use crate::api::outcome::{Committed, NodeId, Rejection};
 
-/// Names a request that its client may repeat: see [`Handle::submit_once`](crate::Handle::submit_once).
+/// Identifies a request so that retries are deduplicated: see [`Handle::submit_once`](crate::Handle::submit_once).
 ///
-/// A client has one request at a time in each group, and gives the next one a higher `sequence`. An idempotency key that stands
-/// alone, such as a UUID, is a `client` with any fixed `sequence`.
+/// A client has at most one request in flight per group, and increases `sequence` for each new request. To use a
+/// standalone idempotency key, such as a UUID, pass it as `client` with any fixed `sequence`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct RequestId {
-    /// Unique among the clients of a group: random, or counted. The log has a hash of 62 bits.
+    /// Unique among the group's clients: random or from a counter. The log stores a 62-bit hash of it.
     pub client: u128,
-    /// It may skip numbers.
+    /// Increases with each request; gaps are allowed.
     pub sequence: u32,
 }
 
-/// Why a submission has no answer. The engine has retried already where that could help.
+/// Why a submission failed. The engine has already retried where that could help.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SubmitError {
-    /// It never takes effect. If the timeout has passed, this is the last obstacle: no leader, or an overload.
+    /// The entry never takes effect. After a timeout, this is the last rejection: no leader, or overload.
     #[error("rejected: {0}")]
     Rejected(#[from] Rejection),
-    /// It never takes effect: the group's leader runs a release that takes no forwarded entries. For a request id, any replica
-    /// runs such a release, or it is the group's first id and a replica is away.
+    /// The entry never takes effect: the leader's release does not accept forwarded entries. With a request id: some
+    /// replica's release does not support it, or this is the group's first request id and a replica is unreachable.
     #[error("node {0} is not known to run a release that takes this submission: upgrade it, or start it if it is down")]
     NeedsUpgrade(NodeId),
-    /// It may take effect, at most once. The timeout has passed, this node is stopping, or the group is gone. Or its session was
-    /// displaced (`sessions_max`) while a leader failed.
+    /// The entry may take effect, at most once. The call timed out, this node is stopping, the group is gone, or the
+    /// submission's session was evicted (`sessions_max`) during a leader failure.
     #[error("unknown: it may take effect or not, and at most once")]
     Unknown,
-    /// It has taken effect once, here if that is still known, but the state machine's answer is not available: this node has
-    /// skipped the entry by a checkpoint, or has not applied it within the timeout. On a node without a copy of the group, the
-    /// answers were larger than 1 MiB, or no replica that gave them was connected. For a repeated request id, neither this
-    /// node nor the leader still has the answer.
+    /// The entry took effect once, at this position if still known, but the state machine's answer is unavailable:
+    /// - this node skipped the entry by restoring a checkpoint, or did not apply it within the timeout;
+    /// - on a node without a replica: the answers exceeded 1 MiB, or no replica that had them was connected;
+    /// - for a retried request id: neither this node nor the leader still caches the answer.
     #[error("committed, but the state machine's answer is not available: do not submit it again")]
     AnswerLost(Option<Committed>),
-    /// It takes no effect: its request id has taken effect with other entries.
+    /// The entry has no effect: its request id was already used for different entries.
     #[error("the request id was used for other entries")]
     IdReused,
-    /// A request of the same client with a higher sequence has taken effect. This one took effect before that, or never will.
+    /// The same client's request with a higher sequence has taken effect. This request either took effect earlier or
+    /// never will.
     #[error("a later request of this client has taken effect, and the outcome of this one is no longer known")]
     IdOutdated,
 }

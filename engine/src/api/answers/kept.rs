@@ -1,11 +1,11 @@
-//! The answers to requests that their clients may repeat. When they take too much memory, the oldest go.
+//! Caches answers for requests that clients may retry. Evicts the oldest when over the memory limit.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::api::limits::{ENTRY_BYTES_MAX, KEPT_ANSWERS_BYTES_MAX};
 
-/// What an answer takes besides its bytes, about.
+/// Approximate memory overhead per answer.
 const OVERHEAD_BYTES: usize = 64;
 
 type OfRequest = Vec<Option<Vec<u8>>>;
@@ -14,7 +14,7 @@ fn size(answers: &OfRequest) -> usize {
     OVERHEAD_BYTES * answers.len() + answers.iter().flatten().map(Vec::len).sum::<usize>()
 }
 
-/// By the index of a request's first entry.
+/// Keyed by the index of a request's first entry.
 #[derive(Debug, Default)]
 pub(super) struct KeptAnswers {
     requests: BTreeMap<u64, OfRequest>,
@@ -28,7 +28,7 @@ impl KeptAnswers {
         self.grow(OVERHEAD_BYTES * count);
     }
 
-    /// The first index of the request that has the entry at `index`.
+    /// The first index of the request that contains the entry at `index`.
     fn find(&self, index: u64) -> Option<u64> {
         let (first_index, answers) = self.requests.range(..=index).next_back()?;
         (index - first_index < answers.len() as u64).then_some(*first_index)
@@ -41,7 +41,7 @@ impl KeptAnswers {
     pub(super) fn give(&mut self, index: u64, answer: &[u8]) {
         let Some(first_index) = self.find(index) else { return };
         if answer.len() > ENTRY_BYTES_MAX {
-            // It could not be sent, and would displace many others.
+            // The answer is too large to send, and would evict many others.
             return self.release(first_index..first_index + 1);
         }
         let place = &mut self.requests.get_mut(&first_index).expect("it was found")[(index - first_index) as usize];

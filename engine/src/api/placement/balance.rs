@@ -1,47 +1,47 @@
-//! The moves that balance a layout: a pure function.
+//! The balancer: a pure function from a layout to replica moves.
 //!
-//! First comes what must move. Then the numbers of replicas are made even; then bytes and commits, by swaps, which keep those
-//! numbers; then leaders. Each step lowers a sum of squares and leaves the earlier sums alone. So planning ends, and a plan
-//! that knows no loads does not undo one that does.
+//! Mandatory moves come first. Then replica counts are balanced; then bytes and commit rates, by swaps that preserve
+//! the counts; then leaders. Each step lowers a sum of squares without changing the earlier sums. So planning
+//! terminates, and a plan without load data does not undo a plan that had it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{GroupLayout, Layout, Move, NodeLayout, Policy};
 use crate::api::outcome::GroupId;
 
-/// A node may have this much more than its share of bytes or commits.
+/// A node may carry up to this multiple of its fair share of bytes or commits.
 const TOLERANCE: f64 = 1.1;
-/// Below these means, of bytes and of commits per second, a difference is not worth a move.
+/// Below these per-node means (bytes, commits per second), an imbalance is not worth a move.
 const NEGLIGIBLE: [f64; 2] = [64.0 * 1024.0 * 1024.0, 100.0];
-/// The least that a swap must take off the sum of squares, where the mean load is 1.
+/// The minimum reduction of the sum of squares that justifies a swap, with the mean load normalized to 1.
 const GAIN_MIN: f64 = 1e-3;
-/// How many of a node's lightest groups are tried in return for a heavy one.
+/// How many of a node's lightest groups are candidates for a swap with a heavy one.
 const LIGHTEST: usize = 8;
 
-/// What a group costs each of its nodes.
+/// The load that a group puts on each of its nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Load {
-    /// The size of its log.
+    /// The size of the group's log.
     pub bytes: u64,
     /// Entries per second.
     pub commits: u64,
 }
 
-/// What it takes to balance a layout.
+/// The replica moves that balance a layout.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Plan {
-    /// At most one for each group; they can be carried out in any order.
+    /// At most one move per group; they can run in any order.
     pub moves: Vec<Move>,
-    /// Groups that should move and cannot, and why.
+    /// Groups that should move but cannot, each with the reason.
     pub obstacles: Vec<(GroupId, String)>,
 }
 
-/// Plans the moves that empty drained nodes, put copies into different zones, and fill nodes in proportion to their capacities.
+/// Plans the moves that empty drained nodes, spread replicas across zones, and fill nodes in proportion to capacity.
 ///
-/// With `copies`, groups get this many, unless a person has chosen their nodes or zones. Groups that were never placed are
-/// placed if that changes anything, or if `copies` is given. A group that is moving, or has a node that is down, is moved only
-/// by a drain. Groups that `loads` lacks weigh nothing.
+/// `copies` sets the replication factor, except for groups with explicitly assigned nodes or zones. A group that was
+/// never placed gets placed if that changes anything, or if `copies` is given. A group that is moving, or has a node
+/// down, is moved only by a drain. Groups missing from `loads` count as zero load.
 pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usize>) -> Plan {
     let mut planner = Planner::new(layout, loads);
     let mut obstacles = Vec::new();
@@ -66,25 +66,25 @@ pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usi
     Plan { moves: moves.collect(), obstacles }
 }
 
-/// Bytes and commits, as shares of a node's mean.
+/// Bytes and commit rate, as fractions of the per-node mean.
 type Weight = [f64; 2];
 
 struct Planned<'a> {
     was: &'a GroupLayout,
-    /// Positions in the list of nodes.
+    /// Indexes into `Planner::nodes`.
     on: Vec<usize>,
     weight: Weight,
-    /// It is not moved for the sake of balance.
+    /// Whether the group is exempt from balancing moves.
     fixed: bool,
 }
 
 struct Planner<'a> {
     nodes: &'a [NodeLayout],
     groups: Vec<Planned<'a>>,
-    /// For each node, its groups and what they weigh together.
+    /// Each node's groups; `weights` has their total weight.
     held: Vec<BTreeSet<usize>>,
     weights: Vec<Weight>,
-    /// For each node, its capacity as a share of the mean.
+    /// Each node's capacity relative to the mean.
     sizes: Vec<f64>,
 }
 
@@ -126,7 +126,7 @@ impl<'a> Planner<'a> {
         self.put(at, self.groups[at].on.iter().map(|node| if *node == from { to } else { *node }).collect());
     }
 
-    /// Whether a node may get a replica of a group: in place of the one on `from`, or as one more.
+    /// Whether node `to` may get a replica of a group, either replacing the one on `from` or in addition.
     fn allows(&self, at: usize, from: Option<usize>, to: usize) -> bool {
         let (group, target) = (&self.groups[at], &self.nodes[to]);
         let stays_in_zone = from.is_some_and(|from| self.nodes[from].shares_zone(target));
@@ -137,17 +137,17 @@ impl<'a> Planner<'a> {
             && (stays_in_zone || group.was.policy != Some(Policy::Zones) && is_alone())
     }
 
-    /// What another replica would cost a node.
+    /// The marginal cost of adding a replica to a node.
     fn next_cost(&self, node: usize) -> u64 {
         self.nodes[node].cost(self.held[node].len())
     }
 
-    /// What its last replica costs a node that has any.
+    /// The marginal cost of a node's last replica. The node must have one.
     fn last_cost(&self, node: usize) -> u64 {
         self.nodes[node].cost(self.held[node].len() - 1)
     }
 
-    /// A node's bytes or commits, where its fair share is 1.
+    /// A node's bytes or commit rate, normalized so that its fair share is 1.
     fn load(&self, node: usize, kind: usize) -> f64 {
         self.weights[node][kind] / self.sizes[node]
     }
@@ -161,7 +161,7 @@ impl<'a> Planner<'a> {
         self.groups[at].on.iter().any(|other| *other != node && self.nodes[*other].shares_zone(&self.nodes[node]))
     }
 
-    /// Makes the moves that a group needs whatever the balance is.
+    /// Plans a group's mandatory moves: replication factor, zone spread and drains.
     fn mend(&mut self, at: usize, copies: Option<usize>) -> Result<(), String> {
         let (nodes, was, on) = (self.nodes, self.groups[at].was, self.groups[at].on.clone());
         let is_free = was.policy.is_none_or(|policy| policy == Policy::Free);
@@ -171,7 +171,7 @@ impl<'a> Planner<'a> {
         self.groups[at].fixed = was.moving || down.is_some() || was.policy == Some(Policy::Pinned);
         if copies != on.len() || on.iter().any(|node| nodes[*node].drained) {
             let up = on.iter().filter(|node| nodes[**node].up).count();
-            // While a group moves, other nodes than these may be its voters.
+            // During a move, the voters may differ from these nodes.
             if 2 * up <= on.len() && !was.moving {
                 return Err(format!(
                     "only {up} of its {} nodes are up, which is no quorum: bring others back",
@@ -223,10 +223,11 @@ impl<'a> Planner<'a> {
         self.held[node].iter().copied().filter(|at| !self.groups[*at].fixed).collect()
     }
 
-    /// The fullest node gives first, so that none gives what it would have to get back. Returns whether anything moved.
+    /// Balances replica counts. The fullest node gives first, so no move has to be undone. Returns whether anything
+    /// moved.
     fn even_replicas(&mut self) -> bool {
         let mut untried: Vec<Vec<usize>> = (0..self.nodes.len()).map(|node| self.movable(node)).collect();
-        // What moves anyway is tried first.
+        // Prefer replicas that are being moved anyway.
         for (of, groups) in self.nodes.iter().zip(&mut untried) {
             groups.sort_by_key(|at| !self.groups[*at].was.nodes.contains(&of.node));
         }

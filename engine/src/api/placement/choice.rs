@@ -1,4 +1,4 @@
-//! Chooses the nodes for one group, or says why there are none.
+//! Selects the nodes for one group's replicas, or explains why that is impossible.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::{NodeLayout, Replicas};
 use crate::api::limits::ZONE_BYTES_MAX;
 use crate::api::outcome::NodeId;
 
-/// How many groups each node holds, and how many it should lead.
+/// Each node's number of replicas and of preferred leaderships.
 #[derive(Default, Debug)]
 pub(crate) struct Counts(BTreeMap<NodeId, (usize, usize)>);
 
@@ -27,14 +27,14 @@ impl Counts {
         self.0.get(&node).map_or(0, |(replicas, _)| *replicas)
     }
 
-    /// What one more of each would cost a node.
+    /// The marginal cost to a node of one more replica, and of one more leadership.
     fn costs(&self, of: &NodeLayout) -> (u64, u64) {
         let (replicas, leaders) = self.0.get(&of.node).copied().unwrap_or_default();
         (of.cost(replicas), of.cost(leaders))
     }
 }
 
-/// Fails unless a zone can have this name.
+/// Validates a zone name.
 pub(crate) fn check_zone(zone: &str) -> Result<(), String> {
     if (1..=ZONE_BYTES_MAX).contains(&zone.len())
         && zone.trim() == zone
@@ -47,7 +47,7 @@ pub(crate) fn check_zone(zone: &str) -> Result<(), String> {
     ))
 }
 
-/// Fails if there would be fewer copies than voters that choose.
+/// Fails if there would be fewer replicas than the phase 2 quorum.
 pub(crate) fn check_quorum(copies: usize, phase_2: usize) -> Result<(), String> {
     if copies < phase_2 {
         return Err(format!("{phase_2} voters choose an entry, so the group needs at least {phase_2} copies"));
@@ -55,7 +55,7 @@ pub(crate) fn check_quorum(copies: usize, phase_2: usize) -> Result<(), String> 
     Ok(())
 }
 
-/// The nodes for a group that is on the nodes `now`, and in which `phase_2` choose. The first should lead.
+/// Selects nodes for a group that is currently on the nodes `now`. The first is the preferred leader.
 pub(crate) fn choose(
     nodes: &[NodeLayout],
     counts: &Counts,
@@ -115,7 +115,7 @@ fn check_named(nodes: &[NodeLayout], (now, phase_2): (&[NodeId], u16), named: &[
     Ok(())
 }
 
-/// The nodes and zones that take replicas, in words.
+/// Describes the eligible nodes and zones, for error messages.
 fn possible(nodes: &[NodeLayout]) -> String {
     let free = || nodes.iter().filter(|of| of.is_eligible());
     let numbers: Vec<String> = free().map(|of| of.node.to_string()).collect();
