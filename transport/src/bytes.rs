@@ -1,7 +1,6 @@
 //! Fixed-width little-endian fields at fixed offsets.
 //!
-//! Invariant: callers check the length of the slice first; an offset out of range is a bug in this crate, whatever the
-//! bytes are, and panics.
+//! Callers check the slice's length first: an offset out of range is a bug in this crate, and panics.
 
 macro_rules! field {
     ($get:ident, $put:ident, $int:ty) => {

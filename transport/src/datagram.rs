@@ -1,11 +1,11 @@
-//! A datagram: one small control frame sent beside a connection, so that it does not wait for what is queued there.
+//! A datagram: one small control frame sent by UDP, which avoids head-of-line blocking on the connection.
 //!
 //! Invariants:
-//! - A datagram that decodes is legal as a whole, and nothing was allocated for it.
-//! - It is at most [`DATAGRAM_BYTES_MAX`] long, so that no network on its way has to fragment it.
+//! - A decoded datagram is fully validated, and decoding allocates nothing.
+//! - A datagram has at most [`DATAGRAM_BYTES_MAX`] bytes, so that it is never fragmented.
 //!
-//! It may be lost, duplicated, late, or overtaken by a later one: [`lane`](crate::lane) deals with that. The checksum
-//! finds damage; the token shows that it comes from the other end.
+//! [`lane`](crate::lane) handles loss, duplication and reordering. The checksum detects corruption; the token
+//! identifies the sender.
 
 use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
 
@@ -32,28 +32,28 @@ const AT_TOKEN: usize = 16;
 
 const _: () = assert!(AT_TOKEN + 16 == DATAGRAM_HEADER_BYTES);
 
-/// Why bytes are not a datagram. They are dropped, and nothing else happens: anybody may send to the port.
+/// Why bytes are not a datagram. They are simply dropped, since anybody can send to the port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DatagramError {
-    /// It is cut off, or longer than any datagram of ours.
+    /// Truncated, or longer than [`DATAGRAM_BYTES_MAX`].
     #[error("{0} bytes are too few or too many for a datagram")]
     Length(usize),
-    /// Not a datagram of ours.
+    /// Not a Synod datagram.
     #[error("datagram magic is {0:#010x}, not {DATAGRAM_MAGIC:#010x}")]
     Magic(u32),
-    /// A layout that this program does not know.
+    /// An unknown format version.
     #[error("datagram version is {0}, this program speaks {DATAGRAM_VERSION}: run the same release at both ends")]
     Version(u16),
-    /// It was damaged on its way.
+    /// Corrupted in transit.
     #[error("datagram checksum is {found:#010x}, computed {computed:#010x}")]
     Crc {
-        /// What the datagram says.
+        /// The checksum in the datagram.
         found: u32,
-        /// What its bytes sum to.
+        /// The checksum of the received bytes.
         computed: u32,
     },
-    /// A field that must be zero is not, or the sequence, which begins at 1, is zero.
+    /// A reserved field is set, or the sequence is zero.
     #[error("a datagram with a reserved field or a sequence that cannot be: run the same release at both ends")]
     Fields,
 }
@@ -61,11 +61,11 @@ pub enum DatagramError {
 /// One datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Datagram<'a> {
-    /// What the body is: the frame kind that it would have on the connection.
+    /// The frame kind that the body would have on the connection.
     pub kind: u8,
-    /// Counts the sender's datagrams beside this connection, from 1.
+    /// The sender's datagram counter for this connection, from 1.
     pub sequence: u64,
-    /// The token that the receiver drew for this connection, and sent over it.
+    /// The random token that the receiver issued over this connection.
     pub token: u128,
     /// The body.
     pub body: &'a [u8],
@@ -104,7 +104,7 @@ impl<'a> Datagram<'a> {
         if magic != DATAGRAM_MAGIC {
             return Err(DatagramError::Magic(magic));
         }
-        // Before the checksum: another version may keep it elsewhere.
+        // Checked before the checksum, which another version may store elsewhere.
         let version = get_u16(bytes, AT_VERSION);
         if version != DATAGRAM_VERSION {
             return Err(DatagramError::Version(version));

@@ -1,9 +1,9 @@
-//! The wire frame: a 32-byte header, a body, zeros up to the next multiple of 16.
+//! The wire frame: a 32-byte header, a body, and zero padding to a multiple of 16.
 //!
 //! Invariants:
-//! - A header that decodes is legal as a whole: nobody checks its fields again.
+//! - A decoded header is fully validated, so later code never rechecks it.
 //! - A frame is a multiple of 16 bytes long, so bodies in an aligned buffer are aligned to 16.
-//! - The body's length is known to be within bounds before memory is spent on it.
+//! - The body's length is checked against the limit before memory is allocated for it.
 //!
 //! Kinds are opaque here, except for [`KIND_HELLO`] and [`KIND_HELLO_REPLY`].
 
@@ -26,7 +26,7 @@ pub const FRAME_ALIGN: usize = 16;
 
 /// The kind of the first frame on each connection, sent by the dialer.
 pub const KIND_HELLO: u8 = 1;
-/// The kind of the listener's answer to it.
+/// The kind of the listener's reply to the hello.
 pub const KIND_HELLO_REPLY: u8 = 2;
 
 /// The body carries its own checksums: `body_crc` is 0 and ignored.
@@ -53,20 +53,20 @@ pub enum FrameError {
     /// Fewer bytes than a header has.
     #[error("{0} bytes are not a frame header of {FRAME_HEADER_BYTES}: read more of the stream first")]
     TooShort(usize),
-    /// Not a frame of ours.
+    /// Not a Synod frame.
     #[error(
         "frame magic is {0:#010x}, not {FRAME_MAGIC:#010x}: the other end is no Synod node or client; check the address"
     )]
     Magic(u32),
-    /// A layout that this program does not know.
+    /// An unknown format version.
     #[error("frame version is {0}, this program speaks {FRAME_VERSION}: run the same release at both ends")]
     Version(u16),
-    /// The header was damaged on its way.
+    /// The header was corrupted in transit.
     #[error("header checksum is {found:#010x}, computed {computed:#010x}: damaged on the way; connect again")]
     HeaderCrc {
-        /// What the header says.
+        /// The checksum in the header.
         found: u32,
-        /// What its bytes sum to.
+        /// The checksum of the received bytes.
         computed: u32,
     },
     /// A flag that this program does not know.
@@ -78,17 +78,17 @@ pub enum FrameError {
     /// The body is longer than this connection allows.
     #[error("body of {len} bytes, at most {max} are taken here: send less at once")]
     TooLong {
-        /// What the header says, in bytes.
+        /// The length in the header, in bytes.
         len: u32,
-        /// The bound, in bytes.
+        /// The limit, in bytes.
         max: u32,
     },
-    /// The body was damaged on its way.
+    /// The body was corrupted in transit.
     #[error("body checksum is {computed:#010x}, the header says {found:#010x}: damaged on the way; connect again")]
     BodyCrc {
-        /// What the header says.
+        /// The checksum in the header.
         found: u32,
-        /// What the bytes sum to.
+        /// The checksum of the received bytes.
         computed: u32,
     },
     /// The bytes between the body and the next frame are not zero.
@@ -98,10 +98,10 @@ pub enum FrameError {
     Padding,
 }
 
-/// What precedes a body.
+/// A wire frame's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameHeader {
-    /// The kind of the body; the users of this crate are free to use kinds from 3 on.
+    /// The kind of the body. Kinds from 3 up are defined by the users of this crate.
     pub kind: u8,
     /// [`FLAG_SELF_CHECKED`] or 0.
     pub flags: u8,
@@ -109,7 +109,7 @@ pub struct FrameHeader {
     pub body_len: u32,
     /// CRC32C of the body, or 0 when it carries its own checksums.
     pub body_crc: u32,
-    /// Free for the user, for example a request's id.
+    /// Defined by the user, for example a request id.
     pub tag: u64,
 }
 
@@ -123,7 +123,7 @@ impl FrameHeader {
         Self { kind, flags: 0, body_len: checked_body_len(body.len()), body_crc: crc32c::crc32c(body), tag }
     }
 
-    /// The header of a body of `body_len` bytes that carries its own checksums, so that it is not summed twice.
+    /// The header of a body of `body_len` bytes that carries its own checksums, and so needs no second one.
     ///
     /// # Panics
     /// When the body is longer than [`FRAME_BODY_BYTES_MAX`].
@@ -141,7 +141,7 @@ impl FrameHeader {
     /// The header's bytes.
     ///
     /// # Panics
-    /// When the header is one that [`decode`](Self::decode) would refuse.
+    /// If [`decode`](Self::decode) would reject the header.
     #[must_use]
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         assert!(self.body_len <= FRAME_BODY_BYTES_MAX, "body of {} bytes", self.body_len);
@@ -164,7 +164,7 @@ impl FrameHeader {
     /// Reads the header at the start of `bytes`.
     ///
     /// # Errors
-    /// When these are not the first bytes of a legal frame.
+    /// If `bytes` does not start with a valid header.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(bytes) = bytes.get(..FRAME_HEADER_BYTES) else {
             return Err(FrameError::TooShort(bytes.len()));
@@ -173,7 +173,7 @@ impl FrameHeader {
         if magic != FRAME_MAGIC {
             return Err(FrameError::Magic(magic));
         }
-        // Before the checksum: another version may keep it elsewhere, and deserves its own error.
+        // Checked before the checksum, which another version may store elsewhere.
         let version = get_u16(bytes, AT_VERSION);
         if version != FRAME_VERSION {
             return Err(FrameError::Version(version));
@@ -206,18 +206,11 @@ impl FrameHeader {
         self.flags & FLAG_SELF_CHECKED != 0
     }
 
-    /// Whether the body is short enough.
-    ///
-    /// # Errors
-    /// [`FrameError::TooLong`].
     pub(crate) fn check_len(&self, max: u32) -> Result<(), FrameError> {
         if self.body_len <= max { Ok(()) } else { Err(FrameError::TooLong { len: self.body_len, max }) }
     }
 
-    /// Checks that `body_and_padding`, everything after the header in its frame, is what the header says.
-    ///
-    /// # Errors
-    /// [`FrameError::BodyCrc`] or [`FrameError::Padding`].
+    /// Verifies the body's checksum and the padding.
     pub(crate) fn check_body(&self, body_and_padding: &[u8]) -> Result<(), FrameError> {
         assert!(body_and_padding.len() == padded_len(self.body_len as usize));
         let (body, padding) = body_and_padding.split_at(self.body_len as usize);

@@ -1,9 +1,9 @@
-//! The handshake: the first frame in each direction, and who is let in.
+//! The handshake: the first frame in each direction.
 //!
 //! Invariants:
-//! - A [`Hello`] that decodes names a role, a version range that is not empty, and, for a peer, a shard below its count.
-//! - Bytes after the known fields are written as zeros and ignored: a later release may use them, and says in its
-//!   version range whether this one can do without them.
+//! - A decoded [`Hello`] has a known role, a non-empty version range and, for a peer, a shard below its shard count.
+//! - Bytes after the known fields are written as zeros and ignored. A later release may use them; its version range
+//!   says whether they are optional.
 //! - The dialer sends nothing after its hello until the reply has arrived.
 
 mod judge;
@@ -12,15 +12,15 @@ pub use judge::{Identity, KnownPeer, Refusal, judge, judge_answer};
 
 use crate::bytes::{get_u16, get_u32, get_u64, get_u128, put_u16, put_u32, put_u64, put_u128};
 
-/// The lowest version of the messages that this program speaks.
+/// The lowest supported protocol version.
 pub const PROTOCOL_VERSION_MIN: u16 = 11;
-/// The highest version of the messages that this program speaks.
+/// The highest supported protocol version.
 pub const PROTOCOL_VERSION_MAX: u16 = 11;
 /// Bytes of a hello's body as written here, without the rules after it.
 pub const HELLO_BYTES: usize = 256;
 /// The most rules that fit into a handshake.
 pub const REPLICA_RULES_MAX: usize = 128;
-/// The longest body accepted as a hello or a reply, in bytes: a later release may say more.
+/// The longest body accepted as a hello or a reply, in bytes. It leaves room for later releases.
 pub const HELLO_BYTES_MAX: usize = 4096 - crate::frame::FRAME_HEADER_BYTES;
 /// The longest text in a reply, in bytes.
 pub const REPLY_TEXT_BYTES_MAX: usize = 512;
@@ -84,7 +84,7 @@ const FLAG_FOUNDER: u16 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelloError {
-    /// The body is cut off or too long.
+    /// The body is truncated or too long.
     #[error("a handshake body of {0} bytes is too short or too long: run the same release at both ends")]
     Length(usize),
     /// The role is unknown.
@@ -98,15 +98,15 @@ pub enum HelloError {
         /// The highest.
         max: u16,
     },
-    /// A peer speaks for a shard that it does not have.
+    /// A peer's shard is not below its shard count.
     #[error("shard {shard} of {shard_count} does not exist: the other end is broken")]
     Shard {
         /// The shard, from 0.
         shard: u32,
-        /// How many there are.
+        /// The peer's shard count.
         shard_count: u32,
     },
-    /// A rule names no shard, or there are too many rules.
+    /// A replica rule is invalid, or there are too many.
     #[error("the rules that name replicas are broken: run the same release at both ends")]
     Rules,
     /// The reply has a status that this program does not know.
@@ -114,89 +114,89 @@ pub enum HelloError {
     Status(u16),
 }
 
-/// Who dials.
+/// The dialer's role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
     /// A node of the cluster.
     Peer = 1,
     /// A client.
     Client = 2,
-    /// A node of the cluster, for calls between the programs that embed the nodes.
+    /// A node of the cluster, for RPCs between the programs that embed the nodes.
     Caller = 3,
 }
 
-/// Which replica the groups are, on a node whose number of shards was changed or whose log was begun anew. Of the rules
-/// that match a group's home, the last one counts.
+/// Assigns a replica id to groups on a node that was resharded or whose WAL was replaced. The last rule that matches a
+/// group's home applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplicaRule {
-    /// A number of shards that the node has or has had; never 0.
+    /// A current or former shard count of the node; never 0.
     pub shards: u32,
     /// The rule matches homes with this remainder modulo `shards`; less than `shards`.
     pub shard: u32,
-    /// The replica.
+    /// The replica id.
     pub replica: u128,
 }
 
-/// What the dialer says about itself, and whom it expects to reach.
+/// The dialer's identity, and the listener that it expects.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// Peer or client.
+    /// The dialer's role.
     pub role: Role,
-    /// The lowest version of the messages that it speaks.
+    /// The lowest protocol version that the dialer supports.
     pub version_min: u16,
-    /// The highest version of the messages that it speaks.
+    /// The highest protocol version that the dialer supports.
     pub version_max: u16,
-    /// Its cluster; a client may say 0 for any cluster.
+    /// The dialer's cluster; a client may send 0 for any cluster.
     pub cluster: u128,
-    /// Its node id; 0 for a client.
+    /// The dialer's node id; 0 for a client.
     pub node: u64,
-    /// The incarnation of its directory; 0 for a client.
+    /// The incarnation of the dialer's data directory; 0 for a client.
     pub incarnation: u128,
-    /// Its boot count; 0 for a client.
+    /// The dialer's boot count; 0 for a client.
     pub boot: u64,
-    /// The node that it means to reach.
+    /// The expected node id of the listener.
     pub target_node: u64,
-    /// The incarnation of that node, 0 if not known yet.
+    /// The expected incarnation of the listener; 0 if not known yet.
     pub target_incarnation: u128,
-    /// The shard, from 0, that this connection serves on its side.
+    /// The dialer's shard that owns this connection, from 0.
     pub shard: u32,
-    /// How many shards it has.
+    /// The dialer's shard count.
     pub shard_count: u32,
-    /// How many shards the cluster began with; 0 for a client.
+    /// The cluster's initial shard count; 0 for a client.
     pub first_shards: u32,
-    /// How many groups the cluster began with; 0 for a client.
+    /// The cluster's number of static groups; 0 for a client.
     pub groups: u32,
-    /// How many voters choose a value when its groups begin, 0 for a majority.
+    /// The initial phase-2 quorum size of the groups; 0 for a majority.
     pub phase_2: u16,
-    /// Its directory was made to replace a lost one.
+    /// Whether the data directory was created to replace a lost one.
     pub replacement: bool,
-    /// Whether its replica may be a founding voter: its log is the first one of a first directory.
+    /// Whether the replica may be an initial voter: its WAL is the first one of the node's first data directory.
     pub founder: bool,
-    /// Names the list of nodes that its cluster began with; 0 when its directory was made later.
+    /// A fingerprint of the cluster's initial members; 0 if the data directory was created later.
     pub founding: u32,
-    /// The id of its shard's log. Without `rules`, it is also the replica id of every group in that log.
+    /// The id of the shard's WAL. Without `rules`, it is also the replica id of every group in that WAL.
     pub replica: u128,
-    /// Which replicas the groups of its shard are, when not all have the log's id; at most [`REPLICA_RULES_MAX`].
+    /// The replica ids of groups that do not use the WAL's id; at most [`REPLICA_RULES_MAX`] rules.
     pub rules: Vec<ReplicaRule>,
-    /// The founding replica of the listener's shard, once the dialer knows it for good; 0 before.
+    /// The initial replica of the listener's shard, once the dialer has persisted it; 0 before.
     pub target_replica: u128,
-    /// The replica of the listener's shard that `wal_sequence_seen` is about, 0 for none.
+    /// The replica of the listener's shard that `wal_sequence_seen` refers to; 0 for none.
     pub seen_replica: u128,
-    /// The highest sequence in that replica's log on which it has seen a vote depend, 0 for none.
+    /// The highest WAL sequence of that replica on which a received vote depended; 0 for none.
     pub wal_sequence_seen: u64,
 }
 
-/// What a peer says beside its [`Hello`]. The first release says none of it.
+/// Optional fields of a peer's [`Hello`], which the first release does not send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Extension<'a> {
-    /// Where it can be reached; empty if it does not say.
+    /// The dialer's own address, or empty.
     pub address: &'a str,
-    /// The shard that it wants, and how many it takes the listener to have.
+    /// The target shard, and the shard count that the dialer expects the listener to have.
     pub target: Option<(u32, u32)>,
 }
 
 impl Hello {
-    /// A hello of this release that says nothing about a data directory.
+    /// A hello of this release, with all data directory fields zero.
     #[must_use]
     pub fn bare(role: Role, cluster: u128, target_node: u64) -> Self {
         Self {
@@ -225,8 +225,8 @@ impl Hello {
         }
     }
 
-    /// Whether a node without a data directory asks what the listener knows of it. No cluster has 0 groups, so every release
-    /// refuses such a hello and records nothing; the status of the refusal is the answer.
+    /// Whether a node without a data directory is asking what the listener knows of it. No cluster has 0 groups, so
+    /// every release rejects such a hello and records nothing; the rejection's status is the response.
     #[must_use]
     pub fn is_inquiry(&self) -> bool {
         self.role == Role::Peer && self.groups == 0
@@ -264,7 +264,7 @@ impl Hello {
         bytes
     }
 
-    /// Like [`encode`](Self::encode), with an extension. An address that is too long is left out.
+    /// Like [`encode`](Self::encode), with an extension. An address that is too long is omitted.
     ///
     /// # Panics
     /// Like [`encode`](Self::encode).
@@ -281,7 +281,7 @@ impl Hello {
         bytes
     }
 
-    /// The extension in the body of a legal hello. What makes no sense there counts as not said.
+    /// The extension in the body of a valid hello. Invalid fields count as absent.
     #[must_use]
     pub fn extension_in(bytes: &[u8]) -> Extension<'_> {
         let at = HELLO_BYTES + usize::from(get_u16(bytes, AT_RULES)) * RULE_BYTES;
@@ -297,7 +297,7 @@ impl Hello {
     /// Reads a body.
     ///
     /// # Errors
-    /// When it is not a legal hello.
+    /// If the body is not a valid hello.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloError> {
         if bytes.len() < HELLO_BYTES || HELLO_BYTES_MAX < bytes.len() {
             return Err(HelloError::Length(bytes.len()));
@@ -344,45 +344,46 @@ impl Hello {
     }
 }
 
-/// The listener's verdict on a hello.
+/// The listener's decision on a hello.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum HelloStatus {
-    /// The dialer is let in.
+    /// The dialer is admitted.
     Ok = 0,
     /// The two belong to different clusters.
     ForeignCluster = 1,
-    /// This is not the node that was meant.
+    /// The listener is not the expected node.
     WrongNode = 2,
     /// The dialer has the listener's own node id.
     Duplicate = 3,
-    /// The dialer speaks only newer versions.
+    /// The dialer supports only newer protocol versions.
     NewerVersion = 4,
-    /// The dialer speaks only older versions.
+    /// The dialer supports only older protocol versions.
     OlderVersion = 5,
-    /// The listener has another number of shards than the dialer expects.
+    /// The listener's shard count is not the expected one.
     ShardCountDiffers = 6,
-    /// The dialer's boot count went back.
+    /// The dialer's boot count decreased.
     StaleBoot = 7,
-    /// A known node, but with another directory.
+    /// A known node has a different data directory.
     OtherIncarnation = 8,
     /// Not a member of this cluster.
     UnknownNode = 9,
     /// The listener is busy: try again later.
     Busy = 10,
-    /// Not a refusal: the listener now knows the dialer's replica for good. Dial again and name the listener's.
+    /// Not a rejection: the listener has persisted the dialer's replica id. Dial again, naming the listener's.
     Greeted = 11,
-    /// The dialer's directory was replaced by another one.
+    /// The dialer's data directory has been replaced.
     Replaced = 12,
-    /// The two directories were made for clusters that began with other nodes.
+    /// The two data directories were created with different initial members.
     OtherFounders = 13,
-    /// The groups of the two begin with quorums of different sizes.
+    /// The two disagree on the initial phase-2 quorum size.
     QuorumDiffers = 14,
-    /// The two do not agree on how many shards the cluster began with.
+    /// The two disagree on the cluster's initial shard count.
     FirstShardsDiffer = 15,
-    /// The two do not agree on how many groups the cluster began with.
+    /// The two disagree on the number of static groups.
     GroupsDiffer = 16,
-    /// The listener has no data directory yet, and would found the same cluster. Only an [inquiry](Hello::is_inquiry) gets this.
+    /// The listener has no data directory yet, and would bootstrap the same cluster. Only for an
+    /// [inquiry](Hello::is_inquiry).
     Empty = 17,
 }
 
@@ -412,43 +413,43 @@ impl HelloStatus {
     }
 }
 
-/// The listener's answer.
+/// The listener's reply to a [`Hello`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HelloReply {
-    /// Whether the dialer is let in. If not, the connection is closed after this reply.
+    /// Whether the dialer is admitted. If not, the connection is closed after this reply.
     pub status: HelloStatus,
-    /// The responder's node id.
+    /// The listener's node id.
     pub node: u64,
-    /// The incarnation of its directory.
+    /// The incarnation of the listener's data directory.
     pub incarnation: u128,
-    /// Its boot count.
+    /// The listener's boot count.
     pub boot: u64,
-    /// How many shards it has.
+    /// The listener's shard count.
     pub shard_count: u32,
-    /// How many shards the cluster began with; 0 when it does not say.
+    /// The cluster's initial shard count; 0 if not sent.
     pub first_shards: u32,
-    /// Its directory was made to replace a lost one.
+    /// As in [`Hello::replacement`].
     pub replacement: bool,
-    /// Whether its replica may be a founding voter, as in [`Hello::founder`].
+    /// As in [`Hello::founder`].
     pub founder: bool,
     /// As in [`Hello::founding`].
     pub founding: u32,
-    /// The id of its shard's log, as in [`Hello::replica`].
+    /// As in [`Hello::replica`].
     pub replica: u128,
-    /// Which replicas the groups of its shard are, as in [`Hello::rules`].
+    /// As in [`Hello::rules`].
     pub rules: Vec<ReplicaRule>,
-    /// The founding replica of the dialer's shard, once the listener knows it for good; 0 before.
+    /// The initial replica of the dialer's shard, once the listener has persisted it; 0 before.
     pub target_replica: u128,
-    /// The replica of the dialer's shard that `wal_sequence_seen` is about, 0 for none.
+    /// The replica of the dialer's shard that `wal_sequence_seen` refers to; 0 for none.
     pub seen_replica: u128,
-    /// The highest sequence in that replica's log on which it has seen a vote depend, 0 for none.
+    /// As in [`Hello::wal_sequence_seen`].
     pub wal_sequence_seen: u64,
-    /// For people: why, and what to do. Cut after [`REPLY_TEXT_BYTES_MAX`] bytes.
+    /// The human-readable reason and remedy. Truncated to [`REPLY_TEXT_BYTES_MAX`] bytes.
     pub text: String,
 }
 
 impl HelloReply {
-    /// A reply that says nothing about a data directory.
+    /// A reply with all data directory fields zero.
     #[must_use]
     pub fn bare(status: HelloStatus, node: u64, text: &str) -> Self {
         Self {
@@ -500,7 +501,7 @@ impl HelloReply {
     /// Reads a body. A text that is not UTF-8 is read with replacement characters.
     ///
     /// # Errors
-    /// When it is not a legal reply.
+    /// If the body is not a valid reply.
     pub fn decode(bytes: &[u8]) -> Result<Self, HelloError> {
         if bytes.len() < REPLY_AT_TEXT || HELLO_BYTES_MAX < bytes.len() {
             return Err(HelloError::Length(bytes.len()));

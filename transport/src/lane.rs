@@ -1,19 +1,16 @@
-//! The lane of datagrams beside one connection, as one of its ends sees it: pure, no socket or clock.
+//! One end of the UDP heartbeat channel (the *lane*) beside a connection. Sans-IO.
 //!
-//! The connection comes first: over it each end tells the other where it takes datagrams, and which *token* they must
-//! carry, drawn for this connection alone. A lane and its token end with the connection. Datagrams carry questions and
-//! their answers; an answered question shows that datagrams get through both ways.
+//! Over the connection, each end sends its UDP port and a random *token* that datagrams must carry. The channel and its
+//! token end with the connection. Datagrams carry requests and responses; a response proves that UDP works both ways.
 //!
 //! Invariants:
-//! - Each datagram that [`Lane::take`] lets in was sent later than all those before it: nothing arrives twice, or after
-//!   something newer.
-//! - While [`Lane::ask`] says that the datagram is enough, fewer than [`UNANSWERED_MAX`] earlier questions are
-//!   unanswered.
+//! - [`Lane::take`] accepts only increasing sequence numbers, so it drops duplicated and reordered datagrams.
+//! - [`Lane::ask`] relies on UDP alone only while fewer than [`UNANSWERED_MAX`] earlier requests are unanswered.
 
 use crate::bytes::{get_u16, get_u128, put_u16, put_u128};
 use crate::datagram::Datagram;
 
-/// After this many unanswered questions in a row, the connection is used again as well.
+/// After this many consecutive unanswered requests, requests are also sent over the connection.
 pub const UNANSWERED_MAX: u32 = 2;
 /// Bytes of a [`LaneOffer`].
 pub const LANE_OFFER_BYTES: usize = 24;
@@ -22,12 +19,12 @@ const AT_TOKEN: usize = 0;
 const AT_PORT: usize = 16;
 const AT_ZEROS: usize = 18;
 
-/// Where one end of a connection takes datagrams, as told to the other end.
+/// The UDP port and token that one end of a connection advertises to the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LaneOffer {
     /// The UDP port, never 0.
     pub port: u16,
-    /// The token that they must carry, never 0.
+    /// The token that datagrams must carry, never 0.
     pub token: u128,
 }
 
@@ -41,7 +38,7 @@ impl LaneOffer {
         bytes
     }
 
-    /// What a frame's body says; `None` when it is not an offer.
+    /// Parses a frame's body; `None` if it is not a valid offer.
     #[must_use]
     pub fn decode(body: &[u8]) -> Option<Self> {
         let body: &[u8; LANE_OFFER_BYTES] = body.try_into().ok()?;
@@ -50,24 +47,24 @@ impl LaneOffer {
     }
 }
 
-/// One end of a lane.
+/// One end of a UDP heartbeat channel.
 #[derive(Clone, Debug)]
 pub struct Lane {
     /// The token that the other end's datagrams carry.
     token: u128,
-    /// Where the other end takes them, once it has said so.
+    /// The other end's offer, once received.
     to: Option<LaneOffer>,
-    /// The sequence of the last one sent, and of the last one let in.
+    /// The sequences of the last datagram sent and the last accepted.
     sent: u64,
     taken: u64,
-    /// Questions sent since the last answer.
+    /// Requests sent since the last response.
     unanswered: u32,
     /// Whether datagrams get through.
     carries: bool,
 }
 
 impl Lane {
-    /// A lane that takes datagrams with this token, until its connection ends.
+    /// A channel that accepts datagrams with this token, until its connection ends.
     #[must_use]
     pub fn new(token: u128) -> Self {
         Self { token, to: None, sent: 0, taken: 0, unanswered: 0, carries: false }
@@ -79,12 +76,12 @@ impl Lane {
         self.token
     }
 
-    /// The other end has said where it takes datagrams.
+    /// Records the other end's offer.
     pub fn open(&mut self, to: LaneOffer) {
         self.to = Some(to);
     }
 
-    /// The next datagram, and the port that it goes to; `None` until the other end has named one.
+    /// The destination port and bytes of the next datagram; `None` until the other end's offer has arrived.
     ///
     /// # Panics
     /// When the body is longer than [`DATAGRAM_BODY_BYTES_MAX`](crate::datagram::DATAGRAM_BODY_BYTES_MAX).
@@ -95,22 +92,21 @@ impl Lane {
         Some((port, Datagram { kind, sequence: self.sent, token, body }.encode()))
     }
 
-    /// Whether a datagram with this lane's token is let in: only if no later one has been.
+    /// Whether to accept a datagram with this channel's token: only if it is newer than all earlier ones.
     pub fn take(&mut self, sequence: u64) -> bool {
         let newer = sequence > self.taken;
         self.taken = self.taken.max(sequence);
         newer
     }
 
-    /// Counts a question sent as a datagram. Returns whether that is enough: if not, it must also go over the
-    /// connection.
+    /// Counts a request sent by UDP. Returns false if it must also be sent over the connection.
     pub fn ask(&mut self) -> bool {
         self.carries &= !self.is_silent();
         self.unanswered = self.unanswered.saturating_add(1);
         self.carries
     }
 
-    /// Notes that a datagram that was let in answers a question.
+    /// Records that an accepted datagram was a response.
     pub fn answered(&mut self) {
         self.unanswered = 0;
         self.carries = true;
@@ -122,7 +118,7 @@ impl Lane {
         self.carries
     }
 
-    /// Whether [`UNANSWERED_MAX`] questions in a row have gone unanswered.
+    /// Whether [`UNANSWERED_MAX`] consecutive requests are unanswered.
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.unanswered >= UNANSWERED_MAX

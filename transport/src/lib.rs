@@ -1,21 +1,19 @@
-//! The transport of Synod: how bytes travel between nodes, and between clients and nodes.
+//! Synod's transport: framing, handshakes and sockets, between nodes and between clients and nodes.
 //!
-//! It knows nothing of Paxos or of the log: kinds of messages are numbers, bodies are bytes, nodes are numbers.
+//! It knows nothing of Paxos or the WAL: message kinds and nodes are numbers, and bodies are bytes.
 //!
-//! # Pure parts: no socket, thread or clock
-//! - [`frame`]: the 32-byte frame header, the helpers that lay a frame, and the [`Decoder`] that cuts a byte stream into
-//!   frames.
-//! - [`hello`]: the first frame on each connection, its reply, and [`judge`], which says who is let in.
-//! - [`outbox`]: what is sent on one connection, in two lanes and within bounds.
-//! - [`datagram`] and [`lane`]: small frames that are sent beside a connection, and which of them are let in.
-//! - [`peer`]: when to dial a peer again.
-//! - [`tls::Session`]: encrypts one connection. The rest of [`tls`] reads certificates, and says who is who.
+//! # Sans-IO modules
+//! - [`frame`]: the wire frame, and the [`Decoder`] that splits a byte stream into frames.
+//! - [`hello`]: the handshake, and [`judge`], which admits or rejects the dialer.
+//! - [`outbox`]: a connection's bounded send queues, for control and bulk traffic.
+//! - [`datagram`] and [`lane`]: UDP heartbeats beside a connection.
+//! - [`peer`]: reconnect backoff.
+//! - [`tls::Session`]: encrypts one connection. The rest of [`tls`] loads certificates and authenticates principals.
 //!
-//! # Drivers: thin, with all the I/O
-//! - [`net::reactor`]: how a shard's thread waits; [`net::connection`]: a connected socket that waits so; [`net::datagrams`]: one
-//!   for datagrams.
-//! - [`net::listen`]: a node's port, and both ends of the handshake, on plain threads.
-//! - [`net::transport`]: the seam for connections that are not the system's TCP; [`net::socket`] can be of either kind.
+//! # I/O drivers
+//! - [`net::reactor`]: a shard thread's event loop backend, used by [`net::connection`] and [`net::datagrams`].
+//! - [`net::listen`]: a node's listener, and both ends of the handshake, on blocking threads.
+//! - [`net::transport`]: the traits for custom transports; a [`net::socket`] is TCP, TLS or custom.
 //!
 //! # The life of a connection
 //! ```text
@@ -29,15 +27,12 @@
 //! ```
 //!
 //! # Invariants
-//! - No decoder panics, reads beyond its input or allocates more than its bound, whatever the bytes.
-//! - A header is checked completely (magic, version, checksum, flags, length) before anything is allocated for its
-//!   body.
-//! - Every queue and buffer has a bound, and every handshake a deadline.
-//! - A connection that broke the format is never read again: an error of the [`Decoder`] is permanent.
+//! - No decoder panics, reads beyond its input or allocates beyond its limit, whatever the input.
+//! - A header is fully validated (magic, version, checksum, flags, length) before its body is allocated.
+//! - Every queue and buffer is bounded, and every handshake has a deadline.
+//! - A [`Decoder`] error is permanent: a connection that violated the format is never read again.
 //!
-//! Absent on purpose: compression, retransmission (TCP has it), and any
-//! knowledge of what a body means.
-//! The byte layout is in `docs/internals/wire_format.md`.
+//! Out of scope: compression and retransmission. The byte layout is in `docs/internals/wire_format.md`.
 
 pub mod datagram;
 pub mod frame;

@@ -1,4 +1,4 @@
-//! The drivers: all sockets and threads of this crate, and all its unsafe code.
+//! The I/O drivers: all of this crate's sockets, threads and unsafe code.
 
 pub mod connection;
 pub mod datagrams;

@@ -1,20 +1,20 @@
-//! What is sent on one connection: two lanes, bounded.
+//! A connection's two bounded send queues: control and bulk.
 //!
 //! Invariants:
-//! - The stream is a sequence of whole frames: a bulk frame that has begun is finished before anything overtakes it.
-//! - Control goes before bulk at every other frame boundary; each lane keeps its own order.
-//! - Each lane holds a bounded number of bytes; what does not fit is refused as a whole.
-//! - [`Outbox::advance`] removes exactly what [`Outbox::next_slices`] returned, as long as nothing was pushed in
-//!   between; after [`Outbox::copy_pinned`] even if something was.
+//! - Frames are never interleaved: a partly sent bulk frame is finished first.
+//! - At every other frame boundary, control has priority over bulk. Each queue is FIFO.
+//! - Each queue has a byte limit; a push that does not fit is rejected whole.
+//! - After [`Outbox::copy_pinned`], [`Outbox::advance`] removes exactly the copied bytes, even if frames were pushed in
+//!   between.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use crate::frame::{FRAME_ALIGN, FRAME_HEADER_BYTES};
 
-/// The most slices returned at once.
+/// The most slices in one vectored write.
 pub const SLICES_MAX: usize = 64;
-/// Small pushes to the control lane are gathered into pieces of at most this many bytes.
+/// Small control pushes are coalesced into pieces of at most this many bytes.
 const CONTROL_MERGE_BYTES_MAX: usize = 64 << 10;
 
 /// A piece of a bulk frame.
@@ -22,7 +22,7 @@ const CONTROL_MERGE_BYTES_MAX: usize = 64 << 10;
 pub enum Chunk<S> {
     /// Bytes that only this frame needs, for example its header.
     Owned(Vec<u8>),
-    /// A range of a buffer that others use too: it is sent without a copy and released afterwards.
+    /// A range of a shared buffer: sent without a copy, then released.
     Shared {
         /// The buffer.
         bytes: S,
@@ -42,22 +42,21 @@ impl<S: AsRef<[u8]>> Chunk<S> {
     }
 }
 
-/// The lane has no room for the frame. Bulk waits until something has been sent; a full control lane means a stuck
-/// connection.
+/// The queue has no room for the frame. For bulk this is backpressure; for control it means a stalled connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "{queued_bytes} bytes wait to be sent, {frame_bytes} more exceed the bound of {bytes_max}: send first, or close the connection"
 )]
 pub struct Full {
-    /// Bytes in the lane.
+    /// Bytes in the queue.
     pub queued_bytes: usize,
-    /// Bytes that should have been pushed.
+    /// Bytes of the rejected push.
     pub frame_bytes: usize,
-    /// The lane's bound in bytes.
+    /// The queue's limit, in bytes.
     pub bytes_max: usize,
 }
 
-/// The outgoing queue of one connection. `S` is a cheap handle on a shared buffer, for example an `Rc`.
+/// The send queues of one connection. `S` is a cheap handle to a shared buffer, for example an `Rc`.
 ///
 /// In each turn: push, then call [`flush_with`](Self::flush_with) once.
 #[derive(Debug)]
@@ -69,9 +68,9 @@ pub struct Outbox<S> {
     bulk_front_sent: usize,
     bulk_frames: VecDeque<BulkFrame>,
     bulk_bytes: usize,
-    /// The first bulk frame has bytes on the wire, or must go next.
+    /// The first bulk frame is partly sent or pinned, so it goes next.
     bulk_begun: bool,
-    /// A copy of what goes next is being written elsewhere.
+    /// A copy of the next bytes is being written.
     pinned: bool,
     control_bytes_max: usize,
     bulk_bytes_max: usize,
@@ -86,7 +85,7 @@ struct ControlPiece {
     queued_us: u64,
 }
 
-/// The part of a bulk frame that is not sent yet.
+/// The unsent part of a bulk frame.
 #[derive(Debug)]
 struct BulkFrame {
     chunks: usize,
@@ -95,13 +94,13 @@ struct BulkFrame {
 }
 
 impl<S: AsRef<[u8]> + Clone> Outbox<S> {
-    /// An empty outbox. Each lane takes at most `bytes_max` bytes.
+    /// An empty outbox, with a limit of `bytes_max` bytes per queue.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self::with_limits(bytes_max, bytes_max)
     }
 
-    /// An empty outbox, with a limit for each lane.
+    /// An empty outbox, with separate limits.
     #[must_use]
     pub fn with_limits(control_bytes_max: usize, bulk_bytes_max: usize) -> Self {
         Self {
@@ -118,19 +117,19 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         }
     }
 
-    /// Queues one or more whole frames that overtake bulk. Small pushes in a row are gathered into one slice.
+    /// Queues one or more whole frames ahead of bulk. Consecutive small pushes are coalesced into one slice.
     ///
     /// # Errors
-    /// [`Full`]: nothing was queued. The other end does not read: close the connection.
+    /// [`Full`]: nothing was queued. The other end is not reading: close the connection.
     ///
     /// # Panics
-    /// When these cannot be whole frames.
+    /// If the length is not that of whole frames.
     pub fn push_control(&mut self, frames: Vec<u8>, now_us: u64) -> Result<(), Full> {
         assert_whole_frames(frames.len());
         check_room(self.control_bytes, frames.len(), self.control_bytes_max)?;
         self.control_bytes += frames.len();
         match self.control.back_mut() {
-            // A piece that is partly sent is left alone, so that its age is that of the bytes still waiting.
+            // A partly sent piece is not extended, so that new frames do not inherit its age.
             Some(last) if last.sent == 0 && last.bytes.len() + frames.len() <= CONTROL_MERGE_BYTES_MAX => {
                 last.bytes.extend_from_slice(&frames);
             }
@@ -142,10 +141,10 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     /// Queues the parts of exactly one whole frame.
     ///
     /// # Errors
-    /// [`Full`]: nothing was queued, and the parts are dropped. Ask [`has_room`](Self::has_room) before building them.
+    /// [`Full`]: nothing was queued, and the parts are dropped. Check [`has_room`](Self::has_room) before building them.
     ///
     /// # Panics
-    /// When a range lies outside its buffer, or the parts cannot be a whole frame.
+    /// If a range is outside its buffer, or the total length is not that of a frame.
     pub fn push_bulk(&mut self, parts: impl IntoIterator<Item = Chunk<S>>, now_us: u64) -> Result<(), Full> {
         let chunks_before = self.bulk.len();
         self.bulk.extend(parts.into_iter().filter(|part| !part.as_slice().is_empty()));
@@ -161,13 +160,13 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         Ok(())
     }
 
-    /// Whether the bulk lane takes a frame of `frame_bytes` bytes now.
+    /// Whether the bulk queue has room for a frame of `frame_bytes` bytes.
     #[must_use]
     pub fn has_room(&self, frame_bytes: usize) -> bool {
         check_room(self.bulk_bytes, frame_bytes, self.bulk_bytes_max).is_ok()
     }
 
-    /// Bytes in both lanes that are not sent yet.
+    /// Unsent bytes in both queues.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.control_bytes + self.bulk_bytes
@@ -179,8 +178,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         self.queued_bytes() == 0
     }
 
-    /// When the oldest frame that is not completely sent was pushed; `None` when all are. If that is too long ago, the
-    /// connection is stuck.
+    /// When the oldest frame that is not completely sent was pushed; `None` if the outbox is empty.
     #[must_use]
     pub fn oldest_us(&self) -> Option<u64> {
         let control = self.control.front().map(|piece| piece.queued_us);
@@ -188,13 +186,12 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         [control, bulk].into_iter().flatten().min()
     }
 
-    /// Puts the slices to be sent next into `out`, in order: at most [`SLICES_MAX`], none of them empty.
     pub fn next_slices<'a>(&'a self, out: &mut Vec<IoSlice<'a>>) {
         out.clear();
         out.extend(self.slices().take(SLICES_MAX).map(IoSlice::new));
     }
 
-    /// Removes the first `n` bytes of what [`next_slices`](Self::next_slices) returns: they are sent.
+    /// Removes the next `n` bytes, which have been sent.
     ///
     /// # Panics
     /// When there are fewer.
@@ -212,11 +209,11 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         assert!(self.bulk_frames.is_empty() == (self.bulk_bytes == 0));
     }
 
-    /// Sends until everything is sent, or until `send` takes less than it was given, which means a full socket. `send`
-    /// returns how many bytes it took. True when everything was sent.
+    /// Sends until the outbox is empty, or `send` reports a partial write, which means a full socket. `send` returns
+    /// the bytes written. Returns whether everything was sent.
     ///
     /// # Errors
-    /// Those of `send`; what it took before that is removed.
+    /// If `send` fails. Bytes sent before that are removed.
     ///
     /// # Panics
     /// When [`advance`](Self::advance) has not been called yet for the bytes of [`copy_pinned`](Self::copy_pinned):
@@ -241,10 +238,9 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         Ok(true)
     }
 
-    /// A copy of at most `bytes_max` bytes to be sent next, all from one lane; they stay next, whatever is pushed. For
-    /// a write that waits for the socket, during which nothing of the outbox may be borrowed.
-    /// [`advance`](Self::advance) by what was written, even if it is nothing, and send nothing else in between. Empty
-    /// when nothing is queued.
+    /// Copies at most `bytes_max` of the next bytes, all from one queue, and pins them at the front. This is for an
+    /// asynchronous write, during which the outbox cannot stay borrowed. Afterwards, [`advance`](Self::advance) by the
+    /// bytes written, even 0, and send nothing else in between.
     #[must_use]
     pub fn copy_pinned(&mut self, bytes_max: usize) -> Vec<u8> {
         let mut out = Vec::new();
@@ -260,12 +256,12 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         out
     }
 
-    /// Drops everything queued. The connection is over: half a frame may be on the wire.
+    /// Drops everything queued. The connection must be closed: half a frame may be on the wire.
     pub fn clear(&mut self) {
         *self = Self::with_limits(self.control_bytes_max, self.bulk_bytes_max);
     }
 
-    /// Everything queued, in the order of the wire.
+    /// Everything queued, in sending order.
     fn slices(&self) -> impl Iterator<Item = &[u8]> {
         let begun = self.begun_chunks();
         let begun_slices = self.bulk_slices(0, begun);
@@ -334,8 +330,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
     }
 }
 
-/// Frames are padded, and so is any sequence of them. Anything else is a bug in the code that built them, and better
-/// found here than at the other end.
+/// Any sequence of frames is padded. Anything else is a bug in the sender, better caught here than by the receiver.
 fn assert_whole_frames(bytes: usize) {
     assert!(FRAME_HEADER_BYTES <= bytes && bytes.is_multiple_of(FRAME_ALIGN), "{bytes} bytes are no whole frames");
 }

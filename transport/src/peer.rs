@@ -1,19 +1,17 @@
-//! When to dial a peer again: pure, with the time passed in.
+//! Reconnect backoff. The caller supplies the time.
 //!
 //! Invariants:
 //! - A pause is at least half of [`BACKOFF_US_MIN`] and at most [`BACKOFF_US_MAX`].
-//! - It becomes short again after a connection that lasted, or by an explicit reset: a peer that breaks each connection
-//!   at once is not dialled in a hurry.
+//! - Only a long-lived connection or an explicit call resets the backoff, so a flapping peer is not redialled rapidly.
 
 /// The first pause, in microseconds.
 pub const BACKOFF_US_MIN: u64 = 10_000;
 /// The longest pause, in microseconds.
 pub const BACKOFF_US_MAX: u64 = 1_000_000;
-/// A connection that lasted this long, in microseconds, was a good one: the next pause is short again.
+/// A connection that lasted this many microseconds resets the backoff.
 pub const LIVED_US_MIN: u64 = 1_000_000;
 
-/// Pauses between dials: doubling, with jitter, so that nodes that lost each other at the same time do not all come
-/// back at the same time.
+/// Exponential backoff with jitter, so that nodes that disconnected together do not all reconnect together.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     pause_us: u64,
@@ -27,8 +25,7 @@ impl Backoff {
         Self { pause_us: BACKOFF_US_MIN, random: seed }
     }
 
-    /// How long to wait now, in microseconds: half of the current pause, and up to the other half by chance. The pause
-    /// doubles for the next time.
+    /// The next pause, in microseconds: random, between half of the current backoff and all of it. Doubles the backoff.
     #[must_use]
     pub fn next_pause_us(&mut self) -> u64 {
         assert!((BACKOFF_US_MIN..=BACKOFF_US_MAX).contains(&self.pause_us));
@@ -38,20 +35,19 @@ impl Backoff {
         pause
     }
 
-    /// Reports that a connection ended after `lived_us` microseconds. One that ended at once (refused, or broken by its
-    /// first message) is no reason to hurry.
+    /// Reports that a connection ended after `lived_us` microseconds. A short-lived one does not reset the backoff.
     pub fn lived(&mut self, lived_us: u64) {
         if LIVED_US_MIN <= lived_us {
             self.reset();
         }
     }
 
-    /// The next pause is the shortest again.
+    /// Resets the backoff to its minimum.
     pub fn reset(&mut self) {
         self.pause_us = BACKOFF_US_MIN;
     }
 
-    /// SplitMix64: small, and good enough to spread nodes.
+    /// SplitMix64: small, and good enough for jitter.
     fn next_random(&mut self) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;

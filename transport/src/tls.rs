@@ -1,9 +1,9 @@
-//! Mutual TLS 1.3: who the two ends of a connection are, and their session.
+//! Mutual TLS 1.3: credentials, authentication and sessions.
 //!
 //! Invariants:
-//! - Both ends show a certificate of a trusted CA. Who they are is read from it after every handshake, resumed or not, and
-//!   before the hello. Host names and addresses prove nothing.
-//! - Files take effect together, and only if they would work: a rotation that is half done changes nothing.
+//! - Both ends present a certificate from a trusted CA. Their identity is read from it after every handshake, resumed
+//!   or not, and before the hello. Host names and addresses prove nothing.
+//! - Certificate, key and CA files take effect together, and only if valid: a half-finished rotation changes nothing.
 
 mod certificate;
 mod credentials;
@@ -27,7 +27,7 @@ pub use settings::{Settings, TlsError};
 
 use credentials::{Contents, Credentials};
 
-/// One end's credentials, as its files last gave them.
+/// One end's credentials, as last loaded from its files.
 pub struct Tls {
     settings: Settings,
     state: Mutex<State>,
@@ -37,9 +37,9 @@ struct State {
     contents: Contents,
     credentials: Arc<Credentials>,
     revoked: Vec<certificate::Revoked>,
-    /// Nodes whose certificates count as revoked, whatever the file says.
+    /// Nodes whose certificates count as revoked, regardless of the revocation file.
     forgotten: BTreeSet<u64>,
-    /// Why the files are not in use as they are now.
+    /// The errors of the last reload.
     errors: Vec<TlsError>,
 }
 
@@ -53,7 +53,7 @@ impl Tls {
     /// Reads and checks the files.
     ///
     /// # Errors
-    /// If others would not accept what is in them.
+    /// If a file is unreadable, or other nodes would reject the credentials.
     pub fn load(settings: Settings) -> Result<Self, TlsError> {
         let contents = Contents::read(&settings)?;
         let credentials = Arc::new(Credentials::new(&settings, &contents)?);
@@ -65,11 +65,11 @@ impl Tls {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Each change is a single step.
+        // Each update is a single step, so a poisoned lock still guards consistent data.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the files again, and returns whether something new is in use. What cannot be used is in [`Tls::errors`].
+    /// Reloads the files, and returns whether anything changed. [`Tls::errors`] lists the files that were rejected.
     pub fn reload(&self) -> bool {
         let (contents, revoked) = (Contents::read(&self.settings), credentials::read_revoked(&self.settings));
         let mut state = self.state();
@@ -81,30 +81,30 @@ impl Tls {
             }
             Ok(is_new)
         });
-        // On its own: a revocation must not wait for a certificate to be mended.
+        // Independent of the certificate: a revocation must not wait for a broken one to be fixed.
         let revoked = revoked.map(|revoked| std::mem::replace(&mut state.revoked, revoked) != state.revoked);
         let results = [renewed, revoked];
         state.errors = results.iter().filter_map(|result| result.clone().err()).collect();
         results.contains(&Ok(true))
     }
 
-    /// Which files were not taken at the last [`Tls::reload`].
+    /// The files that the last [`Tls::reload`] rejected.
     pub fn errors(&self) -> Vec<TlsError> {
         self.state().errors.clone()
     }
 
-    /// When the certificate in use ends, or another one in its file.
+    /// The earliest expiry in the current certificate chain.
     pub fn expiry(&self) -> Expiry {
         self.state().credentials.expiry
     }
 
-    /// What to tell a person if that is soon, or past.
+    /// A warning, if the certificate has expired or soon will.
     pub fn warning(&self) -> Option<String> {
         let expiry = Some(self.expiry()).filter(|expiry| expiry.is_near())?;
         Some(format!("the certificate {} {expiry}: renew it", self.settings.certificate.display()))
     }
 
-    /// What it was loaded with.
+    /// The settings passed to [`Tls::load`].
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -112,7 +112,7 @@ impl Tls {
     /// The listener's session for a new connection.
     ///
     /// # Errors
-    /// If the system gives no random numbers.
+    /// If the system's random number generator fails.
     pub fn accept(&self) -> io::Result<Session> {
         let config = Arc::clone(&self.state().credentials.server);
         ServerConnection::new(config).map(Session::new).map_err(io::Error::other)
@@ -121,18 +121,18 @@ impl Tls {
     /// The dialer's session for a new connection to a node.
     ///
     /// # Errors
-    /// If the system gives no random numbers.
+    /// If the system's random number generator fails.
     pub fn dial(&self, node: u64) -> io::Result<Session> {
-        // Never sent: it only finds the ticket of an earlier session.
+        // The name is never sent: it is only the key for session resumption tickets.
         let name = ServerName::try_from(format!("node-{node}")).expect("a letter comes first");
         let config = Arc::clone(&self.state().credentials.client);
         ClientConnection::new(config, name).map(Session::new).map_err(io::Error::other)
     }
 
-    /// Who the other end is, once the handshake is over.
+    /// Authenticates the other end, after the handshake.
     ///
     /// # Errors
-    /// Why its certificate opens nothing here.
+    /// Why its certificate is rejected.
     pub fn prove(&self, session: &Session) -> Result<Proof, String> {
         let proof =
             Proof::of(session.certificates(), &self.settings).map_err(|why| format!("the certificate {why}"))?;
@@ -148,12 +148,12 @@ impl Tls {
         Ok(proof)
     }
 
-    /// Whether a certificate is revoked by now.
+    /// Whether a certificate is currently revoked.
     pub fn is_revoked(&self, proof: &Proof) -> bool {
         self.is_forgotten(proof) || self.state().revoked.iter().any(|revoked| revoked.covers(proof))
     }
 
-    /// Revokes all certificates of a node, for as long as this lives.
+    /// Revokes all certificates of a node, in memory only.
     pub fn forget(&self, node: u64) {
         self.state().forgotten.insert(node);
     }

@@ -1,9 +1,9 @@
-//! Page-aligned byte buffers for direct I/O, and a pool with a byte bound. Unsafe allocation lives only here.
+//! Page-aligned buffers for direct I/O, and a pool with a memory limit. All unsafe allocation is here.
 //!
 //! Invariants:
-//! - all bytes up to the capacity are initialised from the allocation on, and `len <= capacity`;
-//! - a buffer that grows shows zeros or the bytes just copied, never what an earlier user left;
-//! - a pool never has more than its bound handed out, and never keeps more than 4 MiB free per class.
+//! - all bytes up to the capacity are initialised at allocation, and `len <= capacity`;
+//! - a growing buffer exposes zeros or newly copied bytes, never an earlier user's data;
+//! - a pool never lends more than its limit, and caches at most 4 MiB of free buffers per size class.
 
 use std::{
     alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error},
@@ -65,7 +65,7 @@ impl AlignedBuf {
         }
     }
 
-    /// Forgets all bytes.
+    /// Sets the length to zero.
     pub fn clear(&mut self) {
         self.len = 0;
     }
@@ -116,7 +116,7 @@ impl Drop for AlignedBuf {
     }
 }
 
-/// Buffers of a few size classes, with a bound on everything handed out. Clones are handles to the same pool.
+/// A pool of buffers in a few size classes, with a limit on the bytes in use. Clones share the pool.
 #[derive(Clone)]
 pub struct BufPool {
     pool: Rc<Pool>,
@@ -128,8 +128,8 @@ impl BufPool {
         Self { pool: Rc::new(Pool { bytes_max, in_use_bytes: Cell::new(0), free: RefCell::default() }) }
     }
 
-    /// An empty buffer of the smallest class that holds `bytes_min`. `None` when the bound is reached, or when no class
-    /// is that large.
+    /// An empty buffer of the smallest class that holds `bytes_min`. `None` if the limit is reached, or no class is
+    /// that large.
     pub fn take(&self, bytes_min: usize) -> Option<AlignedBuf> {
         let class = BUF_CLASSES.iter().position(|capacity| bytes_min <= *capacity)?;
         let in_use_bytes = self.pool.in_use_bytes.get() + BUF_CLASSES[class];
@@ -141,12 +141,12 @@ impl BufPool {
         Some(AlignedBuf { block: Some(block), len: 0, pool: Some(Rc::clone(&self.pool)) })
     }
 
-    /// Bytes handed out, counted by capacity.
+    /// Bytes in use, counted by capacity.
     pub fn in_use_bytes(&self) -> usize {
         self.pool.in_use_bytes.get()
     }
 
-    /// The bound on what is handed out, in bytes.
+    /// The limit on bytes in use.
     pub fn bytes_max(&self) -> usize {
         self.pool.bytes_max
     }

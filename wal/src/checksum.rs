@@ -1,17 +1,16 @@
-//! CRC32C of records. Most are short, and the library spends a call on every eight bytes of those.
+//! CRC32C with a fast path for short inputs, where the `crc32c` crate makes one function call per eight bytes.
 
-/// The checksum of some bytes.
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     crc32c_append(0, bytes)
 }
 
-/// The checksum of what `crc` covers, followed by `bytes`.
+/// Extends the checksum `crc` with `bytes`.
 #[allow(unsafe_code)]
 pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
-    // From this length on, the library works on three parts at once.
+    // From this length on, the crate processes three streams in parallel.
     #[cfg(target_arch = "x86_64")]
     if bytes.len() < 768 && is_x86_feature_detected!("sse4.2") {
-        // SAFETY: the processor has the instructions.
+        // SAFETY: the CPU supports SSE4.2.
         return unsafe { append_short(crc, bytes) };
     }
     crc32c::crc32c_append(crc, bytes)

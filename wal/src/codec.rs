@@ -1,5 +1,5 @@
-//! Little-endian integers at fixed offsets, laid out by hand, and rounding up to a block. Invariant: callers have
-//! checked the length of the slice; a miss is a programmer's error and panics.
+//! Little-endian integers at fixed offsets, and block alignment. Callers check the slice's length first: an offset out
+//! of range is a bug, and panics.
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(array_at(bytes, at))
@@ -28,7 +28,7 @@ pub(crate) const fn round_up(bytes: usize, block: usize) -> usize {
 }
 
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    // Words first: recovery checks whole segments this way.
+    // 16 bytes at a time, because recovery checks whole segments.
     let (words, rest) = bytes.as_chunks::<16>();
     words.iter().all(|word| u128::from_ne_bytes(*word) == 0) && rest.iter().all(|byte| *byte == 0)
 }

@@ -1,8 +1,8 @@
-//! The seam to a disk: operations in, completions out, one event fd to sleep on. Behind it are io_uring
-//! (`UringDisk`), a writer thread ([`portable`]), plain blocking calls ([`blocking`]), and a simulated disk elsewhere.
+//! The disk interface: operations in, completions out, and one event fd to wait on. The drivers are io_uring
+//! (`UringDisk`), a writer thread ([`portable`]) and blocking calls ([`blocking`]); the simulator has its own.
 //!
-//! Invariants: a driver belongs to one thread; it holds the data of a write until the write's completion; it never
-//! reports a write as durable that is not.
+//! Invariants: a driver belongs to one thread, holds a write's data until its completion, and never reports a write as
+//! durable before it is.
 
 use std::{os::fd::BorrowedFd, path::PathBuf};
 
@@ -27,49 +27,50 @@ pub use smooth::{PIECE_BYTES, write_smoothly};
 #[cfg(all(feature = "uring", target_os = "linux"))]
 pub use uring::UringDisk;
 
-/// A disk that carries out the log's operations.
+/// A driver that executes the WAL's disk operations.
 pub trait Disk {
-    /// Starts an operation. It may complete at once, so whoever submits polls before it sleeps: the event fd only
-    /// signals what completes later.
+    /// Starts an operation. It may complete immediately, so poll before sleeping: the event fd signals only later
+    /// completions.
     fn submit(&mut self, op: DiskOp);
 
-    /// Adds what has completed to `done`, without waiting. Spurious calls are harmless.
+    /// Appends the available completions to `done`, without blocking. Spurious calls are harmless.
     fn poll(&mut self, done: &mut Vec<DiskDone>);
 
-    /// Becomes readable (8 bytes) when [`poll`](Self::poll) may return something. Whoever sleeps on it reads it, then
-    /// polls. It is a [`Signal`], or on Linux any blocking eventfd.
+    /// Becomes readable (8 bytes) when [`poll`](Self::poll) may return a completion. The waiter reads it, then polls.
+    /// It is a [`Signal`], or on Linux any blocking eventfd.
     fn event_fd(&self) -> BorrowedFd<'_>;
 
-    /// Waits until there is at least one completion, and adds all there are; returns at once if nothing is in flight.
+    /// Blocks until a completion is available, then appends all available ones. Returns immediately if nothing is in
+    /// flight.
     fn wait(&mut self, done: &mut Vec<DiskDone>);
 
     /// Operations submitted whose completion has not been returned yet; `Discard` has none and is not counted.
     fn in_flight(&self) -> usize;
 
-    /// How a write that nothing else waits beside reaches the disk just now, in a few words for people.
+    /// Describes, for display, how the driver currently executes a lone write (see `alone` in [`DiskOp::Write`]).
     fn lone_write(&self) -> &'static str {
         "as every other"
     }
 }
 
-/// Whether a write counts as done when it is durable, or when the operating system has it.
+/// Whether a write completes when it is durable, or when the operating system has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncMode {
-    /// After fdatasync: survives a power cut.
+    /// After fdatasync: survives a power failure.
     Durable,
-    /// Without any sync: survives a crash of the process only; after a power cut recovery may refuse the log as
-    /// damaged. For measurements and throwaway clusters.
+    /// No sync: survives only a process crash. After a power failure, recovery may reject the WAL as damaged. For
+    /// benchmarks and throwaway clusters.
     Os,
 }
 
-/// What a disk driver must know.
+/// A disk driver's configuration.
 #[derive(Debug, Clone)]
 pub struct DiskConfig {
-    /// The directory of one shard's segments; it must exist, and its owner must hold its lock.
+    /// The directory of one shard's segments. It must exist, and the caller must hold its lock.
     pub directory: PathBuf,
     /// Size of a segment file, in bytes.
     pub segment_bytes: u64,
-    /// When a write counts as done.
+    /// When a write completes.
     pub sync: SyncMode,
 }
 

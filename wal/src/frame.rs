@@ -1,9 +1,8 @@
-//! The frame: what one durable write to the log carries. A header of 64 bytes, records, and zeros up to a whole page.
+//! The WAL frame: one write batch. A 64-byte header, records, and zero padding to a whole page.
 //!
 //! Invariants:
-//! - a frame is sealed once and never changes afterwards; spans handed out while it was built stay valid;
-//! - a header decodes only under the generation of its segment, which seeds its CRC: what a recycled file still holds
-//!   is never taken for a current frame;
+//! - a frame is sealed once and is immutable afterwards; spans returned while it was built stay valid;
+//! - the segment's generation seeds the header's CRC, so a stale frame in a recycled file never decodes;
 //! - `durable_through < sequence`, checked when sealing and when decoding.
 
 use std::{
@@ -39,22 +38,22 @@ pub(crate) const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"SYNF");
 const _: () = assert!(FRAME_HEADER_BYTES + record_bytes(RECORD_BODY_BYTES_MAX) <= FRAME_BYTES_MAX);
 const _: () = assert!(FRAME_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
 
-/// What the writer adds to a frame when it seals it.
+/// The header fields that the writer supplies when it seals a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameMeta {
     /// Generation of the segment that the frame goes to.
     pub generation: u64,
-    /// The frame's number in the whole log.
+    /// The frame's sequence number in the WAL.
     pub sequence: u64,
     /// Every frame up to this number was durable when the frame was sealed.
     pub durable_through: u64,
     /// CRC of the previous frame's header; 0 for the first frame of a log.
     pub prev_crc: u32,
-    /// Tells the frames of this log from those of others: see [`wal_tag`](crate::segment::wal_tag).
+    /// Distinguishes this WAL's frames from any other's: see [`wal_tag`](crate::segment::wal_tag).
     pub tag: u64,
 }
 
-/// Where a record lies in its frame, in bytes from the frame's start.
+/// A record's position in its frame, in bytes from the frame's start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSpan {
     /// First byte of the record's header.
@@ -113,7 +112,7 @@ impl Frame {
         &self.buf
     }
 
-    /// Continues in a larger buffer; spans given out before stay valid.
+    /// Moves the frame to a larger buffer; earlier spans stay valid.
     ///
     /// # Panics
     /// If `buf` is smaller than the frame's contents, or larger than [`FRAME_BYTES_MAX`].
@@ -181,7 +180,7 @@ impl Frame {
     }
 }
 
-/// A frame shared by the log, the outboxes and the log cache: filled while it is built, read-only once sealed.
+/// A frame shared by the WAL, the outboxes and the log cache: append-only while it is built, read-only once sealed.
 #[derive(Debug)]
 pub struct SharedFrame {
     building: RefCell<Option<Frame>>,
@@ -272,7 +271,7 @@ impl SharedFrame {
 pub struct FrameHeader {
     /// Generation of the segment.
     pub generation: u64,
-    /// The frame's number in the whole log.
+    /// The frame's sequence number in the WAL.
     pub sequence: u64,
     /// Every frame up to this number was durable when this one was sealed.
     pub durable_through: u64,
@@ -284,7 +283,7 @@ pub struct FrameHeader {
     pub prev_crc: u32,
     /// CRC over the records' header CRCs.
     pub records_crc: u32,
-    /// Tells the frames of this log from those of others.
+    /// Distinguishes this WAL's frames from any other's.
     pub tag: u64,
     /// CRC of this header.
     pub crc: u32,
@@ -298,7 +297,7 @@ pub enum FrameError {
     Short {
         /// Bytes needed.
         need: usize,
-        /// Bytes there.
+        /// Bytes available.
         have: usize,
     },
     /// No frame starts here.
@@ -307,7 +306,7 @@ pub enum FrameError {
     /// The header's checksum does not match under this generation.
     #[error("the frame header's CRC does not match under this segment's generation")]
     Crc,
-    /// A layout that this code does not know.
+    /// An unknown format version.
     #[error("frame version {0} is unknown; this program reads version {FRAME_VERSION}")]
     Version(u16),
     /// A field is out of bounds, though the checksum matches.
@@ -318,7 +317,7 @@ pub enum FrameError {
     Record {
         /// Which record, from 0.
         index: u32,
-        /// What is wrong with it.
+        /// The record's error.
         error: RecordError,
     },
     /// The records are not those that were sealed.
@@ -422,7 +421,7 @@ pub fn check_frame(header: &FrameHeader, bytes: &[u8]) -> Result<(), FrameError>
     Ok(())
 }
 
-/// The generation is the seed: an old frame in a recycled file fails here.
+/// Seeded with the generation, so that a stale frame in a recycled file fails the check.
 fn header_crc(bytes: &[u8], generation: u64) -> u32 {
     let generation = if is(Bug::StaleFramesCount) { 0 } else { generation };
     crc32c_append(crc32c(&generation.to_le_bytes()), &bytes[..FRAME_HEADER_BYTES - 4])

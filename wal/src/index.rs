@@ -1,11 +1,11 @@
-//! Where each group's slots lie in the log, in memory, rebuilt by recovery.
+//! The in-memory index from (group, slot) to WAL location, rebuilt by recovery.
 //!
 //! Invariants:
-//! - places lie in chunks of consecutive slots, and an empty chunk is freed: memory follows what is held, and a wrong
-//!   slot number cannot take more than one chunk;
-//! - nothing at or below a group's trim point is held, and nothing that points into a forgotten segment;
-//! - what a segment holds (`segment_slots`) is an upper bound: a slot that was replaced later still counts;
-//! - a group is listed under a segment exactly when the group's own entry has a highest slot there.
+//! - locations are stored in chunks of consecutive slots, and empty chunks are freed: memory is proportional to the
+//!   live slots, and a bogus slot number costs at most one chunk;
+//! - no entry is at or below its group's trim point, or points into a forgotten segment;
+//! - `segment_slots` is an upper bound: a slot that was overwritten later still counts;
+//! - a segment lists a group exactly when the group records a highest slot for that segment.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +16,21 @@ use crate::{ops::RecordPlace, record::RECORD_ALIGN};
 /// Slots of one group in one chunk.
 const CHUNK_SLOTS: u64 = 64;
 
-/// Where a slot's record lies, and the ballot under which it was stored.
+/// The location of a slot's record, and the ballot under which it was stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
     /// The segment.
     pub generation: u64,
-    /// The record header, in bytes from the file's start.
+    /// The file offset of the record's header.
     pub offset: u64,
     /// Bytes of the whole record, with padding.
     pub bytes: u32,
-    /// The ballot, packed by the owner.
+    /// The ballot, packed by the caller.
     pub ballot: u64,
 }
 
 impl Place {
-    /// The place in the form that the disk takes.
+    /// The location without the ballot, for a disk read.
     pub fn record(&self) -> RecordPlace {
         RecordPlace { generation: self.generation, offset: self.offset, bytes: self.bytes }
     }
@@ -52,10 +52,10 @@ impl Index {
         Self::default()
     }
 
-    /// Notes that `slot` of `uid` lies at `place`; replaces what was noted before. A slot that was trimmed is ignored.
+    /// Records the location of `slot` of `uid`, replacing any earlier one. A trimmed slot is ignored.
     ///
     /// # Panics
-    /// If the place cannot be that of a record.
+    /// If the location is empty or misaligned.
     pub fn insert(&mut self, uid: u128, slot: u64, place: Place) {
         let slots = self.groups.entry(uid).or_default();
         if slot < slots.trimmed_end {
@@ -67,15 +67,14 @@ impl Index {
         }
     }
 
-    /// Like [`insert`](Self::insert), but also for a slot that was trimmed: its record was copied to after the deleted
-    /// part of the log, so the slot is available again.
+    /// Like [`insert`](Self::insert), but also accepts a trimmed slot, whose record compaction has copied to the tail.
     pub fn restore(&mut self, uid: u128, slot: u64, place: Place) {
         let slots = self.groups.entry(uid).or_default();
         slots.trimmed_end = slots.trimmed_end.min(slot);
         self.insert(uid, slot, place);
     }
 
-    /// Tells where the memory is that [`insert`](Self::insert) would touch, and its size: for a caller that fetches it ahead.
+    /// For prefetching: reports the address and size of the memory that [`insert`](Self::insert) would touch.
     #[inline]
     pub fn visit_place(&self, uid: u128, slot: u64, mut visit: impl FnMut(*const u8, usize)) {
         let Some(slots) = self.groups.get(&uid) else { return };
@@ -85,13 +84,13 @@ impl Index {
         }
     }
 
-    /// Where `slot` of `uid` lies.
+    /// The location of `slot` of `uid`.
     pub fn get(&self, uid: u128, slot: u64) -> Option<Place> {
         self.groups.get(&uid)?.get(slot)
     }
 
-    /// The places of `from` and the slots after it, up to the first hole or until the records reach `bytes_max` bytes;
-    /// the first is returned whatever its size.
+    /// The locations of the slots starting at `from`, up to the first hole or `bytes_max` bytes of records. The first
+    /// is returned whatever its size.
     pub fn range(&self, uid: u128, from: u64, bytes_max: u64) -> impl Iterator<Item = (u64, Place)> + '_ {
         let slots = self.groups.get(&uid);
         let mut bytes = 0;
@@ -102,12 +101,12 @@ impl Index {
         })
     }
 
-    /// Forgets the slots of `uid` up to and including `up_to`, for ever.
+    /// Removes the slots of `uid` up to and including `up_to`. Later inserts of these slots are ignored.
     pub fn trim(&mut self, uid: u128, up_to: u64) {
         self.chunks -= self.groups.entry(uid).or_default().trim(up_to);
     }
 
-    /// Bytes of memory that the places take.
+    /// The memory used by the locations, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.chunks * size_of::<(u64, Places)>()
     }
@@ -123,8 +122,7 @@ impl Index {
         }
     }
 
-    /// For each group with a slot in this segment, its highest one: the segment can be deleted when all are trimmed or
-    /// rewritten.
+    /// Each group's highest slot in this segment. The segment can be reclaimed once all are trimmed or rewritten.
     pub fn segment_slots(&self, generation: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
         let uids = self.segments.get(&generation).into_iter().flatten();
         uids.map(move |uid| (*uid, self.groups[uid].highest_in(generation).expect("the group knows it too")))
@@ -135,7 +133,7 @@ impl Index {
         self.groups.get(&uid)?.highest_in(generation)
     }
 
-    /// Forgets a released segment, and every place that still points into it: its file may soon hold other bytes.
+    /// Removes a released segment and every location in it: its file may be recycled.
     pub fn forget(&mut self, generation: u64) {
         for uid in self.segments.remove(&generation).unwrap_or_default() {
             self.chunks -= self.groups.get_mut(&uid).expect("the group is known").forget(generation);
@@ -143,16 +141,16 @@ impl Index {
     }
 }
 
-/// A group's places. What the next slot needs lies in the struct itself: with thousands of groups, each pointer costs a
+/// A group's locations. The fields that the next slot needs are inline: with thousands of groups, each pointer costs a
 /// cache miss.
 #[derive(Debug, Default)]
 struct Slots {
     /// Slots below are trimmed.
     trimmed_end: u64,
-    /// By slot number divided by [`CHUNK_SLOTS`]: the chunk that was written last, and the others.
+    /// Keyed by slot / [`CHUNK_SLOTS`]: the chunk written last, and the others.
     open: Option<(u64, Chunk)>,
     chunks: BTreeMap<u64, Chunk>,
-    /// By generation, the highest slot stored there: of the segment that was written last, and of the others.
+    /// The highest slot per generation: for the segment written last, and for the others.
     segment: Option<(u64, u64)>,
     segments: BTreeMap<u64, u64>,
 }
@@ -160,7 +158,7 @@ struct Slots {
 /// Consecutive slots.
 #[derive(Debug)]
 struct Chunk {
-    /// A bit for each place that is not vacant.
+    /// A bitmap of the occupied entries.
     held: u64,
     places: Box<Places>,
 }
@@ -196,7 +194,7 @@ impl Slots {
         added
     }
 
-    /// Puts what was written last with the others.
+    /// Moves the inline chunk and segment into their maps.
     fn close(&mut self) {
         self.chunks.extend(self.open.take());
         self.segments.extend(self.segment.take());
@@ -222,7 +220,7 @@ impl Slots {
         before - self.chunks.len()
     }
 
-    /// Notes that a slot is stored in a segment. Returns whether it is the group's first one there.
+    /// Records that a segment holds a slot. Returns whether it is the group's first slot there.
     fn note_segment(&mut self, generation: u64, slot: u64) -> bool {
         self.segments.extend(self.segment.take_if(|(of, _)| *of != generation));
         let before = self.segment.map(|(_, highest)| highest).or_else(|| self.segments.remove(&generation));
@@ -258,7 +256,7 @@ impl Slots {
     }
 }
 
-/// A place in 24 bytes. No record is empty, so a length of 0 means vacant.
+/// A location in 24 bytes. No record is empty, so a length of 0 means vacant.
 #[derive(Debug, Clone, Copy)]
 struct Packed {
     generation: u64,

@@ -1,15 +1,15 @@
-//! The write-ahead log of Synod: one per shard, shared by all its groups.
+//! Synod's write-ahead log (WAL): one per shard, shared by all its groups.
 //!
-//! # Parts
-//! Pure, bytes in and operations out:
-//! - [`record`]: the record, 96 bytes of header and a body, the same on disk and on the wire;
-//! - [`buf`]: page-aligned buffers and their pool;
-//! - [`frame`]: the frame, one durable write with the records of many groups;
+//! # Modules
+//! Sans-IO:
+//! - [`record`]: a 96-byte header and a body, identical on disk and on the wire;
+//! - [`frame`]: the WAL frame, one write batch with the records of many groups;
 //! - [`segment`]: the header page of a segment file;
-//! - [`ops`]: what is asked of a disk and what it answers;
-//! - [`writer`]: adaptive group commit, rolling, recycling, poisoning;
-//! - [`recover`](mod@recover): reads all segments back and tells a torn tail from damage;
-//! - [`index`]: per group, where each slot lies.
+//! - [`buf`]: page-aligned buffers and their pool;
+//! - [`ops`]: disk operations and their completions;
+//! - [`writer`]: adaptive group commit, segment rollover and recycling, poisoning;
+//! - [`recover`](mod@recover): replays all segments, and distinguishes a torn tail from corruption;
+//! - [`index`]: the location of each group's slots.
 //!
 //! Thin drivers behind the trait [`Disk`]: `UringDisk` (feature `uring`), [`disk::portable`], [`disk::blocking`].
 //!
@@ -19,19 +19,18 @@
 //! ```
 //!
 //! # Invariants
-//! - The log knows records as opaque numbers and bytes. It knows nothing of Paxos.
-//! - Nothing is reported durable before it and everything before it are: frame n is submitted only when n-2 is durable.
-//! - No block that holds acknowledged data is overwritten; a file is recycled only once its owner has released it.
-//! - After the first failure nothing more is written. After a start a new segment is opened; old ones get no more
-//!   frames.
-//! - Recovery never guesses: acknowledged data that cannot be read is an error, not a shorter log.
+//! - Records are opaque numbers and bytes: the WAL knows nothing of Paxos.
+//! - Frames are reported durable in order, and frame n is submitted only once frame n-2 is durable.
+//! - No block that holds acknowledged data is overwritten; a segment is recycled only after the caller releases it.
+//! - Nothing is written after the first failure. Every start opens a new segment; old ones get no more frames.
+//! - Recovery never guesses: unreadable acknowledged data is an error, not a shorter log.
 //!
-//! # Absent on purpose
-//! No clock, no timer that delays a commit, no thread outside the drivers, no compaction, no repair in place.
-//! If the last two frames are lost after they were acknowledged, that looks like a torn tail here; peers detect it (see
+//! # Out of scope
+//! Clocks, commit delay timers, threads outside the drivers, compaction, and in-place repair. Losing the last two
+//! frames after they were acknowledged looks like a torn tail here; peers detect that (see
 //! `docs/internals/wal_format.md`).
 
-// Unsafe is allowed only where memory is allocated or handed to the kernel, and for the processor's checksums.
+// Unsafe code is allowed only to allocate memory, pass it to the kernel, and use the CPU's checksum instructions.
 #![deny(unsafe_code)]
 
 #[allow(unsafe_code)]

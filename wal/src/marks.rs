@@ -1,5 +1,5 @@
-//! Coverage marks: rare branches report that they were taken, so that a simulation can show that it reaches them.
-//! Without the feature `marks` none of this is compiled.
+//! Coverage marks: rare branches count their hits, so that the simulator can show that it reaches them. Compiled out
+//! without the feature `marks`.
 
 #[cfg(feature = "marks")]
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,35 +26,33 @@ pub fn hits() -> impl Iterator<Item = (Mark, u64)> {
     ALL.iter().map(|mark| (*mark, HITS[*mark as usize].load(Ordering::Relaxed)))
 }
 
-/// This branch was taken.
 #[cfg(feature = "marks")]
 pub(crate) fn mark(mark: Mark) {
     HITS[mark as usize].fetch_add(1, Ordering::Relaxed);
 }
 
-/// This branch was taken: not recorded in this build.
 #[cfg(not(feature = "marks"))]
 #[inline(always)]
 pub(crate) const fn mark(_: Mark) {}
 
 marks! {
-    /// A second frame starts beside one in flight.
+    /// A second frame starts while one is in flight.
     SecondFrame,
     /// The later of two frames in flight is written first.
     WrittenOutOfOrder,
     /// A segment is full while frames are in flight.
     RollWaits,
-    /// There was no room for the next segment.
+    /// The disk had no space for the next segment.
     NoRoom,
-    /// A segment for which there was no room is prepared again.
+    /// A failed preallocation is retried.
     PreparedAgain,
-    /// A released file replaces one for which there was no room.
+    /// A released file is recycled for a failed preallocation.
     ReusedForFailed,
-    /// A released file is not needed any more.
+    /// A released file is deleted.
     Discarded,
-    /// A write failed: the log accepts no more.
+    /// A write failed, and the WAL is poisoned.
     Poisoned,
-    /// A prepared file was never opened.
+    /// A preallocated file was never opened.
     UnusedFound,
     /// A header page is torn, or is not a segment's.
     HeaderNotIntact,
@@ -64,6 +62,6 @@ marks! {
     TailTorn,
     /// An intact frame follows the torn one.
     FrameBehindTorn,
-    /// A recycled segment ends where older bytes follow.
+    /// Stale bytes follow the end of a recycled segment.
     OlderBytesBehind,
 }

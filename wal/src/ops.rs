@@ -1,8 +1,8 @@
-//! What the pure parts ask of a disk, and what a disk answers.
+//! Disk operations and their completions.
 //!
-//! Invariants: every `Write`, `Prepare` and `Read` is answered exactly once; `Discard` is not answered; `Prepare`,
-//! `Discard` and `Read` are carried out in the order in which they are submitted, so old segments go in order and a
-//! read never finds a file recycled by an earlier operation.
+//! Invariants: every `Write`, `Prepare` and `Read` completes exactly once, and `Discard` has no completion. `Prepare`,
+//! `Discard` and `Read` execute in submission order, so segments are reclaimed oldest first and a read never finds its
+//! file recycled by a later operation.
 
 use std::{io, rc::Rc};
 
@@ -10,35 +10,35 @@ use thiserror::Error;
 
 use crate::{buf::AlignedBuf, frame::SharedFrame, record::Records};
 
-/// An order to the disk.
+/// A request to the disk.
 #[derive(Debug)]
 pub enum DiskOp {
     /// Write `data` at `offset` and make it durable.
     Write {
-        /// Names the write in its answer.
+        /// Identifies the write in its completion.
         ticket: u64,
         /// The segment.
         generation: u64,
         /// Bytes from the file's start, a multiple of 4096.
         offset: u64,
-        /// What to write; the disk holds it until it answers.
+        /// The data; the driver holds it until the completion.
         data: WriteData,
-        /// Nothing else is in flight, and the owner can do nothing but wait: the write may be carried out at once, on
-        /// the caller's thread, which saves the wake-ups of a completion.
+        /// A *lone write*: nothing else is in flight, and the caller can only wait. The driver may execute it
+        /// synchronously on the caller's thread, which saves the wake-ups of an asynchronous completion.
         alone: bool,
     },
-    /// Prepare the file of a future segment: full size, all blocks written, file and directory entry durable.
+    /// Preallocate a future segment: full size, all blocks written, file and directory entry durable.
     Prepare {
         /// The future segment.
         generation: u64,
         /// Rename the file of this released or unused segment, instead of writing zeros to a new one.
         recycle: Option<u64>,
     },
-    /// Read records, checked.
+    /// Read records and verify their checksums.
     Read {
-        /// Names the request in its answer.
+        /// Identifies the request in its completion.
         request: u64,
-        /// Where the records lie.
+        /// The records' locations.
         places: Vec<RecordPlace>,
     },
     /// Delete the file of a released or unusable segment.
@@ -48,10 +48,10 @@ pub enum DiskOp {
     },
 }
 
-/// What a write carries.
+/// The data of a write.
 #[derive(Debug)]
 pub enum WriteData {
-    /// A sealed frame, which others may use too.
+    /// A sealed WAL frame, which the network and the cache may share.
     Frame(Rc<SharedFrame>),
     /// A segment's header page.
     Page(AlignedBuf),
@@ -67,7 +67,7 @@ impl WriteData {
     }
 }
 
-/// An answer from the disk.
+/// The completion of a [`DiskOp`].
 #[derive(Debug)]
 pub enum DiskDone {
     /// A write is durable, or has failed.
@@ -88,27 +88,27 @@ pub enum DiskDone {
     Read {
         /// The request's number.
         request: u64,
-        /// For each place: the whole record (header, body, padding) with its CRCs checked.
+        /// For each location: the whole record (header, body, padding), with its CRCs verified.
         result: Vec<Result<Vec<u8>, DiskError>>,
     },
 }
 
-/// Where a record lies on disk.
+/// A record's location on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RecordPlace {
     /// The segment.
     pub generation: u64,
-    /// The record header, in bytes from the file's start.
+    /// The file offset of the record's header.
     pub offset: u64,
     /// Bytes of the whole record, with padding.
     pub bytes: u32,
 }
 
 impl RecordPlace {
-    /// Checks that `bytes`, read from this place in the named file, are one whole record with correct checksums.
+    /// Checks that `bytes`, read from this location in the named file, are one whole record with correct checksums.
     ///
     /// # Errors
-    /// Says what was found instead.
+    /// If they are not. The error describes the mismatch.
     pub fn check(&self, file: impl FnOnce() -> String, bytes: &[u8]) -> Result<(), DiskError> {
         let text = match Records::new(bytes).next() {
             Some(Ok((_, _, range))) if range.len() == self.bytes as usize && range.len() == bytes.len() => {
@@ -126,7 +126,7 @@ impl RecordPlace {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("cannot {operation} {file}: {text}")]
 pub struct DiskError {
-    /// What was tried, as a verb.
+    /// The operation, as a verb.
     pub operation: &'static str,
     /// The file or directory.
     pub file: String,
@@ -134,7 +134,7 @@ pub struct DiskError {
     pub kind: io::ErrorKind,
     /// The system's error number, if it came from the system.
     pub errno: Option<i32>,
-    /// What happened, and what to do, if known.
+    /// The cause and, if known, the remedy.
     pub text: String,
 }
 
@@ -142,7 +142,7 @@ impl DiskError {
     /// The operation that reuses an old segment's file.
     pub(crate) const RECYCLE: &str = "recycle";
 
-    /// An error from the system.
+    /// Wraps an I/O error, adding a remedy for the common ones.
     pub fn from_io(operation: &'static str, file: impl Into<String>, error: &io::Error) -> Self {
         let advice = match error.kind() {
             io::ErrorKind::StorageFull => "; the disk is full: free space, or move the data directory to a larger one",
@@ -165,7 +165,7 @@ impl DiskError {
         }
     }
 
-    /// An error that this crate found.
+    /// An error of kind `InvalidData` that did not come from the system.
     pub fn invalid(operation: &'static str, file: impl Into<String>, text: impl Into<String>) -> Self {
         Self { operation, file: file.into(), kind: io::ErrorKind::InvalidData, errno: None, text: text.into() }
     }

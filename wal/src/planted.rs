@@ -1,15 +1,15 @@
-//! Bugs to plant on purpose in recovery, one at a time. Without the feature `planted` none can be planted.
+//! Mutation testing: deliberate recovery bugs, enabled one at a time. Compiled out without the feature `planted`.
 
-/// A bug to plant. Programs may match on all of them, so it gets no more.
+/// A bug to plant.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// A frame from a recycled file's former life counts.
+    /// A stale frame in a recycled segment counts.
     StaleFramesCount = 1,
     /// The checksum of a frame's body is not checked.
     BodiesAreNotChecked,
-    /// What a segment's header says about the end of the segment before it is not checked.
+    /// A segment's end is not checked against its successor's header.
     SegmentsAreReadAlone,
-    /// A frame counts wherever it stands.
+    /// A frame counts even at the wrong location.
     FramesCountAnywhere,
 }
 
@@ -37,7 +37,7 @@ pub(crate) const fn is(_: Bug) -> bool {
 
 static KEEPS_SHUT: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
 
-/// Plants or removes one more bug: a single unreadable page keeps a log from being opened at all.
+/// Plants or removes one more bug: a single unreadable page prevents the WAL from opening.
 #[cfg(feature = "planted")]
 pub fn keep_shut(is_planted: bool) {
     KEEPS_SHUT.store(is_planted, std::sync::atomic::Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Everything that differs between systems, apart from the io_uring driver. `linux` and `unix` have the same functions.
+//! Platform-specific code, apart from the io_uring driver. `linux` and `unix` have the same functions.
 //!
 //! Syncs need no variant: on Apple's systems, std's `sync_data` and `sync_all` are `F_FULLFSYNC`.
 
@@ -17,6 +17,6 @@ pub(crate) struct FileSystem {
     pub(crate) syncs_writes: bool,
     /// Overwrites need new blocks, unless [`disable_copy_on_write`] succeeds.
     pub(crate) copies_on_write: bool,
-    /// [`disable_copy_on_write`] is worth trying.
+    /// [`disable_copy_on_write`] may be supported.
     pub(crate) has_nocow: bool,
 }

@@ -1,10 +1,9 @@
 //! The record: a header of 96 bytes and a body, the same bytes on disk and on the wire.
 //!
 //! Invariants:
-//! - a header decodes only when its own CRC matches and its body length is within bounds, so later code never rechecks;
-//! - a record is padded with zeros to a multiple of 16 bytes, and any other padding is refused: every stored bit is
-//!   checked;
-//! - what numbers and kinds mean is up to the owner.
+//! - a header decodes only if its CRC matches and its body length is within bounds, so later code never rechecks;
+//! - a record is zero-padded to a multiple of 16 bytes, and other padding is rejected: every stored bit is checked;
+//! - the caller defines the meaning of kinds and numbers.
 
 use std::ops::Range;
 
@@ -17,13 +16,13 @@ use crate::codec::{is_zero, put, round_up, u16_at, u32_at, u64_at, u128_at};
 pub const RECORD_HEADER_BYTES: usize = 96;
 /// Records start at, and are padded to, multiples of this many bytes.
 pub const RECORD_ALIGN: usize = 16;
-/// The longest body that a record may have, in bytes: a value of 1 MiB and what its owner puts around it.
+/// The maximum body length, in bytes: a value of 1 MiB plus the caller's framing.
 pub const RECORD_BODY_BYTES_MAX: usize = (1 << 20) + 2048;
 
 /// The header before a record's body. See `docs/internals/wal_format.md` for the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordHeader {
-    /// What the record is; the log does not interpret it.
+    /// The record's type; opaque to the WAL.
     pub kind: u8,
     /// Flags of the kind.
     pub flags: u8,
@@ -49,7 +48,7 @@ pub enum RecordError {
     Short {
         /// Bytes needed.
         need: usize,
-        /// Bytes there.
+        /// Bytes available.
         have: usize,
     },
     /// The header's checksum does not match.
@@ -58,7 +57,7 @@ pub enum RecordError {
     /// Reserved bytes are set: a newer layout, or a broken writer.
     #[error("a record header's reserved bytes are not zero")]
     Reserved,
-    /// The body would be longer than any body may be.
+    /// The body length exceeds [`RECORD_BODY_BYTES_MAX`].
     #[error("a record body of {0} bytes is over the limit of {RECORD_BODY_BYTES_MAX}")]
     BodyTooLong(u32),
     /// The body's length is not what the header states.
@@ -66,7 +65,7 @@ pub enum RecordError {
     BodyLength {
         /// Bytes according to the header.
         stated: u32,
-        /// Bytes there.
+        /// The actual length.
         have: usize,
     },
     /// The body's checksum does not match.
@@ -155,12 +154,12 @@ pub const fn record_bytes(body_len: usize) -> usize {
     round_up(RECORD_HEADER_BYTES + body_len, RECORD_ALIGN)
 }
 
-/// CRC32C of a body that lies in several parts.
+/// CRC32C of a body given in several parts.
 pub fn body_crc(parts: &[&[u8]]) -> u32 {
     parts.iter().fold(0, |crc, part| crc32c_append(crc, part))
 }
 
-/// The uids that a run of records seems to have, found without any check: to get ready for what [`Records`] will yield.
+/// For prefetching: the unverified group uids of a run of records, ahead of [`Records`].
 pub fn unchecked_uids(mut bytes: &[u8]) -> impl Iterator<Item = u128> {
     std::iter::from_fn(move || {
         let header = bytes.get(..RECORD_HEADER_BYTES)?;
@@ -216,7 +215,7 @@ impl<'a> Records<'a> {
 }
 
 impl<'a> Iterator for Records<'a> {
-    /// The header, the body, and where the whole padded record lies in the run.
+    /// The header, the body, and the range of the whole padded record in the run.
     type Item = Result<(RecordHeader, &'a [u8], Range<usize>), RecordError>;
 
     fn next(&mut self) -> Option<Self::Item> {

@@ -1,11 +1,10 @@
-//! Recovery: reads all segments back, in bounded memory, and tells a torn tail from damage.
+//! Recovery: replays all segments in bounded memory, and distinguishes a torn tail from corruption.
 //!
 //! Invariants:
-//! - a segment is read only up to the end that its successor states; anything after that was cut off earlier and counts
-//!   for nothing;
+//! - a segment is read only up to the end recorded in its successor's header; an earlier recovery discarded the rest;
 //! - only intact frames in an unbroken chain are visited, in sequence order;
-//! - a bad frame is cut only in the newest segment, and only when nothing says that it was acknowledged. Everything else
-//!   that cannot be read is [`RecoverError::Damaged`]: recovery never returns a shorter log instead.
+//! - a bad frame is discarded only in the newest segment, and only without evidence that it was acknowledged. Anything
+//!   else unreadable is [`RecoverError::Damaged`]: recovery never returns a shorter log instead.
 //!
 //! `docs/internals/wal_format.md` has the rules as a table.
 
@@ -27,7 +26,7 @@ pub use files::is_lost;
 use files::{Files, PAGE};
 use scan::{Chain, Scan};
 
-/// Called for each record: where it lies, the sequence of its frame, its header, its body.
+/// Called for each record with its location, its frame's sequence, its header and its body.
 pub type Visit<'a> = dyn FnMut(RecordPlace, u64, &RecordHeader, &[u8]) + 'a;
 
 /// The files of one shard's log, as recovery reads them.
@@ -41,7 +40,7 @@ pub trait SegmentSource {
     /// Size of a segment's file, in bytes.
     ///
     /// # Errors
-    /// If it cannot be found out.
+    /// If the size cannot be read.
     fn len(&mut self, generation: u64) -> io::Result<u64>;
 
     /// Reads into `buf` from `offset` on; returns how many bytes it read, 0 only at the file's end. `offset`, and
@@ -55,7 +54,7 @@ pub trait SegmentSource {
     fn name(&self, generation: u64) -> String;
 }
 
-/// What the log to recover should be.
+/// The expected identity and geometry of the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expect {
     /// The shard.
@@ -69,7 +68,7 @@ pub struct Expect {
 /// A live segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Its number.
+    /// The segment's number.
     pub generation: u64,
     /// Sequence of its first frame, or of the next one if it has none yet.
     pub first_sequence: u64,
@@ -84,26 +83,26 @@ pub struct SegmentInfo {
 /// How the log ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing was cut.
+    /// Nothing was discarded.
     Clean,
-    /// What followed the last intact frame was cut. It was never reported durable, unless the last frame was corrupted
-    /// later: only peers can know that.
+    /// The bytes after the last intact frame were discarded. They were never reported durable, unless the last frame
+    /// was corrupted later, which only peers can detect.
     TornTail {
         /// The file.
         file: String,
-        /// Where the cut is, in bytes.
+        /// The file offset of the discarded bytes.
         offset: u64,
     },
 }
 
-/// What recovery found.
+/// The result of recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovery {
     /// Live segments, oldest first; all are sealed, since every start opens a new one.
     pub segments: Vec<SegmentInfo>,
-    /// Files prepared but not used, ascending.
+    /// Preallocated but unused files, ascending.
     pub free: Vec<u64>,
-    /// Unused files of another size than expected, ascending: to be deleted.
+    /// Unused files of the wrong size, ascending: to be deleted.
     pub useless: Vec<u64>,
     /// Where the log ends; `None` if there is no segment.
     pub last: Option<End>,
@@ -113,12 +112,12 @@ pub struct Recovery {
     pub next_sequence: u64,
     /// How the log ended.
     pub verdict: Verdict,
-    /// The last frame: it and all before it are durable once the kept tail is flushed.
+    /// The last frame. It and all before it are durable once the recovered tail is synced.
     pub durable_through: u64,
 }
 
 impl Recovery {
-    /// What recovery finds in an empty directory.
+    /// The result for an empty directory.
     pub fn empty() -> Self {
         Self {
             segments: Vec::new(),
@@ -132,13 +131,13 @@ impl Recovery {
         }
     }
 
-    /// The segment whose file must be flushed before anything is written, if there is one.
+    /// The segment whose file must be synced before anything is written, if any.
     pub fn tail_generation(&self) -> Option<u64> {
         self.last.map(|end| end.generation)
     }
 }
 
-/// Why a log cannot be used as it is.
+/// Why a WAL cannot be recovered.
 #[derive(Debug, Error)]
 pub enum RecoverError {
     /// A file cannot be read.
@@ -146,7 +145,7 @@ pub enum RecoverError {
     Io {
         /// The file or directory.
         file: String,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// Data that was acknowledged cannot be read back.
@@ -158,13 +157,13 @@ pub enum RecoverError {
     Damaged {
         /// The file.
         file: String,
-        /// Where, in bytes.
+        /// The file offset.
         offset: u64,
-        /// The frame that should be there.
+        /// The sequence of the expected frame.
         sequence: u64,
-        /// The group named by the first record header that is readable there.
+        /// The group of the first record at that offset, if its header is readable.
         uid: Option<u128>,
-        /// What is wrong.
+        /// The kind of damage.
         why: String,
     },
     /// The files belong to another directory or shard.
@@ -175,9 +174,9 @@ pub enum RecoverError {
     Foreign {
         /// The file.
         file: String,
-        /// Whose it is.
+        /// The owner according to the file.
         found: String,
-        /// Whose it should be.
+        /// The expected owner.
         expected: String,
     },
     /// The files have a format that this program does not know.
@@ -227,7 +226,7 @@ pub fn recover(
     let mut chain = Chain { sequence: before.sequence, crc: before.crc };
     for (index, header) in live.iter().enumerate() {
         let successor = live.get(index + 1);
-        // A file has its full size before its header is written, and keeps it until its successor states where it ends.
+        // A file has its full size before its header is written, and keeps it until a successor records its end.
         let needed = successor.and_then(|successor| successor.previous).map_or(header.segment_bytes, |end| end.offset);
         let file_bytes = files.len(header.generation)?;
         if file_bytes < needed {
@@ -263,8 +262,8 @@ pub fn recover(
     Ok(recovery)
 }
 
-/// Sorts the files into live segments and unused ones by their header pages. Live ones have no gaps, and every file
-/// before the newest live one is live too.
+/// Splits the files into live and unused by their header pages. Live segments have no gaps, and every file before the
+/// newest live one is live too.
 fn find_live(
     files: &mut Files<'_>,
     expect: Expect,
@@ -309,7 +308,7 @@ fn find_live(
             let why = format!("its header is one of segment {}: the file was renamed", header.generation);
             return Err(damaged(file, why));
         }
-        // An intact segment comes after it, so this file was in use once.
+        // An intact segment follows, so the apparently unused file was live once.
         if let Some((unused, why)) = unused.first() {
             let why = format!("{why}, though segment {generation} came after it");
             return Err(damaged(files.name(*unused), why));

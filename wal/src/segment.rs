@@ -1,4 +1,4 @@
-//! The segment: a file of fixed size whose first page says what it is and where the log before it ended.
+//! The segment: a fixed-size file whose header page identifies it and records where the previous segment ended.
 //!
 //! Invariants:
 //! - the header page is durable before the first frame of its segment is submitted, and is never written again;
@@ -14,14 +14,14 @@ use crate::{
     codec::{is_zero, put, u16_at, u32_at, u64_at, u128_at},
 };
 
-/// The usual size of a segment file, in bytes.
+/// The default size of a segment file, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
 /// The segment layout that this code writes and reads.
 pub const SEGMENT_VERSION: u16 = 1;
 /// The smallest segment: the header page and two frames of one page.
 pub const SEGMENT_BYTES_MIN: u64 = 3 * PAGE_BYTES as u64;
 
-/// Generations and sequences are at most this, so that any number read from disk has a successor.
+/// The limit on generations and sequences, so that incrementing a number read from disk cannot overflow.
 pub(crate) const NUMBER_MAX: u64 = i64::MAX as u64;
 
 /// "SYNS", read as little-endian.
@@ -31,7 +31,7 @@ const FLAG_RECYCLED: u16 = 1;
 /// Flag: a segment came before this one.
 const FLAG_PREVIOUS: u16 = 2;
 
-/// Where a log ended when its next segment was opened.
+/// The end of the WAL at the time its next segment was opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct End {
     /// The previous segment.
@@ -69,7 +69,7 @@ pub enum SegmentError {
     /// Fewer bytes than a page.
     #[error("the header page was cut to {0} bytes")]
     Short(usize),
-    /// Only zeros: prepared, never used.
+    /// All zeros: preallocated, never used.
     #[error("the header page is blank")]
     Blank,
     /// No segment starts here.
@@ -78,7 +78,7 @@ pub enum SegmentError {
     /// The checksum does not match.
     #[error("the header page's CRC does not match")]
     Crc,
-    /// A layout that this code does not know.
+    /// An unknown format version.
     #[error("segment version {0} is unknown; this program reads version {SEGMENT_VERSION}")]
     Version(u16),
     /// A field is out of bounds, though the checksum matches.
@@ -131,7 +131,7 @@ impl SegmentHeader {
         if u32_at(page, 0) != SEGMENT_MAGIC {
             return Err(SegmentError::Magic);
         }
-        // The CRC stands in the same place in every version, so a damaged version number is not taken for a new
+        // The CRC is at the same offset in every version, so a corrupt version number is not mistaken for a new
         // version.
         if crc32c(&page[..PAGE_BYTES - 4]) != u32_at(page, PAGE_BYTES - 4) {
             return Err(SegmentError::Crc);
@@ -184,14 +184,14 @@ pub(crate) fn frame_bytes_max(segment_bytes: u64) -> u64 {
     half.min(FRAME_BYTES_MAX as u64)
 }
 
-/// What a segment that gets no more frames takes on the disk, in bytes. One that a restart ended early frees the rest
-/// of its file: from the first frame of its successor on, the successor's header states where it ends.
+/// The disk usage of a sealed segment, in bytes. One that a restart sealed early frees the rest of its file, once its
+/// successor's header durably records its end.
 pub(crate) fn held_bytes(segment_bytes: u64, bytes_used: u64) -> u64 {
     if segment_bytes.saturating_sub(bytes_used) < frame_bytes_max(segment_bytes) { segment_bytes } else { bytes_used }
 }
 
-/// A number that all frames of one log carry. A payload may happen to hold pages of another log, or of a forger who
-/// does not know the directory's incarnation; recovery never takes those for evidence.
+/// The tag that all frames of one WAL carry. A payload may contain pages of another WAL, or pages forged without
+/// knowing the data directory's incarnation; the tag keeps recovery from mistaking those for frames.
 pub fn wal_tag(incarnation: u128, shard: u32) -> u64 {
     (incarnation as u64) ^ ((incarnation >> 64) as u64).rotate_left(32) ^ u64::from(shard)
 }
@@ -201,7 +201,7 @@ pub fn segment_name(generation: u64) -> String {
     format!("{generation:016x}.seg")
 }
 
-/// The generation that a file name states, if it is a segment's.
+/// Parses the generation from a segment's file name.
 pub fn segment_generation(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".seg")?;
     let canonical = digits.len() == 16 && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));

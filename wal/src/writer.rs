@@ -1,14 +1,14 @@
-//! The pure writer: frames in, disk operations out, completions in, durability events out. No file, thread or clock.
+//! The sans-IO writer: turns frames into disk operations, and completions into durability events.
 //!
 //! Invariants:
 //! - frame n is submitted only when n-2 and all before it are durable: at most two frames are in flight;
 //! - durability is reported in order and cumulatively;
-//! - a segment's header is submitted only when every frame before it is durable (otherwise the end that it states could
-//!   name a frame that a crash loses), and the first frame after it only when that header is durable;
-//! - the first failed write or preparation poisons the writer for good: nothing is submitted or reported durable after
-//!   it. Only a full disk is waited out, as long as there is a segment to continue in: a preparation touches nothing in
-//!   use;
-//! - files are released in the order of their generations, so any crash leaves live segments without gaps.
+//! - a segment's header is submitted only when all earlier frames are durable (otherwise it could refer to a frame that
+//!   a crash loses), and the segment's first frame only when that header is durable;
+//! - the first failed write or preallocation poisons the writer permanently: nothing more is submitted or reported
+//!   durable. The exception is a preallocation on a full disk, which touches no live data and is retried as long as
+//!   another segment is available;
+//! - segments are released oldest first, so a crash leaves no gaps between live segments.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -29,39 +29,38 @@ use crate::{
 
 /// At most this many frames are in flight.
 pub const FRAMES_IN_FLIGHT_MAX: usize = 2;
-/// A frame of up to this size takes a disk hardly longer than one page.
+/// A frame of up to this size takes hardly longer to write than one page.
 pub(crate) const LONE_BYTES_MAX: usize = 60 << 10;
 
-/// Released files are kept for reuse, up to two or this many bytes more than the spare ones; the rest are deleted. Segments
-/// often go several at a time, and a new file costs as much writing as a full one.
+/// Beyond the spare segments, this many bytes of released files (at least two files) are kept for reuse. Segments are
+/// often released several at a time, and preallocating a new file costs as much I/O as filling it.
 const SURPLUS_BYTES: u64 = 128 << 20;
-/// The surplus is at most this part of what the log may hold.
+/// The surplus is at most `bytes_max` divided by this.
 const SURPLUS_PART: u64 = 16;
-/// The reserve in the open segment, in frames of full size. Two may be in the making when it is reached, and what is left must be
-/// worth freeing when a start ends the segment.
+/// The open segment's reserve, in maximum-size frames. Two frames may already be in progress when it is reached, and
+/// the remainder must be worth reclaiming when a restart seals the segment.
 const RESERVE_FRAMES: u64 = 4;
 
-/// What a writer must know.
+/// A writer's configuration.
 #[derive(Debug, Clone)]
 pub struct WriterConfig {
-    /// Size of a segment file in bytes: a multiple of 4096, [`SEGMENT_BYTES`] by default. Below two times
-    /// [`FRAME_BYTES_MAX`](crate::frame::FRAME_BYTES_MAX) (tests) frames must be smaller: see
-    /// [`Writer::frame_bytes_max`].
+    /// Size of a segment file in bytes: a multiple of 4096, [`SEGMENT_BYTES`] by default. Segments below twice
+    /// [`FRAME_BYTES_MAX`](crate::frame::FRAME_BYTES_MAX), as in tests, lower [`Writer::frame_bytes_max`].
     pub segment_bytes: u64,
-    /// How many segments to keep prepared ahead; 0: each is created when it is needed, and frames wait for it.
+    /// How many segments to preallocate. With 0, each is created on demand, and frames wait for it.
     pub spare_segments: usize,
     /// The shard.
     pub shard: u32,
     /// The data directory's incarnation.
     pub incarnation: u128,
-    /// A second frame may start beside one in flight when at least this many bytes are pending.
+    /// A second frame may start while one is in flight if at least this many bytes are pending.
     pub second_frame_bytes_min: usize,
-    /// The log should not hold more than this many bytes of disk: see [`Writer::bytes_over_limit`].
+    /// The soft limit on the WAL's disk usage: see [`Writer::bytes_over_limit`].
     pub bytes_max: u64,
 }
 
 impl WriterConfig {
-    /// The usual values for a shard of a data directory.
+    /// The defaults for a shard of a data directory.
     pub fn new(shard: u32, incarnation: u128) -> Self {
         Self {
             segment_bytes: SEGMENT_BYTES,
@@ -74,7 +73,7 @@ impl WriterConfig {
     }
 }
 
-/// What the writer reports to its owner.
+/// An event for the writer's caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WalEvent {
     /// Every frame up to this sequence is durable.
@@ -82,18 +81,18 @@ pub enum WalEvent {
         /// The highest such sequence.
         through: u64,
     },
-    /// A new segment is open: the time for the owner to summarize older ones. Also reported once after every start.
+    /// A new segment is open, so the caller can summarize older ones. Also reported once after every start.
     Rolled {
         /// The segment.
         generation: u64,
     },
 }
 
-/// Why the log cannot go on.
+/// A fatal error of the WAL.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum WalError {
-    /// A write or a preparation failed. Whatever was not reported durable may be lost, and trying again is no cure: a
-    /// failed sync may have dropped the pages.
+    /// A write or a preallocation failed. Frames not yet reported durable may be lost, and a retry is unsafe: a failed
+    /// sync may have dropped the dirty pages.
     #[error(
         "the write-ahead log failed and takes no more writes: {cause}. Restart the node once the disk is sound; \
          recovery finds what is durable"
@@ -104,12 +103,12 @@ pub enum WalError {
     },
 }
 
-/// What a live segment takes on the disk.
+/// The disk usage of a live segment.
 fn bytes_held(segment: &SegmentInfo) -> u64 {
     if segment.sealed { held_bytes(segment.segment_bytes, segment.bytes_used) } else { segment.segment_bytes }
 }
 
-/// Where a frame was put: (sequence, generation, offset).
+/// The location of an appended frame: (sequence, generation, offset).
 pub type Appended = (u64, u64, u64);
 
 /// The writer of one shard's log.
@@ -122,20 +121,19 @@ pub struct Writer {
     opened: bool,
     /// Live segments, oldest first; the last is the open one unless `state` says otherwise.
     segments: VecDeque<SegmentInfo>,
-    /// What they take on the disk. Kept as a sum: it is needed for each proposal, and restarts leave many small
-    /// segments.
+    /// The disk usage of `segments`. Cached, because each proposal needs it and restarts leave many small segments.
     bytes_live: u64,
-    /// Future segments, being prepared or ready.
+    /// Future segments, by generation.
     spares: BTreeMap<u64, Spare>,
-    /// The last preparation that found no room, while one has to be repeated.
+    /// The last out-of-space error, while a preallocation remains to be retried.
     starved: Option<DiskError>,
-    /// Files that recovery found unused; taken by `start`.
+    /// Unused files found by recovery; consumed by `start`.
     free: Vec<u64>,
     useless: Vec<u64>,
     prepare_next: u64,
     ticket_next: u64,
     in_flight: VecDeque<InFlight>,
-    /// The chain: the last frame appended.
+    /// The last frame appended, to which the next one is chained.
     last_sequence: u64,
     last_crc: u32,
     durable_through: u64,
@@ -146,7 +144,7 @@ pub struct Writer {
 enum State {
     /// `start` has not been called yet.
     New,
-    /// A new segment is needed: first, frames in flight must become durable and a file must be ready.
+    /// A new segment is needed. Waits for the frames in flight and for a preallocated file.
     Rolling,
     /// The header of this segment is being written.
     Opening { ticket: u64, generation: u64 },
@@ -164,7 +162,7 @@ struct Spare {
 enum Preparation {
     UnderWay,
     Ready,
-    /// There was no room.
+    /// Out of disk space.
     Failed,
 }
 
@@ -176,8 +174,8 @@ struct InFlight {
 }
 
 impl Writer {
-    /// A writer that continues where `recovery` ended. The driver must have flushed the kept tail before the first
-    /// operation is carried out (`disk::files::flush_tail`).
+    /// A writer that continues where `recovery` ended. The caller must sync the recovered tail before the first
+    /// operation is executed (`disk::files::flush_tail`).
     ///
     /// # Panics
     /// If the configuration's segment size is not a multiple of 4096 of at least three pages.
@@ -205,18 +203,17 @@ impl Writer {
         }
     }
 
-    /// Asks for the first segments. Once the first is ready its header is written, and once that is durable the log is
-    /// open ([`WalEvent::Rolled`]).
+    /// Requests the first segments. The WAL is open ([`WalEvent::Rolled`]) once the first one's header is durable.
     ///
     /// # Panics
-    /// At a second call.
+    /// If called twice.
     pub fn start(&mut self, ops: &mut Vec<DiskOp>) {
         assert_eq!(self.state, State::New, "a writer starts once");
         self.state = State::Rolling;
         for generation in std::mem::take(&mut self.useless) {
             ops.push(DiskOp::Discard { generation });
         }
-        // Ascending, so that no file is renamed to the name of one that is still to be renamed itself.
+        // Ascending, so that no rename targets a file that is itself still to be renamed.
         for generation in std::mem::take(&mut self.free) {
             self.reuse(generation, self.surplus(), ops);
         }
@@ -234,8 +231,9 @@ impl Writer {
             }
     }
 
-    /// Whether the log has room for what can wait. Not near the end of the open segment while another one is asked for and not
-    /// there, and fewer than two are ready: if the disk is full, what is left is needed for votes and for the next start.
+    /// Whether the WAL has room for deferrable writes. False near the end of the open segment while a preallocation is
+    /// outstanding and fewer than two spares are ready: if the disk is full, the remaining space is needed for votes
+    /// and for the next start.
     pub fn has_reserve(&self) -> bool {
         let ready = self.spares_ready();
         let reserve = (RESERVE_FRAMES * self.frame_bytes_max() as u64).min(self.config.segment_bytes / 2);
@@ -243,7 +241,7 @@ impl Writer {
         2 <= ready || ready == self.spares.len() || reserve <= left
     }
 
-    /// Bytes that can be appended for certain before another segment must be created.
+    /// A lower bound on the bytes that can be appended before another segment must be created.
     pub fn room_bytes(&self) -> u64 {
         let open = match (self.state, self.segments.back()) {
             (State::Open, Some(open)) => self.segment_capacity().saturating_sub(open.bytes_used - PAGE_BYTES as u64),
@@ -253,7 +251,7 @@ impl Writer {
         open + self.spares_ready() as u64 * self.segment_capacity()
     }
 
-    /// Bytes of frames that a segment holds for certain: it ends when a frame of full size might not fit.
+    /// A lower bound on the frame bytes per segment, which is sealed once a maximum-size frame might not fit.
     pub fn segment_capacity(&self) -> u64 {
         self.config.segment_bytes - (self.frame_bytes_max() + PAGE_BYTES) as u64
     }
@@ -268,9 +266,8 @@ impl Writer {
         self.config.bytes_max / self.config.segment_bytes
     }
 
-    /// Seals `frame` and submits it; an empty one is a mark that only states what is durable. Returns (sequence,
-    /// generation, offset of the frame in the segment's file). `alone` means that the caller waits only for this frame:
-    /// if it is small and the only one in flight, the disk may write it on the caller's thread.
+    /// Seals and submits `frame`; an empty frame only records the durable watermark. `alone` means that the caller
+    /// waits only for this frame: if it is small and the only one in flight, the driver may write it synchronously.
     ///
     /// # Panics
     /// If the log is poisoned or not open, two frames are in flight, or the frame is larger than
@@ -310,13 +307,13 @@ impl Writer {
         (sequence, generation, offset)
     }
 
-    /// Takes a `Written` or `Prepared` completion.
+    /// Handles a `Written` or `Prepared` completion.
     ///
     /// # Errors
-    /// If it, or one before it, failed: the log is poisoned.
+    /// If this or an earlier completion failed: the WAL is poisoned.
     ///
     /// # Panics
-    /// At a completion that this writer never asked for.
+    /// On a completion that this writer did not request.
     pub fn on_done(
         &mut self,
         done: DiskDone,
@@ -362,14 +359,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether a preparation failed only for lack of room, and there is another segment to continue in.
+    /// Whether a failed preallocation is survivable: the disk is merely full, and another segment is available.
     fn wait_for_room(&mut self, generation: u64, cause: &DiskError) -> bool {
         if !matches!(cause.kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             return false;
         }
         let spare = self.spares.get_mut(&generation).expect("only a coming segment is prepared");
         if spare.recycled && cause.operation == DiskError::RECYCLE {
-            // Renaming needs no room, so this is another failure. An unsuitable old file does not lead here: it is
+            // Renaming needs no space, so this is a different failure. An unsuitable old file does not get here: it is
             // deleted, and a new one is created.
             return false;
         }
@@ -380,7 +377,7 @@ impl Writer {
         self.opened || self.state != State::Rolling || !none
     }
 
-    /// If there was room for a later segment but not for an earlier one, which is needed first, that gets the file.
+    /// If an earlier preallocation failed and a later one succeeded, gives the later file to the earlier segment.
     fn move_spare_up(&mut self, ops: &mut Vec<DiskOp>) {
         let of = |state| move |(_, spare): &(&u64, &Spare)| spare.state == state;
         let failed = self.spares.iter().find(of(Preparation::Failed)).map(|(generation, _)| *generation);
@@ -394,14 +391,13 @@ impl Writer {
         }
     }
 
-    /// Why no further segment could be created, if the disk is full: the open segment and the ready ones are all that
-    /// is left. The remedy is to accept nothing new, [`release`](Self::release) segments and
-    /// [`retry_prepare`](Self::retry_prepare).
+    /// The out-of-space error, while only the open segment and the ready spares remain. The caller should reject new
+    /// proposals, [`release`](Self::release) segments and call [`retry_prepare`](Self::retry_prepare).
     pub fn starved(&self) -> Option<&DiskError> {
         self.starved.as_ref()
     }
 
-    /// Tries again to create the segments for which there was no room.
+    /// Retries the preallocations that ran out of space.
     pub fn retry_prepare(&mut self, ops: &mut Vec<DiskOp>) {
         for (generation, spare) in &mut self.spares {
             if spare.state == Preparation::Failed && self.poison.is_none() {
@@ -412,8 +408,8 @@ impl Writer {
         }
     }
 
-    /// Frees the oldest segment: its file is reused or deleted. The owner must hold no live record in it, and what
-    /// replaces its records must be durable.
+    /// Reclaims the oldest segment: its file is recycled or deleted. It must hold no live records, and any records that
+    /// supersede its own must be durable.
     ///
     /// # Panics
     /// If it is not the oldest live segment, or no newer one is open yet.
@@ -421,7 +417,7 @@ impl Writer {
         self.release_with(generation, self.surplus(), ops);
     }
 
-    /// Like [`release`](Self::release), for a log that shrinks for good: no files are kept beyond the spare ones.
+    /// Like [`release`](Self::release), for a WAL that shrinks permanently: keeps no surplus files.
     pub fn shrink(&mut self, generation: u64, ops: &mut Vec<DiskOp>) {
         self.release_with(generation, 0, ops);
     }
@@ -429,14 +425,14 @@ impl Writer {
     fn release_with(&mut self, generation: u64, surplus: usize, ops: &mut Vec<DiskOp>) {
         let oldest = self.segments.front().expect("there is a segment");
         assert_eq!(oldest.generation, generation, "segments are released oldest first");
-        // Only with an open successor: its header is durable then, so the log is never left without a segment.
+        // An open successor has a durable header, so the WAL is never left without a segment.
         assert!(oldest.sealed && 1 < self.segments.len(), "segment {generation} has no successor yet");
         let segment = self.segments.pop_front().expect("it was there");
         self.bytes_live -= bytes_held(&segment);
         if self.poison.is_some() {
             return;
         }
-        // A shortened file would need room again, so it is not kept for reuse.
+        // A shortened file would have to grow again, so it is not recycled.
         if segment.segment_bytes == self.config.segment_bytes && bytes_held(&segment) == segment.segment_bytes {
             self.reuse(generation, surplus, ops);
         } else {
@@ -444,7 +440,7 @@ impl Writer {
         }
     }
 
-    /// Asks for future segments until `segments` are ready or being created, beyond the usual spare ones.
+    /// Preallocates until `segments` spares are ready or in progress, even beyond `spare_segments`.
     pub fn prepare_ahead(&mut self, segments: usize, ops: &mut Vec<DiskOp>) {
         if self.poison.is_none() && self.state != State::New {
             self.keep_spares(segments, ops);
@@ -477,7 +473,7 @@ impl Writer {
         self.segments.back().filter(|_| open).map(|segment| segment.generation)
     }
 
-    /// Bytes of disk that live segments hold: whole files, except for those that a restart ended early.
+    /// The disk usage of live segments: whole files, except for those that a restart sealed early.
     pub fn bytes_live(&self) -> u64 {
         self.bytes_live
     }
@@ -487,7 +483,7 @@ impl Writer {
         self.config.bytes_max
     }
 
-    /// Whether live segments hold more than the configuration's `bytes_max`: time to trim, or to refuse.
+    /// Whether live segments exceed `bytes_max`. The caller should then trim, or reject proposals.
     pub fn bytes_over_limit(&self) -> bool {
         self.config.bytes_max < self.bytes_live()
     }
@@ -512,7 +508,7 @@ impl Writer {
         self.in_flight.len()
     }
 
-    /// Whether a write has failed: then this stays true.
+    /// Whether a write has failed. This is permanent.
     pub fn is_poisoned(&self) -> bool {
         self.poison.is_some()
     }
@@ -570,7 +566,7 @@ impl Writer {
             return;
         }
         assert_eq!(self.durable_through, self.last_sequence, "the end that a header states is durable");
-        // Without spare ones, the segment is asked for only now that it is needed.
+        // With no spares configured, the segment is requested only now.
         self.keep_spares(0, ops);
         let Some(first) = self.spares.first_entry().filter(|spare| spare.get().state == Preparation::Ready) else {
             return;
@@ -607,7 +603,7 @@ impl Writer {
     }
 
     fn reuse(&mut self, generation: u64, surplus: usize, ops: &mut Vec<DiskOp>) {
-        // Never set aside: keeping a file while a newer one is deleted would leave a gap for recovery.
+        // Recycle or delete the file now: keeping it while a newer one is deleted would leave a gap for recovery.
         if let Some((wanted, spare)) = self.spares.iter_mut().find(|(_, spare)| spare.state == Preparation::Failed) {
             mark(Mark::ReusedForFailed);
             *spare = Spare { recycled: true, state: Preparation::UnderWay };
@@ -620,7 +616,7 @@ impl Writer {
         }
     }
 
-    /// How many released files to keep beside the spare ones.
+    /// How many released files to keep beyond the spare segments.
     fn surplus(&self) -> usize {
         let bytes = SURPLUS_BYTES.min(self.config.bytes_max / SURPLUS_PART);
         (bytes / self.config.segment_bytes).max(2) as usize

@@ -1,15 +1,15 @@
-//! What a replica asks of its caller.
+//! The replica's outputs: records to persist, messages to send, and notifications.
 
 use crate::ids::{Ballot, MemberId, Slot};
 use crate::message::{Message, Vote};
 use crate::value::Value;
 
-/// Counts the records of one replica since it started, from 1.
+/// Sequence number of a replica's records. Restarts at 1 with each new [`crate::Replica`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct RecordSeq(pub u64);
 
-/// A record for the replica's log. Each also carries the replica's chosen prefix at that moment: a hint that is valid
-/// once the record is durable, since the values up to there were appended before.
+/// A WAL record. Each also carries the replica's chosen prefix at that moment. The prefix is valid once the record is
+/// durable, because the values that it covers were appended earlier.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Record<P> {
     /// The replica promised `ballot`.
@@ -28,28 +28,28 @@ pub enum Record<P> {
         /// The value.
         value: Value<P>,
     },
-    /// The replica learned a chosen value. It replaces what was accepted there and does not touch the promise.
+    /// The replica learned a chosen value. It replaces the slot's accepted value and leaves the promise unchanged.
     Learned {
         /// The slot.
         slot: Slot,
         /// The value.
         value: Value<P>,
     },
-    /// All slots up to here are chosen, and their effects were taken over from another replica.
+    /// The replica installed another replica's snapshot, which covers all slots up to this one.
     Installed {
         /// The slot.
         slot: Slot,
     },
-    /// Nothing but the chosen prefix, for a group that has gone quiet.
+    /// Carries only the chosen prefix, when no other record is available to piggyback it on.
     Chosen,
 }
 
-/// One thing for the caller to do. Actions must be carried out in order.
+/// An output of the replica. The caller must execute actions in order.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Action<P> {
-    /// Append to the log, after everything appended before. [`crate::Replica::durable`] reports it later.
+    /// Append a record to the WAL, in order. Call [`crate::Replica::durable`] once it is durable.
     Persist {
-        /// The number of this record.
+        /// The record's sequence number.
         seq: RecordSeq,
         /// The replica's chosen prefix, which the record carries.
         chosen: Slot,
@@ -58,18 +58,18 @@ pub enum Action<P> {
     },
     /// Send now.
     Send {
-        /// To whom; never the replica itself.
+        /// The recipient; never the replica itself.
         to: MemberId,
-        /// What.
+        /// The message.
         message: Message<P>,
     },
     /// Send when record `seq` and all before it are durable; never earlier.
     SendAfter {
         /// The record that must be durable first.
         seq: RecordSeq,
-        /// To whom; never the replica itself.
+        /// The recipient; never the replica itself.
         to: MemberId,
-        /// What.
+        /// The vote.
         vote: Vote<P>,
     },
     /// The chosen prefix has grown to `up_to`: apply in order.
@@ -77,16 +77,16 @@ pub enum Action<P> {
         /// The new end of the chosen prefix.
         up_to: Slot,
     },
-    /// Send chosen values from `from` on, from memory or from the log.
+    /// Answer a catch-up request: send chosen values starting at `from`, from memory or from the WAL.
     ServeLearn {
-        /// Who asks.
+        /// The requester.
         to: MemberId,
         /// The first slot wanted; at most the chosen prefix.
         from: Slot,
-        /// About how many bytes of values were asked for.
+        /// The approximate size limit of the response, in bytes.
         bytes: u32,
     },
-    /// This replica has begun to lead at `ballot`. It takes proposals once its epoch start is chosen.
+    /// This replica became leader at `ballot`. It accepts proposals once its epoch start is chosen.
     Elected {
         /// Its ballot.
         ballot: Ballot,
@@ -101,13 +101,13 @@ pub enum Action<P> {
         /// The leader's ballot.
         ballot: Ballot,
     },
-    /// A new configuration now governs: [`crate::Replica::configuration`] returns it.
+    /// A new configuration is in effect: [`crate::Replica::configuration`] returns it.
     Reconfigured,
-    /// A replica without a vote has caught up with this leader, which may give it one.
+    /// A learner has caught up with this leader, and may be promoted to voter.
     CaughtUp {
         /// The replica.
         learner: MemberId,
     },
-    /// Arm the timer afresh, even if its kind has not changed.
+    /// Restart the timer, even if its kind has not changed.
     RestartTimer,
 }

@@ -1,7 +1,7 @@
-//! The classics: mistakes that consensus implementations have made before, each by its name.
+//! Classic bugs of consensus implementations, one named test each.
 //!
-//! A test shows the right behaviour where the mistake would show. Packets and syncs are delivered by hand; nothing here
-//! is random. Records become durable one by one where that matters.
+//! Each test shows the correct behaviour in the schedule that would expose the bug. Packets and syncs are delivered
+//! explicitly; nothing is random.
 
 mod membership;
 mod snapshots;
@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use crate::replica_test::{Packet, Wire, config, member};
 use crate::*;
 
-/// A replica, its disk, and what has not reached the disk.
+/// A replica with its durable and its buffered records.
 struct Node {
     replica: Replica<u64>,
     disk: Recovered<u64>,
@@ -184,7 +184,7 @@ impl World {
         self.settle_but(up, |_| false);
     }
 
-    /// Wins phase 1 among `up` and proposes what it adopts; the Accepts stay in flight.
+    /// Wins phase 1 among `up` and proposes the adopted values; the Accepts stay in flight.
     fn campaign(&mut self, me: u16, up: &[u16]) -> Ballot {
         for _ in 0..3 {
             for other in up {
@@ -223,7 +223,7 @@ impl World {
         batch
     }
 
-    /// The leader tells the others what is chosen.
+    /// The leader announces its commit index.
     fn announce(&mut self, me: u16, up: &[u16]) {
         self.act(me, |r, out| {
             r.heartbeat(true, out);

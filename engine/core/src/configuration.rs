@@ -1,14 +1,14 @@
-//! Who votes in a group.
+//! A group's voters and quorums.
 //!
-//! A configuration is a value in the log. It *governs* the slots after it once it is chosen; one that is only accepted
-//! governs nothing. Invariants, each of which rules out a schedule that loses data:
-//! - a leader proposes one only when everything before it is chosen, and nothing after it at the same ballot: what
-//!   follows is proposed under the new configuration, after a phase 1 with one of its quorums;
-//! - a candidate that finds one in phase 1 gets it chosen under the old configuration, forgets what was reported for
-//!   later slots, and starts again under the new one;
-//! - votes are asked for and counted only among replicas that hold the same configuration, and they belong to a
-//!   replica, not to a node: a node that lost its log comes back as another replica, which has no vote until a
-//!   configuration names it.
+//! A configuration is a value in the log. It takes effect for the following slots once it is chosen, not when it is
+//! merely accepted. Invariants, each of which rules out a schedule that loses data:
+//! - a leader proposes a configuration only when all earlier slots are chosen, and nothing after it at the same ballot:
+//!   later slots need a phase 1 with a quorum of the new configuration;
+//! - a candidate that finds a configuration in phase 1 gets it chosen under the old one, discards the reports for later
+//!   slots, and campaigns again under the new one;
+//! - votes are requested and counted only among replicas with the same configuration;
+//! - a vote belongs to a replica, not to a node: a node that lost its WAL returns as a new replica, which is a learner
+//!   until a configuration includes it.
 //!
 //! This is the stop-sign form of reconfiguration (Lamport, Malkhi, Zhou, "Reconfiguring a State Machine", 2010), with a
 //! window of one slot around the change.
@@ -17,8 +17,8 @@
 //! has to intersect whatever quorum phase 2 may have used at a lower ballot of the same configuration. Invariant:
 //! `phase_1 + phase_2 > voters`, so any two such quorums have a voter in common.
 //!
-//! Some voters may be *witnesses*, which keep votes and no payloads. Invariant: `phase_2 > witnesses`, so whatever is chosen
-//! was accepted by a voter that has the payload.
+//! Some voters may be *witnesses*, which store votes but no payloads. Invariant: `phase_2 > witnesses`, so every chosen
+//! value was accepted by a voter that has the payload.
 
 use alloc::vec::Vec;
 
@@ -31,16 +31,16 @@ pub const VOTERS_MAX: usize = 15;
 /// One voter.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Voter {
-    /// Its number in the group, never used again.
+    /// Its id in the group, never reused.
     pub member: MemberId,
-    /// The node that it lives on.
+    /// The node that hosts it.
     pub node: u64,
-    /// The log that holds its votes.
+    /// The replica, which identifies the WAL that holds its votes.
     pub replica: ReplicaId,
 }
 
 impl Voter {
-    /// Whether it votes and keeps no payloads.
+    /// Whether it stores votes but no payloads.
     #[must_use]
     pub fn is_witness(&self) -> bool {
         self.replica.is_witness()
@@ -52,16 +52,16 @@ impl Voter {
 pub struct Quorums {
     /// To elect a leader.
     pub phase_1: usize,
-    /// To choose a value, to lease, and to confirm a leader to readers.
+    /// To choose a value, hold a lease, or confirm a ReadIndex.
     pub phase_2: usize,
 }
 
 impl Quorums {
-    /// The quorums of this many voters, of whom `phase_2` choose; 0 means a majority. Phase 1 takes the fewest voters
-    /// that are sure to intersect them.
+    /// The quorums for `voters` voters. A `phase_2` of 0 means majorities; otherwise the phase-1 quorum is the smallest
+    /// that intersects every phase-2 quorum.
     ///
     /// # Panics
-    /// When more voters are to choose than there are.
+    /// If `phase_2` exceeds `voters`.
     #[must_use]
     pub fn of(voters: usize, phase_2: u16) -> Self {
         let apart = usize::from(is(Bug::QuorumsDoNotMeet) && voters > 1);
@@ -76,7 +76,7 @@ impl Quorums {
         quorums
     }
 
-    /// With fewer, a group makes no progress: nobody can be elected, or nothing can be chosen.
+    /// The larger quorum. With fewer voters available, a group cannot both elect a leader and commit.
     #[must_use]
     pub fn both(self) -> usize {
         self.phase_1.max(self.phase_2)
@@ -86,19 +86,18 @@ impl Quorums {
 /// The voters of a group.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Configuration {
-    /// Counts the changes; 0 is the configuration that the group began with.
+    /// Counts the changes; 0 is the initial configuration.
     pub version: u64,
-    /// The number that the next new voter gets.
+    /// The id of the next new voter.
     pub next_member: u16,
-    /// How many voters choose a value; 0 means a majority. It stays the same when voters come and go.
+    /// The phase-2 quorum size; 0 means a majority. Adding or removing voters leaves it unchanged.
     pub phase_2: u16,
-    /// The voters, each node at most once. Empty when this replica does not know yet who votes, or when the group has
-    /// ended.
+    /// The voters, at most one per node. Empty if this replica does not know them yet, or the group has ended.
     pub voters: Vec<Voter>,
 }
 
 impl Configuration {
-    /// The configuration that a group begins with: its voters are numbered from 1, in the order given.
+    /// A group's initial configuration. Voters get ids from 1, in the given order.
     #[must_use]
     pub fn genesis(voters: impl IntoIterator<Item = (u64, ReplicaId)>) -> Self {
         let number = |(at, (node, replica))| Voter { member: MemberId(at as u16 + 1), node, replica };
@@ -106,16 +105,14 @@ impl Configuration {
         Self { version: 0, next_member: voters.len() as u16 + 1, phase_2: 0, voters }
     }
 
-    /// This configuration, with `phase_2` voters choosing a value, or a majority if that is 0. `None` when there are
-    /// not that many voters, or when witnesses alone could choose. Only for the configuration that a group begins with:
-    /// any other is changed by [`Configuration::resize`].
+    /// Sets the phase-2 quorum size of an initial configuration; 0 means a majority. `None` if there are too few
+    /// voters, or witnesses alone would be a quorum. Later changes use [`Configuration::resize`].
     #[must_use]
     pub fn with_phase_2(self, phase_2: u16) -> Option<Self> {
         Some(Self { phase_2, ..self }).filter(Self::is_legal)
     }
 
-    /// This configuration with quorums of other sizes; `None` when there are not that many voters, or when witnesses
-    /// alone could choose.
+    /// The next configuration, with another phase-2 quorum size; `None` as for [`Configuration::with_phase_2`].
     #[must_use]
     pub fn resize(&self, phase_2: u16) -> Option<Self> {
         let next = Self { version: self.version + 1, ..self.clone() };
@@ -128,15 +125,15 @@ impl Configuration {
         Quorums::of(self.voters.len(), self.phase_2)
     }
 
-    /// This configuration with another replica in place of the one on `node`; `None` when there is no voter on that
-    /// node, when its voter is of the other kind, when the replica already votes, or when the numbers are used up.
+    /// The next configuration, with `replica` replacing the voter on `node`. `None` if `node` has no voter, only one of
+    /// the two is a witness, `replica` already votes, or the member ids are exhausted.
     #[must_use]
     pub fn replace(&self, node: u64, replica: ReplicaId) -> Option<Self> {
         self.exchange(node, node, replica)
     }
 
-    /// This configuration with a voter on `node` in place of the one on `old`; `None` as for
-    /// [`Configuration::replace`], and when `node` has another voter.
+    /// The next configuration, with a voter on `node` replacing the one on `old`. `None` as for
+    /// [`Configuration::replace`], or if `node` has another voter.
     #[must_use]
     pub fn exchange(&self, old: u64, node: u64, replica: ReplicaId) -> Option<Self> {
         let votes = self.member_of(replica).is_some() || old != node && self.voter_on(node).is_some();
@@ -154,8 +151,8 @@ impl Configuration {
         Some(next)
     }
 
-    /// This configuration with one more voter, on `node`; `None` when the node or the replica already has a vote, when
-    /// the limit of voters or numbers is reached, or when witnesses alone could choose.
+    /// The next configuration, with a voter added on `node`. `None` if the node or replica already votes, the limit of
+    /// voters or member ids is reached, or witnesses alone would be a quorum.
     #[must_use]
     pub fn add(&self, node: u64, replica: ReplicaId) -> Option<Self> {
         let known = self.voter_on(node).is_some() || self.member_of(replica).is_some();
@@ -169,8 +166,8 @@ impl Configuration {
         Some(next).filter(Self::is_legal)
     }
 
-    /// This configuration without the voter on `node`; `None` when there is none, when it is the only one, when fewer
-    /// would be left than are needed to choose a value, or when witnesses alone could choose.
+    /// The next configuration, without the voter on `node`. `None` if there is no such voter, it is the only one, fewer
+    /// than a phase-2 quorum would remain, or witnesses alone would be a quorum.
     #[must_use]
     pub fn remove(&self, node: u64) -> Option<Self> {
         self.voter_on(node)?;
@@ -180,20 +177,20 @@ impl Configuration {
         (!next.voters.is_empty() && next.is_legal()).then_some(next)
     }
 
-    /// The configuration that ends the group: nobody votes, so nothing is ever chosen after the slot that holds it.
+    /// The configuration that ends the group: it has no voters, so no later slot is ever chosen.
     #[must_use]
     pub fn end(&self) -> Self {
         Self { version: self.version + 1, next_member: self.next_member, phase_2: 0, voters: Vec::new() }
     }
 
-    /// Whether it has ended the group. In version 0, having no voters only means that they are not known yet.
+    /// Whether this configuration ends the group. In version 0, no voters only means that they are not known yet.
     #[must_use]
     pub fn is_end(&self) -> bool {
         self.version > 0 && self.voters.is_empty()
     }
 
-    /// Whether this configuration may directly follow `before`: at most one voter has gone and at most one has come, or
-    /// else `phase_2` was changed; or it is the end, after which no ballot of any configuration ever has a quorum.
+    /// Whether this configuration may directly follow `before`: it removes at most one voter and adds at most one, or
+    /// changes only `phase_2`, or ends the group.
     #[must_use]
     pub fn follows(&self, before: &Self) -> bool {
         let missing = |of: &Self, other: &Self| of.voters.iter().filter(|voter| !other.voters.contains(voter)).count();
@@ -208,26 +205,26 @@ impl Configuration {
         self.voters.iter().filter(|voter| voter.is_witness()).count()
     }
 
-    /// The voter that lives on a node.
+    /// The voter on a node.
     #[must_use]
     pub fn voter_on(&self, node: u64) -> Option<&Voter> {
         self.voters.iter().find(|voter| voter.node == node)
     }
 
-    /// The member number under which a replica votes.
+    /// The member id of a replica, if it is a voter.
     #[must_use]
     pub fn member_of(&self, replica: ReplicaId) -> Option<MemberId> {
         self.voters.iter().find(|voter| voter.replica == replica).map(|voter| voter.member)
     }
 
-    /// The voter with a number.
+    /// The voter with this member id.
     #[must_use]
     pub fn voter(&self, member: MemberId) -> Option<&Voter> {
         self.voters.iter().find(|voter| voter.member == member)
     }
 
-    /// Whether it can govern a group: no more voters than allowed; each number, node and replica only once; all numbers
-    /// below the next one; no more voters needed to choose a value than there are; and never witnesses alone.
+    /// Whether the configuration is valid: at most [`VOTERS_MAX`] voters; unique member ids, nodes and replicas; all
+    /// ids below `next_member`; and a phase-2 quorum that the voters can reach but witnesses alone cannot.
     #[must_use]
     pub fn is_legal(&self) -> bool {
         let voters = &self.voters;
@@ -244,13 +241,13 @@ impl Configuration {
     }
 }
 
-/// The voters of the governing configuration by number, and which of them is this replica.
+/// The current configuration's member ids and quorums, precomputed for this replica.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Electorate {
-    /// This replica's number; `None` when it does not vote.
+    /// This replica's member id; `None` for a learner.
     pub(crate) me: Option<MemberId>,
     pub(crate) voters: Vec<MemberId>,
-    /// Those of them that keep no payloads.
+    /// A subset of `voters`.
     pub(crate) witnesses: Vec<MemberId>,
     pub(crate) quorums: Quorums,
 }
@@ -263,10 +260,7 @@ impl Electorate {
         Self { me, voters, witnesses, quorums: configuration.quorums() }
     }
 
-    /// This replica's number.
-    ///
-    /// # Panics
-    /// When it does not vote: callers have made sure that it does.
+    /// This replica's member id. Panics for a learner.
     pub(crate) fn own(&self) -> MemberId {
         self.me.expect("only a voter gets here")
     }
@@ -279,7 +273,7 @@ impl Electorate {
         self.witnesses.contains(&member)
     }
 
-    /// The next voter after `member`, in the order of the voters, that keeps payloads and is not this replica.
+    /// The next voter after `member`, cyclically, that stores payloads and is not this replica.
     pub(crate) fn full_after(&self, member: MemberId) -> Option<MemberId> {
         let at = self.voters.iter().position(|voter| *voter == member).unwrap_or(0);
         let n = self.voters.len();

@@ -1,25 +1,26 @@
-//! Which batches take effect: the two registers of the apply state.
+//! Decides which chosen batches take effect.
 //!
-//! Taking the highest ballot per slot alone can, after two leader changes, commit a leader's second proposal without
-//! its first. So a batch takes effect only at the end of an unbroken run from the epoch start of its origin. Every
-//! replica runs these registers over the same chosen log, so all agree on what is void.
+//! Adopting the highest ballot's value slot by slot can, after two leader changes, commit a leader's second proposal
+//! without its first. Every replica runs [`EpochRun`] over the same chosen log, so all agree on which batches to skip.
+//!
+//! Invariants: a batch takes effect only in an unbroken run from its proposer's epoch start; the epoch never decreases.
 
 use crate::ids::Ballot;
 use crate::planted::{Bug, is};
 use crate::value::{Body, Value};
 
-/// The registers `epoch` and `open`.
+/// The current epoch, and whether its run of batches is unbroken.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct EpochRun {
-    /// The origin of the highest epoch start so far. Never goes back.
+    /// The ballot of the highest epoch start so far. Never decreases.
     pub origin: Ballot,
-    /// Whether the run after it is unbroken.
+    /// Whether the run since that epoch start is unbroken.
     pub open: bool,
 }
 
 impl EpochRun {
-    /// Takes the next chosen value. True when it is a batch that takes effect; a batch for which this is false is
-    /// *void*: not applied, no index, and its proposals are superseded.
+    /// Processes the next chosen value. Returns true for a batch that takes effect. Any other batch is *void*: it is
+    /// not applied, gets no index, and its proposals fail as superseded.
     pub fn apply<P>(&mut self, value: &Value<P>) -> bool {
         match value.body {
             Body::EpochStart if value.origin >= self.origin => {
@@ -30,7 +31,7 @@ impl EpochRun {
                 self.open = false;
                 false
             }
-            // Proposed only once everything before it is chosen, so it belongs to the run of its origin's epoch.
+            // A configuration is proposed only once all earlier slots are chosen, so it cannot break the run.
             Body::Configuration(_) => false,
             Body::Batch(_) => {
                 self.open &= value.origin == self.origin;

@@ -32,7 +32,7 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A voter's number in its group, never used again by another replica of that group.
+/// A voter's id in its group. Never reused for another replica of that group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct MemberId(pub u16);
 
@@ -43,10 +43,10 @@ impl fmt::Display for MemberId {
 }
 
 impl MemberId {
-    /// Numbers from here on do not belong to voters: see [`MemberId::learner`].
+    /// Ids from this one up address learners: see [`MemberId::learner`].
     pub const LEARNERS: u16 = 0x8000;
 
-    /// How a learner is addressed: by its node's position in the caller's list of peers.
+    /// The id that addresses a learner, derived from its node's position in the caller's list of peers.
     #[must_use]
     pub fn learner(peer: usize) -> Self {
         assert!(peer < usize::from(Self::LEARNERS), "a group has few peers");
@@ -59,18 +59,15 @@ impl MemberId {
         self.0.checked_sub(Self::LEARNERS).map(usize::from)
     }
 
-    /// The former name of [`MemberId::LEARNERS`].
     #[doc(hidden)]
     pub const OUTSIDERS: u16 = Self::LEARNERS;
 
-    /// The former name of [`MemberId::learner`].
     #[doc(hidden)]
     #[must_use]
     pub fn outsider(peer: usize) -> Self {
         Self::learner(peer)
     }
 
-    /// The former name of [`MemberId::learner_peer`].
     #[doc(hidden)]
     #[must_use]
     pub fn outsider_peer(self) -> Option<usize> {
@@ -78,11 +75,10 @@ impl MemberId {
     }
 }
 
-/// Names a copy of a group for good: the log that holds its votes. When a log was lost or damaged, its replacement gets
-/// another id.
+/// The permanent id of a replica, tied to the WAL that holds its votes. The replacement of a lost or damaged WAL gets a
+/// new id.
 ///
-/// The id says whether the replica is a *witness*, which keeps votes and no payloads. So anything that names a replica
-/// also names its kind, and a replica never changes kind.
+/// One bit marks a *witness*, which stores votes but no payloads. A replica therefore never changes kind.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct ReplicaId(pub u128);
 
@@ -90,7 +86,7 @@ impl ReplicaId {
     /// The bit that marks witnesses.
     const WITNESS: u128 = 1 << 127;
 
-    /// The id of a replica of that kind, with all other bits the same.
+    /// This id with the witness bit set or cleared.
     #[must_use]
     pub fn of_kind(self, witness: bool) -> Self {
         Self(if witness { self.0 | Self::WITNESS } else { self.0 & !Self::WITNESS })
@@ -109,22 +105,22 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// A ballot: (round, member), ordered by round first. The zero ballot is below every ballot ever begun.
+/// A ballot: (round, member), ordered by round first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Ballot {
     /// The round, at most [`Ballot::ROUND_MAX`].
     pub round: u64,
-    /// Who leads this ballot.
+    /// The ballot's leader.
     pub member: MemberId,
 }
 
 impl Ballot {
-    /// Below every ballot that is ever begun.
+    /// Lower than every real ballot.
     pub const ZERO: Self = Self { round: 0, member: MemberId(0) };
     /// The highest round possible: it leaves 16 bits of the packed form for the member.
     pub const ROUND_MAX: u64 = (1 << 48) - 1;
-    /// How far a ballot may lie above what a replica has promised. An honest one is only a few rounds ahead; a larger
-    /// jump is refused, since it would use up the rounds of the group.
+    /// How many rounds a ballot may exceed the local promise by. A legitimate ballot is only a few rounds ahead; a
+    /// larger jump is ignored, because it could exhaust the group's rounds.
     pub const ROUND_JUMP_MAX: u64 = 1 << 32;
 
     /// The 64-bit form, which sorts like the ballot itself.

@@ -1,28 +1,32 @@
-//! The Paxos of Synod: pure state machines, events in, actions out.
+//! Synod's Paxos core: deterministic, sans-IO state machines. Events go in, actions come out.
 //!
-//! This crate decides one replicated log, a *group*, among the voters of a configuration. It is Multi-Paxos (Lamport, "The
-//! Part-Time Parliament" and "Paxos Made Simple") with a stable leader and prefix-ordered pipelining: one phase 1
-//! covers every open slot, acknowledgements are cumulative, and nothing is delivered before all earlier slots.
+//! This crate replicates one log, a *group*, among the voters of a configuration. It is Multi-Paxos (Lamport, "The
+//! Part-Time Parliament" and "Paxos Made Simple") with a stable leader and in-order pipelining: one phase 1 covers
+//! every open slot, acknowledgements are cumulative, and slots are delivered in order.
 //!
-//! # The door
+//! In Raft's terms, a *ballot* is a term, a *slot* is a log index, *chosen* is committed, and the *chosen prefix* is
+//! the commit index.
+//!
+//! # Interface
 //! A [`Replica`] takes inputs through its methods ([`Replica::receive`], [`Replica::propose`], [`Replica::durable`],
-//! [`Replica::timeout`], ...) and appends [`Action`]s to a list that the caller owns. The caller carries them out in
-//! order: it appends records to its log, sends messages, and holds each [`Action::SendAfter`] back until the named
-//! record, and all before it, are durable. There is no clock here: the caller arms one timer per group, of the kind
-//! that [`Replica::timer`] asks for, and calls [`Replica::timeout`] when it fires.
+//! [`Replica::timeout`], ...) and appends [`Action`]s to a list that the caller owns. The caller executes them in
+//! order: it appends records to its WAL, sends messages, and defers each [`Action::SendAfter`] until the named record
+//! and all earlier ones are durable. The core has no clock: the caller arms one timer per group, of the kind that
+//! [`Replica::timer`] returns, and calls [`Replica::timeout`] when it fires.
 //!
-//! # Parts
-//! [`ids`] the numbers; [`value`] what a slot holds; [`message`] what travels; [`action`] what the caller must do;
-//! [`log`] the slots in memory; [`acceptor`] votes; [`election`] pre-vote and phase 1; [`leader`] phase 2; [`replica`]
-//! ties them together; [`epoch`] decides, as batches are applied, which of them take effect; [`configuration`] says who
-//! votes, [`reconfigure`] changes it; [`transfer`] hands leadership over.
+//! # Modules
+//! - Data: [`ids`], [`value`], [`message`], [`action`], the in-memory [`log`], and the voters' [`configuration`].
+//! - Protocol: [`replica`] dispatches to [`acceptor`] (votes), [`election`] (pre-vote, phase 1), [`leader`] (phase 2),
+//!   [`reconfigure`] (membership changes) and [`transfer`] (leadership transfer).
+//! - Apply side: [`epoch`] decides which chosen batches take effect.
 //!
 //! # Invariants
-//! - A vote (promise, accept, the candidate's own promise) is sent only after its record is durable: there is no plain
-//!   `Send` for a [`Vote`].
+//! - A [`Vote`] is sent only after its record is durable: only [`Action::SendAfter`] can carry one.
 //! - `promised` never decreases; every accepted ballot is at most `promised`.
-//! - A ballot proposes at most one value per slot, so (slot, origin) names a value.
-//! - The log is contiguous: `floor <= chosen <= last`, and what is chosen never changes.
+//! - A ballot proposes at most one value per slot, so (slot, origin) identifies a value.
+//! - The log is contiguous, `floor <= chosen <= last`, and a chosen value never changes.
+//!
+//! Assertions check the replica's own state and its caller. An invalid message is dropped, never asserted on.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -1,14 +1,15 @@
-//! The slots of a group that are in memory.
+//! The in-memory tail of a group's log.
 //!
-//! Invariants: the slots are contiguous from `floor + 1` to `last`; `floor <= chosen <= last`; a chosen slot is never
-//! written again; what is released (below `floor`) is chosen.
+//! Invariants:
+//! - slots are contiguous from `floor + 1` to `last`, and `floor <= chosen <= last`;
+//! - `chosen` never decreases, a chosen slot is never overwritten, and only chosen slots leave memory.
 
 use alloc::collections::VecDeque;
 
 use crate::ids::{Ballot, Slot};
 use crate::value::{Payload, Value};
 
-/// What a replica holds in one slot.
+/// The contents of one slot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Entry<P> {
     /// The ballot at which it was accepted here; zero for a value that was only learned as chosen.
@@ -46,19 +47,19 @@ impl<P: Payload> Log<P> {
         Slot(self.floor.0 + self.entries.len() as u64)
     }
 
-    /// What is in `slot`, when it is in memory.
+    /// The entry in `slot`, if it is in memory.
     pub fn get(&self, slot: Slot) -> Option<&Entry<P>> {
         let at = slot.0.checked_sub(self.floor.0 + 1)?;
         self.entries.get(usize::try_from(at).ok()?)
     }
 
-    /// Tells where the last entry is, and the next one most likely.
+    /// For prefetching: reports the memory of the last entry and, most likely, of the next one.
     pub(crate) fn visit_end(&self, visit: impl FnOnce(*const u8, usize)) {
         let last = self.entries.back().map_or(self.entries.as_slices().0.as_ptr(), core::ptr::from_ref);
         visit(last.cast(), 2 * size_of::<Entry<P>>());
     }
 
-    /// Puts a value at the end or over one that is not chosen yet.
+    /// Appends an entry, or overwrites one that is not chosen yet.
     pub(crate) fn put(&mut self, slot: Slot, entry: Entry<P>) {
         assert!(slot > self.chosen, "slot {slot} is chosen and never written again");
         assert!(slot <= self.last().next(), "slot {slot} would leave a gap behind {}", self.last());
@@ -77,8 +78,7 @@ impl<P: Payload> Log<P> {
         self.chosen = up_to;
     }
 
-    /// Counts all slots up to `up_to` as chosen without having their values: their effects are known from elsewhere.
-    /// What is held above stays.
+    /// Marks all slots up to `up_to` as chosen without their values, which a snapshot covers. Later entries are kept.
     pub(crate) fn skip_to(&mut self, up_to: Slot) {
         assert!(up_to > self.chosen, "the chosen prefix only grows");
         self.drop_front(up_to);

@@ -1,7 +1,7 @@
-//! Coverage marks: rare branches report that they were taken, so that a simulation can show that it reaches them.
-//! Without the feature `marks` none of this is compiled.
+//! Coverage marks: rare branches count their hits, so that the simulator can show that it reaches them. Compiled out
+//! without the feature `marks`.
 
-/// Makes a crate's marks: `marks!("feature", pub enum Mark { /// When it is taken. Name, … })`.
+/// Declares a crate's marks: `marks!("feature", pub enum Mark { /// The branch. Name, … })`.
 #[macro_export]
 macro_rules! marks {
     ($feature:tt, $vis:vis enum $mark:ident { $($(#[doc = $doc:literal])+ $name:ident,)+ }) => {
@@ -24,13 +24,13 @@ macro_rules! marks {
             ALL.iter().map(|mark| (*mark, HITS[*mark as usize].load(core::sync::atomic::Ordering::Relaxed)))
         }
 
-        /// This branch was taken.
+        /// Counts a hit.
         #[cfg(feature = $feature)]
         $vis fn mark(mark: $mark) {
             HITS[mark as usize].fetch_add(1, core::sync::atomic::Ordering::Relaxed);
         }
 
-        /// This branch was taken: not recorded in this build.
+        /// Does nothing in this build.
         #[cfg(not(feature = $feature))]
         #[inline(always)]
         $vis const fn mark(_: $mark) {}
@@ -40,21 +40,21 @@ macro_rules! marks {
 marks!(
     "marks",
     pub enum Mark {
-        /// A Prepare below the promise is refused.
+        /// A Prepare below the promise is rejected.
         PrepareBelowPromise,
-        /// A Prepare comes again at a ballot that is already promised.
+        /// A Prepare is repeated at the promised ballot.
         PrepareAgain,
         /// A promise reports values that are not known to be chosen.
         PromiseReportsValues,
-        /// An Accept below the promise is refused.
+        /// An Accept below the promise is rejected.
         AcceptBelowPromise,
-        /// What was chosen before an Accept's ballot is missing here.
+        /// Slots chosen before an Accept's ballot are missing here.
         AcceptBeforeLearning,
         /// A commit message comes from a leader below the promise.
         CommitBelowPromise,
-        /// An Accept comes again and is only acknowledged.
+        /// A duplicate Accept is only acknowledged.
         AcceptAgain,
-        /// An Accept replaces what was accepted at an older ballot.
+        /// An Accept overwrites a value from an older ballot.
         AcceptOverOlder,
         /// An Accept would leave a gap.
         AcceptLeavesGap,
@@ -62,17 +62,17 @@ marks!(
         LeaderDeposed,
         /// A Prepare ends a candidacy.
         CandidateDeposed,
-        /// Phase 1 is tried again at its ballot.
+        /// Phase 1 is retried at the same ballot.
         Phase1TriedAgain,
         /// A connection comes up during a pre-vote.
         PreVoteOverNewConnection,
         /// A connection comes up during phase 1.
         PrepareOverNewConnection,
-        /// A pre-vote is refused.
+        /// A pre-vote is denied.
         PreVoteRefused,
         /// A leader is asked for a pre-vote.
         PreVoteAtLeader,
-        /// The replica that was followed asks for votes.
+        /// The followed leader sends a pre-vote.
         PreVoteFromLeader,
         /// A promise for another ballot or attempt arrives.
         PromiseStale,
@@ -84,8 +84,7 @@ marks!(
         ValuesAdopted,
         /// A reported value replaces the candidate's own.
         HigherBallotAdopted,
-        /// A leader tells a peer what is chosen, since the peer lacks slots that are no longer in memory or are from
-        /// before this ballot.
+        /// A peer needs slots that precede this ballot or have left memory, and gets only the commit index.
         PeerCatchesUp,
         /// A peer that caught up is sent Accepts again.
         PeerResumes,
@@ -97,13 +96,13 @@ marks!(
         LeaderRejected,
         /// A candidate hears of a higher promise.
         CandidateRejected,
-        /// A leader without progress sends again.
+        /// A stalled leader resends.
         ProgressStalled,
-        /// A leader without progress gives up.
+        /// A stalled leader steps down.
         LeaderGivesUp,
-        /// A quiet group is announced again.
+        /// An idle group repeats its announcement.
         AnnouncedAgain,
-        /// Requested values did not come: another peer is asked.
+        /// A catch-up request times out, and another peer is asked.
         LearnElsewhere,
         /// A follower loses its leader.
         LeaderLost,
@@ -117,31 +116,31 @@ marks!(
         OnlyAStub,
         /// A value that a witness reported is found with its payload.
         StubMadeWhole,
-        /// A witness's vote chooses a value, in place of a voter that is away.
+        /// A witness's vote substitutes for an unavailable voter's.
         ChosenWithWitness,
-        /// A witness says which values are chosen, and this replica holds them.
+        /// A witness identifies a chosen value that this replica holds.
         StubLearned,
-        /// A witness says that a value is chosen which this replica does not hold: another is asked for it.
+        /// A witness identifies a chosen value that this replica must fetch elsewhere.
         StubNotHeld,
         /// A leader loses its quorum.
         QuorumLost,
         /// A leader hears of a higher ballot's leader and follows it.
         LeaderFollows,
-        /// Commit knowledge reaches beyond what is held at its ballot.
+        /// The commit index reaches a slot that was not accepted here at its ballot.
         CommitNotHeld,
         /// A learned value is written.
         LearnedWritten,
         /// A learned value was already held.
         LearnedHeld,
-        /// More is to be learned than one answer brought.
+        /// Catch-up needs a further request.
         LearnGoesOn,
-        /// What was missing is held and known to be chosen before the answer arrives.
+        /// Catch-up reaches its target before the response arrives.
         LearnOvertaken,
-        /// A follower reports again what its log covers, since the leader may have missed it.
+        /// A follower repeats the acknowledgement of its persisted chosen prefix.
         SettledAgain,
         /// A follower hears its leader resign.
         ResignHeard,
-        /// A follower stands for election because its leader has ordered it to.
+        /// A follower campaigns because of a leadership transfer.
         CampaignOrdered,
     }
 );

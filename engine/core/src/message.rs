@@ -1,38 +1,36 @@
-//! What travels between the replicas of a group.
+//! Messages between the replicas of a group.
 //!
-//! [`Vote`]s say something about the sender's durable state, so they are sent only once the record is durable;
-//! [`Message`]s may be sent at once.
+//! A [`Vote`] vouches for the sender's durable state, so it waits for its record. A [`Message`] is sent immediately.
 
 use crate::ids::{Ballot, Slot};
 use crate::value::Value;
 
-/// A message that rests on a durable record of its sender.
+/// A message that may be sent only after a record of its sender is durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Vote<P> {
-    /// Phase 1a. The candidate's own promise at `ballot` is already durable, so that no ballot is begun twice.
+    /// Phase 1a. The candidate's own promise is already durable, so a restart cannot reuse `ballot`.
     Prepare {
         /// The candidate's ballot.
         ballot: Ballot,
-        /// Counts the candidate's tries at this ballot: reports of different tries are not mixed.
+        /// The attempt number at this ballot, so that reports from different attempts are not mixed.
         attempt: u32,
-        /// The version of the configuration under which the ballot is begun.
+        /// The candidate's configuration version.
         version: u64,
-        /// The ballot of the leader that ordered the candidate to take over; zero if nobody did.
+        /// In a leadership transfer, the old leader's ballot; otherwise zero.
         order: Ballot,
     },
-    /// Phase 1b: a promise, complete once `reports` messages [`Vote::Report`] of the same ballot and attempt have
-    /// arrived.
+    /// Phase 1b: a promise. It is complete once `reports` [`Vote::Report`]s of the same ballot and attempt arrive.
     Promise {
         /// The ballot of the Prepare.
         ballot: Ballot,
         /// The attempt of the Prepare.
         attempt: u32,
-        /// All slots up to here are chosen. The candidate learns them and never fills them.
+        /// The acceptor's chosen prefix. The candidate must learn these slots, never propose in them.
         chosen: Slot,
         /// How many slots above `chosen` the acceptor holds a value for.
         reports: u32,
     },
-    /// Phase 1b: what the acceptor holds in one slot above its chosen prefix.
+    /// Phase 1b: the acceptor's value in one slot above its chosen prefix.
     Report {
         /// The ballot of the Prepare.
         ballot: Ballot,
@@ -45,14 +43,14 @@ pub enum Vote<P> {
         /// The value.
         value: Value<P>,
     },
-    /// Phase 2b, cumulative: every slot from the ballot's first to `up_to` is durably accepted here at `ballot`, or
-    /// known here to be chosen.
+    /// Phase 2b, cumulative: every slot from the ballot's first to `up_to` is durably accepted by the sender at
+    /// `ballot`, or known to it as chosen.
     Accepted {
         /// The leader's ballot.
         ballot: Ballot,
         /// The end of the unbroken run.
         up_to: Slot,
-        /// The chosen prefix that the acceptor's durable log covers: it will not ask for that again.
+        /// The acceptor's persisted chosen prefix: it will never request these slots again.
         stable: Slot,
     },
 }
@@ -60,20 +58,20 @@ pub enum Vote<P> {
 /// A message that may be sent at once.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Message<P> {
-    /// Would you promise this ballot? Changes nothing at the replica asked.
+    /// Asks whether the receiver would promise this ballot, without changing its promise.
     PreVote {
-        /// The ballot that the sender would begin.
+        /// The ballot that the sender would campaign with.
         ballot: Ballot,
-        /// The version of the configuration under which it would be begun.
+        /// The sender's configuration version.
         version: u64,
     },
-    /// The answer to a [`Message::PreVote`].
+    /// The response to a [`Message::PreVote`].
     PreVoteReply {
         /// The ballot of the pre-vote.
         ballot: Ballot,
-        /// Whether a Prepare would get a promise here.
+        /// Whether the sender would promise the ballot.
         granted: bool,
-        /// The highest ballot promised here.
+        /// The sender's highest promised ballot.
         promised: Ballot,
     },
     /// Phase 2a.
@@ -89,21 +87,21 @@ pub enum Message<P> {
         /// The value.
         value: Value<P>,
     },
-    /// There is a gap: the acceptor waits for this slot, and the leader goes back to it.
+    /// Reports a gap: the leader must resend from `next`.
     Expected {
         /// The leader's ballot.
         ballot: Ballot,
-        /// The slot that the acceptor can take next.
+        /// The next slot that the acceptor can accept.
         next: Slot,
     },
-    /// Refuses a Prepare or an Accept below the ballot promised here.
+    /// Rejects a Prepare, Accept or Commit below the sender's promise.
     Reject {
-        /// The ballot that was refused.
+        /// The rejected ballot.
         ballot: Ballot,
-        /// The ballot promised here.
+        /// The sender's highest promised ballot.
         promised: Ballot,
     },
-    /// Commit knowledge: slots `first` to `chosen` were chosen by votes at `ballot`.
+    /// Announces the commit index: slots `first` to `chosen` were chosen by votes at `ballot`.
     Commit {
         /// The leader's ballot.
         ballot: Ballot,
@@ -111,58 +109,57 @@ pub enum Message<P> {
         first: Slot,
         /// The leader's chosen prefix.
         chosen: Slot,
-        /// Every voter's durable log covers at least this chosen prefix: nobody will ask for anything in it.
+        /// The low watermark: every voter has persisted this chosen prefix, and will not request it again.
         low: Slot,
-        /// The leader has waited in vain for something to be chosen: it may need the receiver.
+        /// The leader made no progress during its last timeout, and may need the receiver's vote.
         stalled: bool,
     },
-    /// Asks for chosen values from `from` on.
+    /// Catch-up request for chosen values starting at `from`.
     LearnRequest {
         /// The first slot wanted.
         from: Slot,
-        /// About how many bytes of values the answer may bring; zero leaves it to the replica that answers.
+        /// The approximate size limit of the response, in bytes; zero lets the responder choose.
         bytes: u32,
     },
     /// A chosen value. Only sent by a replica that knows it to be chosen.
     Learned {
         /// The slot.
         slot: Slot,
-        /// The end of what this answer brings; the asker goes on from there.
+        /// The last slot of this response; the requester continues after it.
         through: Slot,
         /// The value.
         value: Value<P>,
     },
-    /// The receiver lacks a configuration that governs, and must learn it first; or it has no vote, and hears from
-    /// nobody else that more is chosen.
+    /// Tells the receiver to catch up: its configuration is outdated, or it is a learner, which gets no Commits.
     Behind {
-        /// The sender's chosen prefix, which includes that configuration.
+        /// The sender's chosen prefix, which includes the current configuration.
         chosen: Slot,
         /// The ballot at which the sender leads, or zero.
         ballot: Ballot,
     },
     /// The leader of `ballot` has stepped down.
     Resign {
-        /// The ballot given up.
+        /// The ballot that the sender led.
         ballot: Ballot,
     },
-    /// The leader of `ballot` orders the receiver to take over at once.
+    /// Leadership transfer: the leader tells the receiver to campaign immediately (Raft's TimeoutNow).
     Campaign {
-        /// The ballot that orders it.
+        /// The current leader's ballot.
         ballot: Ballot,
-        /// A user asked for this: the receiver should keep leading, even if another node is preferred. For the caller;
-        /// the core does not use it.
+        /// A user requested the transfer, so the receiver should remain leader even if another node is preferred. The
+        /// core only passes this flag through.
         stays: bool,
     },
 }
 
-/// What is chosen, as an Accept says it in passing: slots `first..=chosen`, by votes at `ballot`. Unlike a
-/// [`Message::Commit`], it asks for no record and no answer.
+/// The commit index that an Accept would piggyback: slots `first..=chosen` were chosen by votes at `ballot`. Unlike a
+/// [`Message::Commit`], it is neither persisted nor acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Hint {
     /// The leader's ballot.
     pub ballot: Ballot,
-    /// The first slot that it proposed.
+    /// The ballot's first slot.
     pub first: Slot,
-    /// Its chosen prefix.
+    /// The leader's chosen prefix.
     pub chosen: Slot,
 }

@@ -1,7 +1,7 @@
-//! Bugs to plant on purpose, one at a time, chosen at run time: they prove that the tests can fail. Without the feature
-//! `planted` none of this is compiled, and no bug can be planted.
+//! Mutation testing: deliberate bugs, enabled one at a time at run time, which prove that the tests can fail. Compiled
+//! out without the feature `planted`.
 //!
-//! Each leaves out one rule of the protocol that an implementation may well forget.
+//! Each bug omits one rule that an implementation could plausibly forget.
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])+ $name:ident,)+ ; $($(#[doc = $later_doc:literal])+ $later:ident,)+) => {
@@ -32,9 +32,9 @@ bugs! {
     PromiseLeavesEarly,
     /// An acceptance is acknowledged before its record is durable.
     AcceptLeavesEarly,
-    /// A candidate asks and leads before its own promise is durable, so a restart may begin the ballot again.
+    /// A candidate campaigns and leads before its own promise is durable, so a restart may reuse the ballot.
     PrepareLeavesEarly,
-    /// A candidate does not write down the ballot that it begins.
+    /// A candidate does not persist its own ballot.
     BallotIsNotRecorded,
     /// A leader's own vote counts before its record is durable.
     OwnVoteCountsEarly,
@@ -50,7 +50,7 @@ bugs! {
     ReportsAreCutShort,
     /// A promise counts before its report is complete.
     PartialReportsCount,
-    /// A promise counts although it says that more is chosen than the candidate knows.
+    /// A promise counts although its chosen prefix is ahead of the candidate's.
     PromisesAheadCount,
     /// Promises of other attempts and ballots count.
     StalePromisesCount,
@@ -60,76 +60,75 @@ bugs! {
     SameVoteCountsTwice,
     /// Two quorums may have no voter in common.
     QuorumsDoNotMeet,
-    /// A leader is elected by as many voters as choose a value, however few these are.
+    /// A phase-2 quorum suffices to elect a leader, however small it is.
     Phase1TakesPhase2Quorum,
     /// A cumulative acknowledgement runs over slots held from older ballots.
     OldSlotsAreAcknowledged,
     /// A new leader treats a value that only witnesses report as no value.
     StubIsTakenForEmpty,
-    /// Witnesses are sent values that no other voter keeps yet, and choose them by themselves.
+    /// Witnesses are sent values that no other voter stores yet, and choose them alone.
     WitnessesAloneChoose,
     /// A leader sends, at its own ballot, values that it holds from older ballots and has not proposed yet.
     UnproposedIsSent,
-    /// Commit knowledge is believed over a value accepted at a lower ballot.
+    /// The commit index is applied to a value accepted at a lower ballot.
     LowerBallotIsCommitted,
-    /// A chosen value to be learned is taken to be the one already held in its slot.
+    /// A learned value is assumed to equal the one already in its slot.
     HeldValuesAreNotCompared,
-    /// Records carry everything accepted as chosen.
+    /// Records carry the last accepted slot as the chosen prefix.
     UnchosenIsRecordedChosen,
     /// Every batch takes effect, even a void one.
     VoidTakesEffect,
-    /// A session takes any higher sequence, and any repeated one.
+    /// A session accepts any higher or repeated sequence number.
     SessionsTakeAll,
-    /// An ordered handle continues after a refusal.
+    /// A `Proposer` continues after a rejection.
     HandlesStayOpen,
-    /// When a leader steps down, its open proposals are reported as refused.
+    /// When a leader steps down, its proposals in flight are reported as rejected.
     UnknownIsToldRefused,
-    /// A state machine is given again what it already holds.
+    /// Entries are applied to a state machine twice.
     MachinesAreFedAgain,
     /// Recovery forgets promises.
     PromisesAreForgotten,
     /// Summaries do not carry the promise, so it is deleted with the segment that holds it.
     SummariesForgetPromises,
-    /// Segments are deleted although voters may still ask for their contents.
+    /// Segments are deleted although voters may still request their contents.
     SegmentsGoUnasked,
     /// Segments are deleted although state machines may still need their contents.
     MachinesAreForgotten,
     /// Values leave memory before they can be read from the disk.
     ValuesLeaveEarly,
-    /// The tail that recovery kept is not flushed. Carried out by the simulator.
+    /// The WAL tail that recovery kept is not synced. Injected by the simulator.
     TailIsNotFlushed,
-    /// A failed write is taken to have succeeded. Carried out by the simulator, as a driver that retries would.
+    /// A failed write counts as successful, as with a driver that retries. Injected by the simulator.
     FailedWritesCount,
-    /// A frame from a recycled file's former life counts. Carried out by the log.
+    /// A stale frame in a recycled segment counts. Injected by the WAL.
     StaleFramesCount,
-    /// The checksum of a frame's body is not checked. Carried out by the log.
+    /// The checksum of a frame's body is not checked. Injected by the WAL.
     BodiesAreNotChecked,
-    /// Recovery looks for evidence in one segment only: damage in an older one passes for a torn tail.
+    /// Recovery checks each segment in isolation, so damage in an older one passes for a torn tail.
     SegmentsAreReadAlone,
-    /// A frame that a misdirected write put in another's place counts. Carried out by the log.
+    /// A frame at the wrong location, from a misdirected write, counts. Injected by the WAL.
     FramesCountAnywhere,
     /// A configuration is proposed while other slots are in flight.
     ConfigurationOvertakes,
-    /// Votes are asked for and given across configurations.
+    /// Votes are requested and granted across configurations.
     OldConfigurationsVote,
-    /// A replica whose log was lost continues under its old id. Carried out by the simulator.
+    /// A replica whose WAL was lost continues under its old id. Injected by the simulator.
     WipedReplicaVotes,
-    /// Nobody compares the end of its log with what peers have seen of it. Carried out by the shard.
+    /// The end of the WAL is not compared with what peers have seen of it. Injected by the shard.
     LogEndIsNotChecked,
-    /// A session that has ended, or never existed, is taken for a new one.
+    /// An ended or unknown session is treated as a new one.
     UnknownSessionsAreNew,
     /// Ended sessions come back after a restart.
     EndedSessionsComeBack,
-    /// A lease counts from when the answer to a heartbeat arrived, not from when the heartbeat was sent. Carried out by
-    /// the shard, like the next ones.
+    /// A lease starts when a heartbeat's response arrives, not when the heartbeat was sent.
     LeasesCountFromReceipt,
-    /// A restarted voter promises at once, whatever leader it was bound to before.
+    /// A restarted voter promises immediately, ignoring its earlier lease grant.
     RestartForgetsSupport,
-    /// A leader that has ordered another to take over still serves reads under its lease.
+    /// A leader still serves lease reads during a leadership transfer.
     LeaseIsKeptInTransfer,
     /// A read is confirmed by a round that began before the read arrived.
     OlderRoundsConfirm,
-    /// A replica that installs a state in place of what others have trimmed forgets its promise.
+    /// Installing a snapshot forgets the promise.
     InstallForgetsPromise,
     /// A checkpoint is installed before its file is durable.
     CheckpointsAreInstalledEarly,
@@ -137,94 +136,93 @@ bugs! {
     ChunksAreNotChecked,
     /// Segments are deleted although readers have pinned them.
     PinsAreIgnored,
-    /// The log does not say that a group was created before it holds votes of that group.
+    /// Votes of a group are written to the WAL before the record that creates the group.
     GroupsAreNotRecorded,
     /// A group runs on its new shard before that shard holds its records durably.
     GroupsMoveEarly,
-    /// A guest is gone before the log of its directory says so.
+    /// A migrated group is dropped before its catalog's log records the deletion.
     GuestsGoEarly,
-    /// A voter that catches up slowly does not hurry when its leader waits for it.
+    /// A lagging voter stays rate-limited while its leader waits for it.
     LaggardsNeverHurry,
-    /// Nobody notices that replicas have applied different things.
+    /// Replicas do not compare checksums of their applied entries.
     ChainsAreNotCompared,
-    /// A voter that moves to another shard forgets which leader it was bound to.
+    /// A voter that migrates to another shard forgets its lease grant.
     MovedVotersAreFree,
-    /// A group that is created again under an old number gets the uid of its predecessor.
+    /// A group recreated under an old id gets the uid of its predecessor.
     UidsAreUsedAgain,
-    /// A state is saved as if it were past a large entry of which only the first parts have arrived.
+    /// A checkpoint claims to cover a large entry of which only the first parts have arrived.
     HalfEntriesAreSaved,
-    /// A leader serves before what it adopted and its epoch start are chosen.
+    /// A leader serves before its adopted values and epoch start are chosen.
     LeadersServeAtOnce,
-    /// A replica that installs a state in place of what others have trimmed forgets what it has accepted above.
+    /// Installing a snapshot forgets the votes above it.
     InstallForgetsVotes,
-    /// A replica that lags is sent values that are accepted but not chosen. Carried out by the shard, like the next
-    /// ones.
+    /// A lagging replica is sent values that are accepted but not chosen.
     UnchosenIsServed,
     /// Segments are deleted although they hold the only copy of values accepted but not chosen, as in idle groups.
     UnchosenIsTrimmed,
     /// Durations are compared as if all clocks ran at the same rate.
     DriftIsIgnored,
-    /// Answers that do not fit into a turn are never sent.
+    /// Responses that do not fit into a turn are never sent.
     AnswersAreDropped,
-    /// While a group is busy, its followers do not hear what all voters have, so they keep their logs.
+    /// A busy group does not announce its low watermark, so followers never trim.
     BusyGroupsAreNotTold,
-    /// Files get their names without a sync of the directory. Carried out by the simulator's disk.
+    /// Files are named without a sync of their directory. Injected by the simulator's disk.
     NamesAreNotSynced,
     ;
     // New ones go here.
-    /// A sync also counts for a write that the kernel did not include in it. Carried out by the simulator.
+    /// A sync also counts for a write that the kernel did not include in it. Injected by the simulator.
     SyncsCountAlone,
-    /// A single unreadable page keeps a log from being opened at all. Carried out by the log.
+    /// A single unreadable page prevents the WAL from opening. Injected by the WAL.
     UnreadablePagesKeepShut,
-    /// Segments are deleted with entries that their group has promised to keep.
+    /// Segments are deleted despite a group's retention policy.
     PromisesToKeepAreIgnored,
-    /// A group's window also counts what its neighbours have written.
+    /// A group's retention window also counts other groups' writes.
     WindowsCountNeighbours,
-    /// Recovery ignores what was copied forward before a segment was deleted.
+    /// Recovery ignores records that compaction copied before a segment was deleted.
     CopiesAreForgotten,
-    /// A retry of a create takes any group of that number for its own.
+    /// A retried create mistakes any group with that id for its own.
     RivalGroupsCountAsOwn,
-    /// A conditional drain is checked only against the drains that are applied.
+    /// A conditional drain is checked only against applied drains, not those in flight.
     DrainsInFlightAreIgnored,
     /// A node that is about to be forgotten gets a vote.
     FencedNodesGetVotes,
-    /// A node that gets a group back is the replica that it was, and votes as it again, without its votes.
+    /// A node that gets a group back reuses its old replica incarnation, without that replica's votes.
     StaysAreOneReplica,
-    /// The report that a move is done counts for a later move of the group.
+    /// The completion report of a replica move counts for a later move.
     OldReportsSettle,
-    /// A leader whose directory lags changes the voters back to what that says.
+    /// A leader with a stale catalog reverts the voters to that catalog's placement.
     OldPlacementsAreFollowed,
     /// A move counts as done before the new voters have the log.
     MovesSettleEarly,
-    /// A replica that has moved away is made again, empty, when its node starts.
+    /// A replica that has moved away is recreated, empty, when its node starts.
     MovedReplicasComeBack,
     /// The successor of a group's only voter leads below its epoch.
     EpochsGoBack,
-    /// A replica gives up its log for a checkpoint that it does not fetch, since its machine has applied as much.
+    /// A replica drops its log for a checkpoint that it does not fetch, since its state machine has applied as much.
     AppliedCountsAsDurable,
-    /// Any shard of a node with another number of them is taken for the one that has a group.
+    /// On a node with a different shard count, any shard is mistaken for the one that hosts a group.
     AnyShardStandsForItsNode,
-    /// A group stays on the shard that it was moved to, where nodes with another number of shards cannot reach it.
+    /// A migrated group stays on its shard, where nodes with a different shard count cannot reach it.
     GuestsStayApart,
-    /// Thousands of elections start over before a slow machine can answer them.
+    /// Thousands of elections restart before a slow host can respond to them.
     CrowdsAreImpatient,
     /// While a node is down, all groups repeat their announcements twice a second, however many they are.
     GroupsNeverLinger,
     /// Each of many groups writes what is chosen to all logs in every short pause.
     PausesAreRecorded,
-    /// Groups are asked for a checkpoint only once they keep the oldest segment.
+    /// A group is asked for a checkpoint only once it holds back the oldest segment.
     CheckpointsWaitInLine,
-    /// A node that is stopped ends before it has written what it holds.
+    /// A stopping node exits before it has written its buffered records.
     StopsWriteNothing,
     /// A damaged checkpoint counts as the newest until its group has more entries.
     DamagedCheckpointsStay,
-    /// A leader whose disk is much slower than those of its followers keeps its groups.
+    /// A leader keeps its leadership although its disk is much slower than its followers'.
     SlowDisksKeepTheLead,
     /// A disk counts as slow although the other disks are no faster.
     DisksAreJudgedAlone,
-    /// Groups go back to their preferred node while its disk is slow.
+    /// Leadership returns to the preferred node while its disk is slow.
     GroupsReturnToSlowDisks,
-    /// A node stops without handing its groups over.
+    /// A node stops without transferring its leaderships.
     StopsKeepTheLead,
     /// A voter stops while proposals in flight need its vote.
     VotersLeaveUnasked,
@@ -234,11 +232,11 @@ bugs! {
     ElectionsOutrunDisks,
     /// Each segment begins with the summaries of all groups, however large they are.
     SummariesFillTheLog,
-    /// A follower with a full disk accepts values until nothing more can be written.
+    /// A follower with a full disk keeps accepting values, and uses up the reserve.
     FollowersTakeTheReserve,
-    /// A follower keeps a reserve only once the disk has refused a segment.
+    /// A follower keeps a reserve only after a segment allocation has failed.
     FreeSpaceIsIgnored,
-    /// A witness drops the announcements that come before it may vote.
+    /// A witness drops the announcements that arrive before it may vote.
     WitnessesMissTheirLeader,
     /// A proposer is answered while an apply thread has yet to apply its entry.
     AnswersOutrunApplyThreads,
@@ -246,13 +244,13 @@ bugs! {
     ReadsOutrunApplyThreads,
     /// The log counts entries as durable in a state machine once an apply thread has them.
     TrimsOutrunApplyThreads,
-    /// Entries that were forwarded to one leader are forwarded to the next under new numbers.
+    /// Entries forwarded to one leader are forwarded to the next under new sequence numbers.
     ForwardedEntriesRepeat,
-    /// A request whose id has taken effect is taken for new.
+    /// A request whose id has taken effect is treated as new.
     RequestIdsAreIgnored,
-    /// A machine that is ahead of its log takes no checkpoint on demand.
+    /// A state machine that is ahead of its log takes no on-demand checkpoint.
     CheckpointsWaitForTheLog,
-    /// A checkpoint on demand is deleted although the machine has not made its effects durable.
+    /// An on-demand checkpoint is deleted before the state machine has persisted its effects.
     CheckpointsGoBeforeTheMachineSyncs,
 }
 

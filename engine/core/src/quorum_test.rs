@@ -1,4 +1,4 @@
-//! Quorums of different sizes in the two phases, by hand.
+//! Flexible quorums: different sizes in the two phases.
 
 use crate::replica_test::World;
 use crate::*;

@@ -1,4 +1,4 @@
-//! Replicas that lose their logs and are replaced: by hand, and in seeded storms.
+//! Replicas that lose their WALs and are replaced, in scripted and in seeded random schedules.
 
 use alloc::boxed::Box;
 use alloc::vec;
@@ -9,7 +9,7 @@ use crate::*;
 
 const ALL: [u16; 3] = [1, 2, 3];
 
-/// Lets replicas without a vote keep asking until nothing moves.
+/// Lets learners catch up until nothing is in flight.
 pub(crate) fn catch_up(w: &mut World, up: &[u16]) {
     for _ in 0..6 {
         for me in up {
@@ -355,7 +355,7 @@ fn storm(seed: u64) -> (usize, u64) {
     heal(&mut w, n, seed)
 }
 
-/// Everything comes back for good: every node must get a vote, one must lead, and all must agree.
+/// After all faults heal, every node must become a voter, one must lead, and all must agree.
 fn heal(w: &mut World, n: u16, seed: u64) -> (usize, u64) {
     let up: Vec<u16> = (1..=n).collect();
     w.net.clear();
@@ -438,7 +438,7 @@ impl Payload for Sized {
     }
 }
 
-/// Which peers a replica without a vote asks, after each of several answers with one value of this many bytes.
+/// The peers that a learner asks after each of several responses with one value of this many bytes.
 fn asked_after(bytes: u32, answers: u64) -> Vec<MemberId> {
     let config = Config { genesis: Configuration::default(), ..crate::replica_test::config(4, 3) };
     let mut replica = Replica::new(config, Recovered::default());

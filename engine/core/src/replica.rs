@@ -1,7 +1,12 @@
-//! One replica of a group: the door of the core.
+//! One replica of a group: the core's entry point.
 //!
-//! Votes live in [`crate::acceptor`], elections in [`crate::election`], phase 2 in [`crate::leader`]; this file routes
-//! inputs to them, keeps commit knowledge, and learns what was chosen without it.
+//! This file dispatches inputs to [`crate::acceptor`], [`crate::election`] and [`crate::leader`], advances a follower's
+//! chosen prefix, and catches up on chosen values that the replica missed.
+//!
+//! Invariants, checked by `check_invariants`:
+//! - the low watermark, the recorded prefix and the configuration's slot never exceed the chosen prefix;
+//! - only a voter that stores payloads campaigns or leads, and it then follows nobody;
+//! - a leader's ballot is its own, and equals its promise.
 
 use alloc::vec::Vec;
 
@@ -25,23 +30,23 @@ pub mod leader;
 pub mod reconfigure;
 pub mod transfer;
 
-/// What a replica is given at its start, besides its log.
+/// A replica's startup parameters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Config {
     /// This replica.
     pub replica: ReplicaId,
-    /// Who votes at the beginning. Empty when this is not known yet, or must not be known: then it votes only once a
-    /// chosen configuration names it.
+    /// The initial configuration. Empty if it is unknown, or must not count for this replica: the replica then votes
+    /// only once a chosen configuration includes it.
     pub genesis: Configuration,
-    /// How many peers the caller has connections to: those without a vote are addressed by [`MemberId::learner`].
+    /// The number of peers that the caller connects to. Non-voters are addressed by [`MemberId::learner`].
     pub peers: usize,
-    /// How many slots may be proposed and not yet chosen.
+    /// The limit on slots in flight: proposed but not yet chosen.
     pub window_slots: u64,
-    /// How many bytes may be proposed and not yet chosen; below this, one more batch may start.
+    /// The limit on bytes in flight. The last batch may overshoot it.
     pub window_bytes: u64,
 }
 
-/// What a replica's durable log says at a start.
+/// A replica's state as recovered from the WAL.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Recovered<P> {
     /// The highest ballot promised, by a promise or by an accept.
@@ -62,34 +67,34 @@ impl<P> Default for Recovered<P> {
     }
 }
 
-/// The kind of timer that a replica wants armed. The caller chooses the durations, and draws those of
-/// [`Timer::Election`] at random so that two candidates do not collide for ever.
+/// The timer that the caller must arm. The caller chooses the durations, and randomizes [`Timer::Election`] so that
+/// candidates do not keep colliding.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Timer {
-    /// None.
+    /// No timer.
     Off,
-    /// There is no leader, or an election is going on.
+    /// There is no leader, or an election is in progress.
     Election,
     /// This replica leads and waits for its quorum.
     Progress,
-    /// This replica has asked a peer for chosen values.
+    /// This replica waits for a catch-up response.
     Learn,
 }
 
-/// What a follower knows of its leader.
+/// The leader that a follower follows.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Following {
     pub(crate) ballot: Ballot,
     pub(crate) first: Slot,
 }
 
-/// A request for chosen values in progress.
+/// A catch-up request in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Learning {
     pub(crate) from: MemberId,
-    /// What is known to be chosen elsewhere.
+    /// The highest slot known to be chosen elsewhere.
     pub(crate) target: Slot,
-    /// What was chosen here when it asked.
+    /// The local chosen prefix when the request was sent.
     pub(crate) since: Slot,
 }
 
@@ -104,12 +109,12 @@ pub(crate) enum Role<P> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[repr(C)]
 pub struct Replica<P> {
-    // First what every slot needs: see `HOT_BYTES`.
+    // Hot fields first: see `HOT_BYTES`.
     pub(crate) role: Role<P>,
     records: RecordSeq,
     /// The chosen prefix that the last record carries.
     pub(crate) chosen_recorded: Slot,
-    /// Every voter's durable log covers at least this chosen prefix.
+    /// The low watermark: see [`Replica::low`].
     pub(crate) low: Slot,
     pub(crate) acceptor: Acceptor<P>,
     pub(crate) electorate: Electorate,
@@ -122,35 +127,35 @@ pub struct Replica<P> {
     pub(crate) configured_at: Slot,
     /// The voters of the previous configuration.
     pub(crate) former: Vec<Voter>,
-    /// The leader that a replica without a vote has heard of. It does not follow it.
+    /// The leader as known to a learner, which does not follow it.
     pub(crate) told_leader: Option<Ballot>,
-    /// Which peer a replica without a vote asks next.
+    /// The peer that a learner asks next.
     pub(crate) peer_to_ask: usize,
-    /// The peers that it asks; if none, all.
+    /// The peers that a learner may ask; empty means all.
     pub(crate) sources: Vec<usize>,
-    /// What the sender of the last chosen value knew to be chosen.
+    /// The chosen prefix of the peer that sent the last learned value.
     pub(crate) sender_chosen: Slot,
-    /// The highest round seen anywhere since the last try to lead.
+    /// The highest round seen since the last campaign.
     pub(crate) round_seen: u64,
 }
 
 pub(crate) type Out<'a, P> = &'a mut Vec<Action<P>>;
 
 impl<P: Payload> Replica<P> {
-    /// So many bytes at its start say whether it leads, follows or campaigns.
+    /// For prefetching: the number of leading bytes that hold the replica's role.
     pub const ROLE_BYTES: usize = size_of::<Role<P>>();
-    /// So many bytes at its start are all of it that an ordinary slot touches.
+    /// For prefetching: the number of leading bytes that an ordinary slot touches.
     pub const HOT_BYTES: usize = core::mem::offset_of!(Self, configured_at);
 
-    /// How many slots it knows to be chosen elsewhere, and still has to learn.
+    /// How many slots are known to be chosen elsewhere and not yet learned here.
     pub fn lag(&self) -> u64 {
         self.learning.map_or(0, |learning| learning.target.0.saturating_sub(self.log().chosen().0))
     }
 
-    /// A replica as its durable log describes it. It votes if the configuration names it; it has no leader yet.
+    /// Restores a replica from its recovered state, as a follower without a leader.
     ///
     /// # Panics
-    /// When `config` names no legal voters, or `recovered` contradicts itself: both are bugs in the caller.
+    /// If `config` has an invalid genesis, or `recovered` is inconsistent: both are bugs in the caller.
     pub fn new(config: Config, recovered: Recovered<P>) -> Self {
         assert!(config.genesis.is_legal(), "at most {VOTERS_MAX} voters, each once");
         assert!(recovered.chosen >= recovered.floor);
@@ -183,7 +188,7 @@ impl<P: Payload> Replica<P> {
             records: RecordSeq(0),
             low: Slot::ZERO,
         };
-        // It does not lead, so only its voters change.
+        // A new replica is no leader, so the actions can be discarded.
         replica.adopt_configurations(recovered.floor, &mut Vec::new());
         replica
     }
@@ -193,8 +198,7 @@ impl<P: Payload> Replica<P> {
         &self.acceptor.log
     }
 
-    /// Tells where the memory outside of this struct is that the next slot is likely to touch, and its size: for a caller
-    /// with so many replicas that it fetches them ahead.
+    /// For prefetching: reports the address and size of the heap memory that the next slot is likely to touch.
     #[inline]
     pub fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
         visit(self.configuration.voters.as_ptr().cast(), size_of_val(&self.configuration.voters[..]));
@@ -210,7 +214,7 @@ impl<P: Payload> Replica<P> {
         self.acceptor.promised
     }
 
-    /// The leader as this replica knows it, itself included.
+    /// The ballot of the known leader, which may be this replica.
     pub fn leader(&self) -> Option<Ballot> {
         match &self.role {
             Role::Leader(leader) => Some(leader.ballot),
@@ -219,12 +223,12 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Whether this replica leads, though perhaps without taking proposals yet.
+    /// Whether this replica is the leader. It may not accept proposals yet.
     pub fn leads(&self) -> bool {
         matches!(self.role, Role::Leader(_))
     }
 
-    /// The ballot that this replica leads and takes proposals at: its epoch.
+    /// The leader's ballot, if this replica leads and its epoch start is chosen.
     pub fn epoch(&self) -> Option<Ballot> {
         match &self.role {
             Role::Leader(leader) if leader.open || is(Bug::LeadersServeAtOnce) => Some(leader.ballot),
@@ -232,12 +236,12 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Every voter's durable log covers at least this chosen prefix, so nobody will ask for anything in it.
+    /// The low watermark: every voter has persisted this chosen prefix, and will not request it again.
     pub fn low(&self) -> Slot {
         self.low
     }
 
-    /// The timer that this replica wants.
+    /// The timer that the caller must arm.
     pub fn timer(&self) -> Timer {
         match &self.role {
             _ if !self.votes() && self.config.peers == 0 => Timer::Off,
@@ -251,33 +255,32 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The caller now has connections to this many peers; the new ones come after the existing ones. The wanted timer
-    /// may change.
+    /// Raises the number of peers. Existing peers keep their positions. [`Replica::timer`] may change.
     pub fn peers_grew(&mut self, peers: usize) {
         assert!(self.config.peers <= peers, "peers keep their places");
         self.config.peers = peers;
     }
 
-    /// The next try to lead will be above this ballot. A new voter must be told the log's last epoch: if it has replaced the only
-    /// voter, no promise is left to say so, and all batches of a lower epoch would be void.
+    /// Makes the next campaign use a ballot above `epoch`. A new voter must be told the log's last epoch: if it
+    /// replaced the only voter, no promise records that epoch, and all batches of a lower epoch would be void.
     pub fn campaign_above(&mut self, epoch: Ballot) {
         if !is_any(AnyBug::EpochsGoBack) {
             self.round_seen = self.round_seen.max(epoch.round);
         }
     }
 
-    /// Only these peers have the group: while this replica has no vote, it asks no others.
+    /// Restricts a learner's catch-up requests to these peers, which host the group.
     pub fn learn_only_from(&mut self, peers: Vec<usize>) {
         self.sources = peers;
     }
 
-    /// Takes a message that needs no durable record of its sender.
+    /// Handles a message.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
         match message {
             Message::LearnRequest { from: slot, bytes } => {
                 self.note_progress(from, slot, out);
-                // A witness can say which values are chosen, to replicas that may hold them. After the end nobody has a
-                // vote any more, and the witness may be the only one that knows of it.
+                // A witness serves only voters, which may hold the payloads. The exception is an ended group: it has no
+                // voters, and the witness may be the only replica that knows of the end.
                 let serves = !self.is_witness() || self.has_vote_of(from) || self.configuration.is_end();
                 if serves && slot > Slot::ZERO && slot <= self.log().chosen() {
                     out.push(Action::ServeLearn { to: from, from: slot, bytes });
@@ -302,7 +305,7 @@ impl<P: Payload> Replica<P> {
             Message::Reject { ballot, promised } => self.on_reject(ballot, promised, out),
             Message::Commit { ballot, first, chosen, low, .. } => {
                 if ballot < self.promised() && ballot.member == from {
-                    // The sender cannot be followed any more. Where nothing is proposed, it would never find out.
+                    // The sender is a stale leader. In an idle group, nothing else would tell it.
                     mark(Mark::CommitBelowPromise);
                     let promised = self.promised();
                     out.push(Action::Send { to: from, message: Message::Reject { ballot, promised } });
@@ -311,7 +314,7 @@ impl<P: Payload> Replica<P> {
                 self.promise_followed(ballot, out);
                 self.on_commit(ballot, first, chosen, out);
                 if self.log().chosen() < chosen && !matches!(self.role, Role::Leader(_)) {
-                    // The leader is quiet, or no longer sends what is missing here.
+                    // The leader is idle, or no longer streams the missing slots.
                     self.learn(from, chosen, out);
                 }
                 if self.following.is_some_and(|f| f.ballot == ballot) {
@@ -329,14 +332,14 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Takes a hint. Whatever it does not help with is left to the Commit that follows.
+    /// Handles a hint. It triggers no catch-up: the Commit that follows does.
     pub fn receive_hint(&mut self, from: MemberId, hint: Hint, out: Out<'_, P>) {
         if self.has_vote_of(from) {
             self.on_commit(hint.ballot, hint.first, hint.chosen, out);
         }
     }
 
-    /// Takes a vote.
+    /// Handles a vote.
     pub fn receive_vote(&mut self, from: MemberId, vote: Vote<P>, out: Out<'_, P>) {
         if let Vote::Prepare { version, .. } = &vote
             && !self.same_configuration(from, *version, out)
@@ -363,7 +366,7 @@ impl<P: Payload> Replica<P> {
         !matches!(self.role, Role::Follower)
     }
 
-    /// Record `seq` and all before it are durable.
+    /// Reports that record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
         assert!(seq <= self.records, "a record that was never appended cannot be durable");
         match &mut self.role {
@@ -377,7 +380,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The timer fired.
+    /// Reports that the timer fired.
     pub fn timeout(&mut self, out: Out<'_, P>) {
         match self.timer() {
             Timer::Off => {}
@@ -385,7 +388,7 @@ impl<P: Payload> Replica<P> {
             Timer::Progress => self.on_progress_timeout(out),
             Timer::Learn => {
                 mark(Mark::LearnElsewhere);
-                // Ask another peer: this one may be gone.
+                // Try another peer: this one may be down.
                 let learning = self.learning.take();
                 match learning {
                     Some(learning) if self.votes() => self.learn_after(learning.from, learning.target, out),
@@ -395,7 +398,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The leader that this replica follows is gone: its node is silent or has restarted, or it resigned.
+    /// Reports that the leader is gone: its node is silent or has restarted, or it resigned.
     pub fn leader_lost(&mut self, out: Out<'_, P>) {
         self.told_leader = None;
         if self.following.take().is_some() {
@@ -405,7 +408,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// This node can no longer reach a phase-2 quorum. A leader steps down.
+    /// Reports that this node cannot reach a phase-2 quorum. A leader steps down.
     pub fn quorum_lost(&mut self, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role {
             mark(Mark::QuorumLost);
@@ -414,10 +417,10 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// A connection to `member` has come up, or has room again: what was in flight may be lost.
+    /// Reports that the connection to `member` is up, or writable again. Earlier messages may have been lost.
     pub fn connected(&mut self, member: MemberId, out: Out<'_, P>) {
         if !self.has_vote_of(member) {
-            // It may believe that it still votes, and follow a leader of the old configuration for ever.
+            // A removed voter may not know of its removal, and would follow the old leader forever.
             out.push(Action::Send { to: member, message: self.behind_message() });
             return;
         }
@@ -428,7 +431,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The connection to `member` is down or full: nothing sent now arrives.
+    /// Reports that the connection to `member` is down or full. A leader stops sending Accepts to it.
     pub fn disconnected(&mut self, member: MemberId) {
         if let Role::Leader(leader) = &mut self.role
             && self.electorate.is_voter(member)
@@ -437,8 +440,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Drops the values up to `up_to` from memory. They must be applied; a peer that needs them is served from the
-    /// durable log.
+    /// Evicts the values up to `up_to` from memory. They must be applied; peers are then served from the WAL.
     pub fn release(&mut self, up_to: Slot) {
         self.acceptor.log.release(up_to);
     }
@@ -453,7 +455,7 @@ impl<P: Payload> Replica<P> {
         self.electorate.quorums
     }
 
-    /// Whether this replica and `from` both vote, and `from` is another replica.
+    /// Whether `from` is another replica, and both are voters.
     fn has_vote_of(&self, from: MemberId) -> bool {
         self.electorate.me.is_some_and(|me| me != from) && self.electorate.is_voter(from)
     }
@@ -469,7 +471,7 @@ impl<P: Payload> Replica<P> {
         self.records
     }
 
-    /// The last record: a vote sent after it is durable may rely on everything appended.
+    /// The last record. Once it is durable, so is everything appended so far.
     pub(crate) fn last_record(&self) -> RecordSeq {
         self.records
     }
@@ -493,7 +495,6 @@ impl<P: Payload> Replica<P> {
             Role::Leader(leader) if leader.ballot >= ballot => return,
             Role::Leader(leader) => {
                 mark(Mark::LeaderFollows);
-                // A leader that learns of a higher ballot's values no longer leads.
                 out.push(Action::SteppedDown { ballot: leader.ballot });
             }
             Role::Candidate(_) | Role::Follower => {}
@@ -505,8 +506,8 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
-    /// Commit knowledge: slots `first..=chosen` were chosen by votes at `ballot`. It holds for what was accepted here
-    /// at `ballot` or above; anything else is fetched.
+    /// Advances the chosen prefix, given that slots `first..=chosen` were chosen by votes at `ballot`. Only values
+    /// accepted here at `ballot` or above qualify; the others must be fetched.
     fn on_commit(&mut self, ballot: Ballot, first: Slot, chosen: Slot, out: Out<'_, P>) {
         if matches!(self.role, Role::Leader(_)) {
             return;
@@ -523,7 +524,7 @@ impl<P: Payload> Replica<P> {
         }
         self.choose(up_to, out);
         if self.votes() && self.learning.is_some_and(|learning| learning.target <= self.log().chosen()) {
-            // The rest is held already. A request for the slots after it would not be answered.
+            // The target is reached. A request for later slots would get no response.
             mark(Mark::LearnOvertaken);
             self.end_learning(out);
         }
@@ -538,8 +539,8 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Asks `from` for chosen values, up to `target` at least. A witness can only say which ones they are: that only
-    /// helps a replica that holds them.
+    /// Requests chosen values from `from`, up to at least `target`. A witness can only identify them, which helps only
+    /// a replica that holds their payloads.
     pub(crate) fn learn(&mut self, from: MemberId, target: Slot, out: Out<'_, P>) {
         if target <= self.log().chosen() {
             return;
@@ -560,12 +561,12 @@ impl<P: Payload> Replica<P> {
     fn on_learned(&mut self, from: MemberId, slot: Slot, through: Slot, value: Value<P>, out: Out<'_, P>) {
         let Some(learning) = self.learning else { return };
         let next = self.log().chosen().next();
-        // It does not matter who sends it: a chosen value is a chosen value.
+        // The sender does not matter: a chosen value is the same everywhere.
         if slot > next || matches!(self.role, Role::Leader(_)) {
             return;
         }
         if slot == next {
-            // (slot, origin) names a value: one that is already held need not be written again.
+            // (slot, origin) identifies a value, so one that is already stored need not be written again.
             let compares = !is(Bug::HeldValuesAreNotCompared);
             let is_missing = self.log().get(slot).is_none_or(|entry| compares && entry.value.origin != value.origin);
             if self.lacks_payload(&value) {
@@ -585,15 +586,14 @@ impl<P: Payload> Replica<P> {
             }
             self.choose(slot, out);
         }
-        // An answer that arrives late, after its request was repeated, leads to no further request: the answer to the
-        // repeated one does. Otherwise the number of requests would keep growing.
+        // A late response to a retried request must not trigger a further request, or requests would multiply.
         let is_late = through <= learning.since;
         if slot < through || is_late {
             return;
         }
         self.learning = None;
         if !self.votes() && self.asks_another(learning.since) {
-            // The sender may have no more. Only the leader can give this replica a vote, so it asks every peer in turn.
+            // The sender may have nothing more. Only the leader can promote a learner, so ask all peers in turn.
             self.learn_from_next(out);
             return;
         }
@@ -605,12 +605,12 @@ impl<P: Payload> Replica<P> {
         self.end_learning(out);
     }
 
-    /// Ends the request: nothing is missing any more.
+    /// Finishes catching up.
     fn end_learning(&mut self, out: Out<'_, P>) {
         self.learning = None;
         out.push(Action::RestartTimer);
         if let Some(Following { ballot, first }) = self.following {
-            // Tell the leader where to resume: what it sent in the meantime was dropped here.
+            // Tell the leader where to resume: its Accepts were dropped during catch-up.
             let seq = self.persist(Record::Chosen, out);
             self.acknowledge(ballot, first, seq, out);
             let next = self.log().chosen().next();
@@ -619,7 +619,7 @@ impl<P: Payload> Replica<P> {
         self.conclude_phase_1(out);
     }
 
-    /// For a quiet group: makes the chosen prefix durable, so that the log below it can be deleted some day.
+    /// In an idle group: persists and acknowledges the chosen prefix, so that the log below it can be trimmed.
     fn settle_follower(&mut self, chosen: Slot, out: Out<'_, P>) {
         if let Some(following) = self.following
             && self.chosen_recorded < self.log().chosen()
@@ -630,14 +630,14 @@ impl<P: Payload> Replica<P> {
             && self.log().chosen() == chosen
             && self.low < chosen
         {
-            // It was reported already, but that may have been lost: without it, no voter could ever trim its log.
+            // The earlier acknowledgement may have been lost, and without it no voter could ever trim its log.
             mark(Mark::SettledAgain);
             let seq = self.last_record();
             self.acknowledge(following.ballot, following.first, seq, out);
         }
     }
 
-    /// Asks for what is chosen from the next voter after `member` that keeps payloads.
+    /// Requests chosen values from the next voter after `member` that stores payloads.
     fn learn_after(&mut self, member: MemberId, target: Slot, out: Out<'_, P>) {
         if !self.votes() {
             self.learn_from_next(out);
@@ -646,17 +646,17 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Whether this replica keeps votes and no payloads.
+    /// Whether this replica stores votes but no payloads.
     pub fn is_witness(&self) -> bool {
         self.config.replica.is_witness()
     }
 
-    /// Whether a value cannot be taken here because its payload is missing.
+    /// Whether the value is a stub, and this replica needs the payload.
     pub(crate) fn lacks_payload(&self, value: &Value<P>) -> bool {
         value.is_stub() && !self.is_witness()
     }
 
-    /// What this replica keeps of a value.
+    /// The form in which this replica stores a value.
     pub(crate) fn kept(&self, value: Value<P>) -> Value<P> {
         if self.is_witness() { value.stub() } else { value }
     }

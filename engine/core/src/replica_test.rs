@@ -1,4 +1,4 @@
-//! Replicas with messages and syncs delivered by hand, and a seeded storm over the same world.
+//! Replicas under scripted and seeded random schedules of messages and syncs.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec;
@@ -24,10 +24,10 @@ impl Payload for u64 {
     }
 }
 
-/// Marks what a witness keeps. The bits below only let the tests tell stubs apart.
+/// Marks a stub. The lower bits only let the tests tell stubs apart.
 pub(crate) const STUB: u64 = 1 << 63;
 
-/// From, to, what. Nodes are named by the number under which their first replica votes.
+/// Sender, recipient and contents. A node is identified by the member id of its first replica.
 pub(crate) type Packet = (MemberId, MemberId, Wire);
 
 #[derive(Clone, Debug, PartialEq)]
@@ -39,11 +39,11 @@ pub(crate) enum Wire {
 /// A replica with its durable log.
 pub(crate) struct Node {
     pub(crate) replica: Replica<u64>,
-    /// Which replica lives on the node now, and who votes at the beginning.
+    /// The node's current replica and the initial configuration.
     config: Config,
-    /// What is durable, with the chosen prefix that each record carries.
+    /// The durable records, each with its chosen prefix.
     disk: Vec<(Slot, Record<u64>)>,
-    /// What is appended but not durable, and the votes that wait for it.
+    /// The records that are not durable yet, and the votes that wait for them.
     cache: VecDeque<(RecordSeq, Slot, Record<u64>)>,
     waiting: VecDeque<(RecordSeq, MemberId, Vote<u64>)>,
     durable: RecordSeq,
@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    /// What a restart finds: the records that were durable.
+    /// Restarts from the durable records.
     fn recover(&self) -> Self {
         let mut state = Recovered::default();
         let mut entries: BTreeMap<Slot, (Ballot, Value<u64>)> = BTreeMap::new();
@@ -273,7 +273,7 @@ impl World {
         self.net.retain(|(from, to, _)| from.0 != me && to.0 != me);
     }
 
-    /// Makes `me` take over the effects of the slots up to `slot`, which `from` knows to be chosen. True when it does.
+    /// Installs on `me` a snapshot of `from` at `slot`. Returns whether it was accepted.
     pub(crate) fn install(&mut self, me: u16, from: u16, slot: Slot) -> bool {
         let configuration = self.node(from).replica.configuration().clone();
         let state: Vec<_> = self.node(from).log.iter().take(slot.0 as usize).cloned().collect();
@@ -350,7 +350,7 @@ impl World {
         }
     }
 
-    /// Makes what `me` holds durable, and lets `peer` receive and sync what `me` has sent it, but not answer.
+    /// Syncs `me`, and lets `peer` receive and sync its messages without responding.
     pub(crate) fn settle_from(&mut self, me: u16, peer: u16) {
         self.sync(me);
         let of = |packet: &Packet| packet.0 == member(me) && packet.1 == member(peer);

@@ -1,51 +1,50 @@
-//! What a slot holds.
+//! The values stored in slots.
 
 use alloc::boxed::Box;
 
 use crate::configuration::Configuration;
 use crate::ids::Ballot;
 
-/// A handle on a batch of entries. The core neither copies nor compares the bytes: the caller keeps them.
+/// A handle to a batch of entries. The caller owns the bytes; the core neither copies nor compares them.
 pub trait Payload: Clone {
-    /// Size of the batch in bytes, for the pipeline's bounds.
+    /// Size of the batch in bytes, for the in-flight limit.
     fn bytes(&self) -> u32;
 
-    /// What a witness keeps of it: size, checksum and the like, but none of the bytes.
+    /// The form that a witness stores: metadata such as size and checksum, without the bytes.
     #[must_use]
     fn stub(&self) -> Self;
 
     /// Whether the bytes are missing.
     fn is_stub(&self) -> bool;
 
-    /// Whether both describe the same batch, as far as a stub can tell. Origins say which batch it is; this is for
-    /// finding damage.
+    /// Whether the metadata of both match. This only detects corruption: (slot, origin) identifies a batch.
     fn agrees(&self, other: &Self) -> bool;
 }
 
-/// What a value is.
+/// The kinds of values.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Body<P> {
     /// A batch of entries.
     Batch(P),
-    /// Fills a slot that was empty in a whole phase-1 quorum, below the highest one seen.
+    /// Fills a hole: a slot below the highest reported one that was empty in a whole phase-1 quorum.
     Noop,
-    /// Ends what a new leader adopted; its own batches come only after it.
+    /// Follows the values that a new leader adopted, and precedes its own batches (Raft's no-op on election).
     EpochStart,
-    /// Who votes from the next slot on.
+    /// The voters from the next slot on.
     Configuration(Box<Configuration>),
 }
 
-/// A value with its origin: the ballot that first proposed it. (slot, origin) names a value.
+/// A value with its origin: the ballot that first proposed it. (slot, origin) identifies a value.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Value<P> {
     /// The ballot that first proposed this value; re-proposing keeps it.
     pub origin: Ballot,
-    /// What it is.
+    /// The contents.
     pub body: Body<P>,
 }
 
 impl<P: Payload> Value<P> {
-    /// What a witness keeps of it. Everything but batches is small, and kept whole.
+    /// The form that a witness stores. Only batches lose their bytes; other values are small.
     #[must_use]
     pub fn stub(&self) -> Self {
         let body = match &self.body {
@@ -55,12 +54,12 @@ impl<P: Payload> Value<P> {
         Self { origin: self.origin, body }
     }
 
-    /// Whether its payload is missing: it names a value, but can be neither proposed nor applied.
+    /// Whether the payload is missing. A stub identifies a value, but can be neither proposed nor applied.
     pub fn is_stub(&self) -> bool {
         matches!(&self.body, Body::Batch(payload) if payload.is_stub())
     }
 
-    /// Whether this value is complete and the one that `stub`, of the same slot, names.
+    /// Whether this is the full value of `stub`, which must be from the same slot.
     pub(crate) fn completes(&self, stub: &Self) -> bool {
         let agrees = match (&self.body, &stub.body) {
             (Body::Batch(payload), Body::Batch(of)) => payload.agrees(of),
@@ -69,7 +68,7 @@ impl<P: Payload> Value<P> {
         agrees && self.origin == stub.origin && !self.is_stub()
     }
 
-    /// Size for the pipeline's bounds.
+    /// Size for the in-flight limit.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.body {
             Body::Batch(payload) => u64::from(payload.bytes()),

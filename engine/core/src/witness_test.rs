@@ -1,4 +1,4 @@
-//! Witnesses: voters that keep no payloads. Node 3 (or the last ones) is a witness; the others keep what they accept.
+//! Witnesses: voters that store no payloads. The last nodes are witnesses; the others are full voters.
 
 use alloc::vec::Vec;
 
@@ -24,7 +24,7 @@ fn disconnect(w: &mut World, me: u16, peer: u16) {
     w.node(me).replica.disconnected(member(peer));
 }
 
-/// What node 2 has sent is lost, and it counts as gone.
+/// Drops node 2's messages, and reports it as disconnected.
 fn go_on_without_2(w: &mut World) {
     w.net.clear();
     disconnect(w, 1, 2);
@@ -34,7 +34,7 @@ fn go_on_without_2(w: &mut World) {
     w.settle(&[1, 3]);
 }
 
-/// Node 2 is away, and 1 and the witness choose a value. Then 1 goes, and 2 comes back.
+/// Node 1 and the witness choose a value while node 2 is down. Then 1 fails, and 2 returns.
 fn chosen_without_the_other() -> (World, u64) {
     let mut w = two_and_a_witness();
     w.elect(1, &ALL);

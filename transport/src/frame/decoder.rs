@@ -1,23 +1,23 @@
-//! Cuts a stream of bytes into frames.
+//! Splits a byte stream into wire frames.
 //!
 //! Invariants:
-//! - `0 <= start <= end <= capacity`; `start..end` is received and not yet handed out; `start` is the start of a frame,
-//!   a multiple of 16 from the aligned base, so every body lies at an address that is a multiple of 16.
-//! - The buffer never grows beyond one legal frame and [`SPACE_BYTES_MIN`], and only when a checked header asks for it.
-//! - After an error nothing is decoded any more: where the next frame would start is unknown.
+//! - `0 <= start <= end <= capacity`; `start..end` is received but not yet returned. `start` is a frame boundary at a
+//!   multiple of 16 from the aligned base, so every body is aligned to 16.
+//! - The buffer grows only for a validated header, and never beyond that frame plus [`SPACE_BYTES_MIN`].
+//! - Nothing is decoded after an error, because the next frame boundary is unknown.
 
 use super::{FRAME_ALIGN, FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameError, FrameHeader};
 
-/// Size of a decoder's buffer when no longer frame is being received, in bytes.
+/// The buffer's default size, in bytes.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// The least room that a read is given, in bytes.
+/// The minimum space offered to a read, in bytes.
 pub(crate) const SPACE_BYTES_MIN: usize = 16 << 10;
-/// A larger buffer is given back after this many reads that did not need it.
+/// An enlarged buffer shrinks after this many reads that did not need it.
 const SHRINK_AFTER_READS: u32 = 64;
 
 const _: () = assert!(SPACE_BYTES_MIN + FRAME_HEADER_BYTES <= BUFFER_BYTES);
 
-/// One received frame. The body lies at an address that is a multiple of 16.
+/// One received frame. The body is aligned to 16 bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Frame<'a> {
     /// Its header.
@@ -26,10 +26,10 @@ pub struct Frame<'a> {
     pub body: &'a [u8],
 }
 
-/// The receiving end of one connection: owns the buffer that the socket reads into and hands out frames in order.
+/// The receiving end of one connection: owns the read buffer and yields frames in order.
 ///
-/// One round: read into [`space`](Self::space), report that with [`filled`](Self::filled), and call
-/// [`next`](Self::next) until it returns nothing more.
+/// Read into [`space`](Self::space), call [`filled`](Self::filled), then call [`next`](Self::next) until it returns
+/// `None`.
 pub struct Decoder {
     buffer: Buffer,
     start: usize,
@@ -41,11 +41,11 @@ pub struct Decoder {
 
 #[derive(Clone, Copy)]
 enum State {
-    /// What is between start and end is shorter than a header.
+    /// `start..end` is shorter than a header.
     WantsHeader,
-    /// A legal header is at start, its body is not complete yet.
+    /// A valid header is at `start`, and its body is incomplete.
     WantsBody(FrameHeader),
-    /// Bytes have arrived that were not looked at yet.
+    /// Unparsed bytes have arrived.
     Unread,
     Failed(FrameError),
 }
@@ -76,18 +76,17 @@ impl Decoder {
         }
     }
 
-    /// Where the socket may read to: at least 16 KiB.
+    /// The buffer for the next read: at least 16 KiB.
     ///
     /// # Panics
-    /// When [`next`](Self::next) was not called until it returned nothing more: unread frames have no bound, while a
-    /// partial one has.
+    /// If [`next`](Self::next) has not returned `None` since the last read: unread frames could grow without limit.
     pub fn space(&mut self) -> &mut [u8] {
         let frame_bytes = match self.state {
             State::Unread => panic!("frames are to be taken by next() before more is read"),
             State::WantsHeader => FRAME_HEADER_BYTES,
             State::WantsBody(header) => header.frame_bytes(),
             State::Failed(_) => {
-                // Nothing from this stream is ever read again; a reader that continues must just not fill the memory.
+                // The stream is dead; just keep a reader that continues from filling memory.
                 (self.start, self.end) = (0, 0);
                 FRAME_HEADER_BYTES
             }
@@ -110,11 +109,10 @@ impl Decoder {
         space
     }
 
-    /// Takes bytes that are already in memory, as many as there is room for. Returns how many: at least one, unless
-    /// `bytes` is empty.
+    /// Copies in as many of `bytes` as fit. Returns their number: at least one, unless `bytes` is empty.
     ///
     /// # Panics
-    /// When [`next`](Self::next) was not called until it returned nothing more.
+    /// As [`space`](Self::space).
     pub fn push(&mut self, bytes: &[u8]) -> usize {
         let space = self.space();
         let taken = space.len().min(bytes.len());
@@ -138,8 +136,7 @@ impl Decoder {
     /// The next whole frame, or `None` when more must be read first.
     ///
     /// # Errors
-    /// When the bytes are not a legal frame: close the connection. The error is permanent: every later call returns it
-    /// again.
+    /// If the bytes are not a valid frame: close the connection. Every later call returns the same error.
     #[expect(clippy::should_implement_trait, reason = "frames borrow the buffer, so this cannot be an iterator")]
     pub fn next(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         match self.take_frame() {
@@ -161,7 +158,7 @@ impl Decoder {
         self.buffer.capacity()
     }
 
-    /// Steps over the next frame. Returns its header and where its body starts.
+    /// Consumes the next frame. Returns its header and the offset of its body.
     fn take_frame(&mut self) -> Result<Option<(FrameHeader, usize)>, FrameError> {
         if let State::Failed(error) = self.state {
             return Err(error);
@@ -185,7 +182,7 @@ impl Decoder {
         Ok(Some((header, body_at)))
     }
 
-    /// Whether it is time to give the larger buffer back. Not at once: long frames tend to come in a row.
+    /// Whether to shrink an enlarged buffer. This is delayed, because long frames tend to come in bursts.
     fn shrinks(&mut self, capacity_wanted: usize) -> bool {
         if self.buffer.capacity() == BUFFER_BYTES || BUFFER_BYTES < capacity_wanted {
             self.reads_small = 0;

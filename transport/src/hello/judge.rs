@@ -1,67 +1,68 @@
-//! Who is let in: a pure function of what a node says about itself and what the other end knows.
+//! Handshake admission: a pure function of the remote node's claims and the local node's knowledge.
 //!
 //! Invariants:
-//! - A peer passes only with the expected cluster, node and directory: an empty directory, one restored from a backup,
-//!   and a second process with the same id all fail. A new directory passes only if it says that it was created as a
-//!   replacement, and the one it replaced never passes again.
-//! - Both ends judge by the same rules: the listener judges the hello, the dialer the answer.
-//! - Each refusal says what to do.
+//! - A peer is admitted only with the expected cluster, node id and data directory. That rejects an empty directory,
+//!   one restored from a backup, and a second process with the same id. A new directory is admitted only if it was
+//!   created as a replacement, and the replaced one never again.
+//! - Both ends apply the same rules: the listener to the hello, the dialer to the reply.
+//! - Each rejection states a remedy.
 
 use super::{Hello, HelloReply, HelloStatus, PROTOCOL_VERSION_MAX, PROTOCOL_VERSION_MIN, Role};
 
-/// The node that judges.
+/// The local node's identity.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
-    /// Its cluster.
+    /// The cluster id.
     pub cluster: u128,
-    /// Its node id.
+    /// The node id.
     pub node: u64,
-    /// The incarnation of its directory.
+    /// The incarnation of the data directory.
     pub incarnation: u128,
-    /// Its directory was made to replace a lost one.
+    /// As in [`Hello::replacement`].
     pub replacement: bool,
-    /// Names the list of nodes that its cluster began with, as in [`Hello::founding`].
+    /// As in [`Hello::founding`].
     pub founding: u32,
-    /// How many shards it has.
+    /// The node's shard count.
     pub shard_count: u32,
-    /// How many shards the cluster began with.
+    /// The cluster's initial shard count.
     pub first_shards: u32,
-    /// How many groups the cluster began with.
+    /// The cluster's number of static groups.
     pub groups: u32,
-    /// How many voters choose a value when its groups begin, 0 for a majority.
+    /// As in [`Hello::phase_2`].
     pub phase_2: u16,
-    /// The node ids of the cluster; its own may be among them.
+    /// The cluster's node ids, possibly including the local one.
     pub members: &'a [u64],
 }
 
-/// What a node remembers about a peer, permanently.
+/// The state that a node persists about a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KnownPeer {
-    /// The incarnation of its directory.
+    /// The incarnation of the peer's data directory.
     pub incarnation: u128,
-    /// Its highest boot count seen.
+    /// The peer's highest boot count seen.
     pub boot: u64,
     /// The incarnations that this one replaced.
     pub retired: Vec<u128>,
 }
 
-/// Why a hello is refused; goes into the reply.
+/// Why a hello is rejected; sent in the reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct Refusal {
-    /// For programs. Never [`HelloStatus::Ok`].
+    /// The machine-readable reason. Never [`HelloStatus::Ok`].
     pub status: HelloStatus,
-    /// For people: why, and what to do.
+    /// The human-readable reason and remedy.
     pub text: String,
 }
 
-/// Judges a hello.
+/// Decides whether to admit a dialer.
 ///
-/// A client must speak our version and name our cluster or 0. A caller must also be a member and mean this node. A peer
-/// must also come from the directory that `known` remembers, with a boot count that did not go back, or from one made to replace it.
+/// A client must support our protocol version and name our cluster or 0. A caller must also be a member and target this
+/// node. A peer must also have the data directory in `known`, with a boot count that has not decreased, or a
+/// replacement for it.
 ///
 /// # Errors
-/// The first reason to refuse it.
+/// The first reason to reject the dialer.
 pub fn judge(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Result<(), Refusal> {
     judge_version(hello)?;
     let cluster_matches = hello.cluster == me.cluster || (hello.role == Role::Client && hello.cluster == 0);
@@ -153,7 +154,7 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
     })
 }
 
-/// Judges the answer of the listener at `target_node`, by the same rules by which it judges the dialer.
+/// Checks the reply of the listener at `target_node`, by the rules that the listener applies to the dialer.
 ///
 /// # Errors
 /// The first reason not to use the connection.
@@ -171,7 +172,7 @@ pub fn judge_answer(
     judge_founding(founding, answer.node, answer.founding)
 }
 
-/// Two nodes that founded a cluster must agree on the list of its nodes: each counts votes by its own list.
+/// Initial members must agree on the member list, because each counts votes by its own copy.
 fn judge_founding(mine: u32, node: u64, theirs: u32) -> Result<(), Refusal> {
     refuse_unless(mine == theirs || mine == 0 || theirs == 0, HelloStatus::OtherFounders, || {
         format!(
@@ -181,12 +182,12 @@ fn judge_founding(mine: u32, node: u64, theirs: u32) -> Result<(), Refusal> {
     })
 }
 
-/// What a peer says about its directory.
+/// A peer's claims about its data directory.
 struct Said {
     node: u64,
     incarnation: u128,
     boot: u64,
-    /// Made to replace a lost one.
+    /// Created to replace a lost one.
     new: bool,
 }
 

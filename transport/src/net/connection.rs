@@ -1,4 +1,4 @@
-//! A connection, as the tasks of its thread use it. It waits with the thread's [`Reactor`].
+//! An asynchronous connection, driven by its thread's [`Reactor`].
 //!
 //! Invariants:
 //! - One reader and one writer at a time: the reactor keeps one waker for each direction.
@@ -31,7 +31,7 @@ enum Stream {
 }
 
 impl Connection {
-    /// Takes over a connected socket. From now on, small messages are sent at once.
+    /// Takes over a connected socket, and sets `TCP_NODELAY`.
     ///
     /// # Errors
     /// When the socket is already broken.
@@ -54,12 +54,11 @@ impl Connection {
         Ok(Rc::new(Self { stream, reads: Cell::new(false), writes: Cell::new(false) }))
     }
 
-    /// Reads some bytes; 0 when the other end, or [`shutdown`](Self::shutdown), has ended the stream. Dropping the
-    /// future loses no bytes. While there are bytes it never waits: a reader that must not block the executor has to
-    /// yield by itself.
+    /// Reads some bytes; 0 once the other end or [`shutdown`](Self::shutdown) has ended the stream. Cancel-safe. Never
+    /// yields while bytes are available, so a reader that must not starve the executor has to yield explicitly.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, which ends the connection.
     ///
     /// # Panics
     /// When another read is in progress, or `buf` is empty: its 0 would look like the end.
@@ -74,10 +73,10 @@ impl Connection {
         .await
     }
 
-    /// Sends what the socket takes at once, without waiting: 0 if it takes nothing.
+    /// Sends without waiting. Returns the bytes sent: 0 if the socket is full.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, which ends the connection.
     pub fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match &self.stream {
             Stream::Polled(stream) => stream.try_send(slices),
@@ -86,11 +85,11 @@ impl Connection {
         }
     }
 
-    /// Sends some bytes, waiting until the socket takes at least one: for what is left after a
-    /// [`try_send`](Self::try_send) that took less than it was given. Dropping the future sends nothing.
+    /// Waits until at least one byte is sent: for the remainder after a partial [`try_send`](Self::try_send).
+    /// Cancel-safe.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, which ends the connection.
     ///
     /// # Panics
     /// When another write is in progress, or `buf` is empty.
@@ -105,15 +104,15 @@ impl Connection {
         .await
     }
 
-    /// Whether bytes that count as sent still wait here, encrypted: then [`flush`](Self::flush) must follow.
+    /// Whether bytes reported as sent are still in the TLS buffer. If so, call [`flush`](Self::flush).
     pub fn has_unsent(&self) -> bool {
         matches!(&self.stream, Stream::Tls(stream) if stream.has_unsent())
     }
 
-    /// Waits until the socket has taken all that counts as sent.
+    /// Waits until the TLS buffer is written to the socket.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, which ends the connection.
     ///
     /// # Panics
     /// When another write is in progress.
@@ -123,11 +122,9 @@ impl Connection {
         poll_fn(|cx| stream.poll_flush(cx)).await
     }
 
-    /// Ends the connection in both directions: the other end is notified, and reads and writes that wait here return.
-    /// May be called again.
+    /// Shuts down both directions: the other end is notified, and pending reads and writes return. Idempotent.
     pub fn shutdown(&self) {
         match &self.stream {
-            // It can only fail because there is no connection any more, which is the goal.
             Stream::Polled(stream) => stream.shutdown(),
             Stream::Tls(stream) => stream.socket.shutdown(),
             Stream::Own(stream) => stream.shutdown(),

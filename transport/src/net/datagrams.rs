@@ -1,4 +1,4 @@
-//! A socket for datagrams, which waits with the thread's [`Reactor`].
+//! An asynchronous UDP socket, driven by its thread's [`Reactor`].
 
 use std::future::poll_fn;
 use std::io;
@@ -13,7 +13,7 @@ use super::reactor::{Direction, Reactor, Readiness};
 
 /// A bound socket that belongs to the executor of this thread.
 pub struct DatagramSocket {
-    // Before the socket, which must stay open until nobody waits for it.
+    // Declared first, so that it is dropped before the socket closes.
     readable: Box<dyn Readiness>,
     socket: UdpSocket,
     port: u16,
@@ -23,7 +23,7 @@ impl DatagramSocket {
     /// Binds a socket to an address, at a port that the system chooses; the port in `address` is ignored.
     ///
     /// # Errors
-    /// Those of the system.
+    /// If the socket cannot be bound.
     ///
     /// # Panics
     /// On a thread without a [`Reactor`].
@@ -41,11 +41,11 @@ impl DatagramSocket {
         self.port
     }
 
-    /// Waits for a datagram from anywhere, and returns its length. What does not fit into `buf` is lost: a datagram
-    /// that fills it may have been longer. Only one task may wait.
+    /// Waits for a datagram from any sender, and returns its length. A datagram longer than `buf` is truncated. Only
+    /// one task may wait.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// On a socket error.
     pub async fn receive(&self, buf: &mut [u8]) -> io::Result<usize> {
         poll_fn(|context| {
             loop {
@@ -60,10 +60,10 @@ impl DatagramSocket {
         .await
     }
 
-    /// Sends a datagram if the socket takes it at once; otherwise it is lost, as it could be on its way.
+    /// Sends a datagram without waiting. If the socket is full, the datagram is dropped.
     ///
     /// # Errors
-    /// Those of the socket: this datagram is lost too.
+    /// On a socket error; the datagram is lost.
     pub fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         match rustix::net::sendto(&self.socket, bytes, SEND_FLAGS, &to) {
             Ok(_) | Err(Errno::AGAIN) => Ok(()),

@@ -1,4 +1,4 @@
-//! A TCP socket with a TLS [`Session`]: first on a thread that blocks, then on a shard.
+//! A TCP socket with a TLS [`Session`]: blocking during the handshake, then asynchronous on a shard.
 
 use std::cell::RefCell;
 use std::io::{self, IoSlice, Read, Write};
@@ -13,7 +13,7 @@ use super::reactor::Reactor;
 use super::socket::{ended, read_tcp_by, time_left};
 use crate::tls::{Inbox, Proof, Session, Tls};
 
-/// The most that the other end may send before it has proved who it is.
+/// The most that the other end may send before it is authenticated.
 const HANDSHAKE_BYTES_MAX: usize = 32 << 10;
 
 /// A blocking stream. One thread may read while another one writes.
@@ -34,17 +34,17 @@ impl TlsStream {
         Self { socket, session: session.into(), inbox: Mutex::default(), proof: None }
     }
 
-    /// The socket below, for its options.
+    /// The underlying socket, for setting options.
     pub fn socket(&self) -> &TcpStream {
         &self.socket
     }
 
-    /// Who the other end is.
+    /// The other end's authenticated identity.
     pub fn proof(&self) -> Option<&Proof> {
         self.proof.as_ref()
     }
 
-    /// The socket, the session and the bytes that are not decrypted yet, for a driver that does not block.
+    /// The socket, the session and the undecrypted bytes, for a non-blocking driver.
     pub fn into_parts(self) -> (TcpStream, Session, Inbox) {
         let session = self.session.into_inner().expect("no holder panics");
         (self.socket, session, self.inbox.into_inner().expect("no holder panics"))
@@ -68,7 +68,7 @@ impl TlsStream {
             inbox.filled(read);
             let taken = lock(&self.session).shake_hands(&mut inbox);
             self.socket.set_write_timeout(Some(time_left(deadline)?))?;
-            // After a failure too: the alert says why.
+            // Send after a failure too: the alert carries the reason.
             taken.and(self.send())?;
         }
         Ok(())
@@ -80,7 +80,7 @@ impl TlsStream {
         (&self.socket).write_all(&bytes)
     }
 
-    /// Reads some bytes, with what `receive` takes from the socket.
+    /// Reads some plaintext, calling `receive` for ciphertext.
     pub(super) fn read_with(
         &self,
         buf: &mut [u8],
@@ -92,7 +92,7 @@ impl TlsStream {
                 return Ok(bytes);
             }
             match receive(inbox.space())? {
-                // Frames have lengths, so an end without TLS's farewell cuts nothing short unnoticed.
+                // Frames carry their lengths, so truncation is detected even without TLS's close_notify.
                 0 => return Ok(0),
                 bytes => inbox.filled(bytes),
             }
@@ -102,7 +102,7 @@ impl TlsStream {
     /// Reads some bytes; 0 at the end.
     ///
     /// # Errors
-    /// Those of the socket, and of bytes that were changed on their way. After a timeout the stream is still good.
+    /// On a socket error, or if the bytes were altered in transit. After a timeout the stream is still usable.
     pub fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         self.read_with(buf, |space| (&self.socket).read(space))
     }
@@ -110,7 +110,7 @@ impl TlsStream {
     /// Sends all bytes.
     ///
     /// # Errors
-    /// The connection is over.
+    /// If the connection has failed.
     pub fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             bytes = &bytes[lock(&self.session).encrypt(&[IoSlice::new(bytes)])?..];
@@ -144,12 +144,12 @@ impl PolledTls {
                 return Poll::Ready(Ok(0));
             }
             inbox.filled(bytes);
-            // The reader cannot tell from what it gets that there is more, and would never let others have a turn.
+            // The reader cannot tell from the plaintext that more is waiting, and would never yield.
             self.socket.wait_before_reading();
         }
     }
 
-    /// Takes bytes for as long as the socket takes what was encrypted before.
+    /// Encrypts and sends until the socket is full. Returns the plaintext bytes consumed.
     pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let (mut session, mut slices, mut taken) = (self.session.borrow_mut(), slices.to_vec(), 0);
         let mut left = &mut slices[..];

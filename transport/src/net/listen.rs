@@ -1,11 +1,11 @@
-//! A node's port, and both ends of the handshake, on plain blocking threads: they work before an executor runs, and no
-//! shard waits for a slow stranger.
+//! A node's listener, and both ends of the handshake. They run on blocking threads, so that they work before an
+//! executor starts and no shard waits for a slow dialer.
 //!
 //! Invariants:
-//! - One program per port: `SO_REUSEPORT` is never set, so a second one fails instead of taking half of the connections.
-//! - A handshake has one deadline for all of it, not one for each read, and only a limited number run at once.
-//! - Not one byte after the hello, or after its reply, is read here: it belongs to whoever gets the socket.
-//! - Until its hello has been read, a stranger costs a thread, and may send 4 KiB; before that, 32 KiB for TLS.
+//! - One process per port: `SO_REUSEPORT` is never set, so a second one fails instead of taking half the connections.
+//! - A handshake has one overall deadline, not one per read, and the number of concurrent handshakes is limited.
+//! - No byte after the hello or its reply is read here: those bytes belong to the socket's next owner.
+//! - An unidentified dialer costs one thread, and may send 32 KiB of TLS handshake and 4 KiB of hello.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,9 +30,9 @@ use crate::tls::Tls;
 const BACKLOG: i32 = 1024;
 /// How long to pause when the descriptor table is full.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
-/// Longer dial timeouts are cut to this.
+/// The cap on dial timeouts.
 const DIAL_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long a reply may wait for its socket, whose buffer is normally empty.
+/// The timeout for writing a reply. The socket's buffer is normally empty.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Limits for the listener's side of the handshake.
@@ -40,7 +40,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct HandshakeLimits {
     /// From accepting a connection to having its whole hello.
     pub timeout: Duration,
-    /// How many may be in progress at once; any further dialer is told that this node is busy.
+    /// The limit on concurrent handshakes; further dialers get [`HelloStatus::Busy`].
     pub at_once_max: usize,
 }
 
@@ -59,10 +59,10 @@ pub struct Listener {
     guard: Guard,
 }
 
-/// Gets where a stranger came from, and why it was refused.
+/// Called with a rejected dialer's address and the reason.
 type OnRefusal = dyn Fn(&str, &str) + Send + Sync;
 
-/// What a dialer must prove, and who hears of those that do not.
+/// How dialers are authenticated, and where rejections are reported.
 struct Guard {
     tls: Option<Arc<Tls>>,
     on_refusal: Box<OnRefusal>,
@@ -80,7 +80,6 @@ impl fmt::Debug for Guard {
     }
 }
 
-/// Where connections arrive.
 enum Door {
     Tcp(TcpListener),
     Own(Box<dyn Acceptor>),
@@ -93,7 +92,7 @@ impl fmt::Debug for Door {
 }
 
 impl Door {
-    /// The next connection, and where it comes from.
+    /// The next connection, and its remote address.
     fn accept(&self) -> io::Result<(Socket, String)> {
         match self {
             Self::Tcp(socket) => socket.accept().map(|(stream, from)| (Socket::Tcp(stream), from.to_string())),
@@ -101,7 +100,7 @@ impl Door {
         }
     }
 
-    /// Wakes the thread that accepts.
+    /// Wakes the accepting thread.
     fn stop(&self) {
         match self {
             Self::Tcp(socket) => {
@@ -124,7 +123,7 @@ impl Listener {
     /// Binds a port. Port 0 binds a free one: see [`local_addr`](Self::local_addr).
     ///
     /// # Errors
-    /// When the port is in use (the text says so), or the address is not one of this machine's.
+    /// If the port is in use, or the address does not belong to this host.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         let explain = |error: io::Error| explain_bind(addr, &error);
         let socket =
@@ -139,16 +138,16 @@ impl Listener {
         Ok(Self { door: Door::Tcp(socket), addr, guard: Guard::default() })
     }
 
-    /// Binds an address of another transport.
+    /// Binds an address of a custom transport.
     ///
     /// # Errors
-    /// Those of the transport.
+    /// If the transport cannot listen.
     pub fn over(transport: &dyn Transport, addr: SocketAddr) -> io::Result<Self> {
         Ok(Self { door: Door::Own(transport.listen(addr)?), addr, guard: Guard::default() })
     }
 
-    /// With `tls`, passes on only the hellos of those who prove who they are. `on_refusal` gets the address of each that
-    /// is refused or speaks another protocol, and why.
+    /// With `tls`, admits only authenticated dialers. `on_refusal` gets the address and the reason for each dialer that
+    /// is rejected or uses another protocol.
     #[must_use]
     pub fn guarded(self, tls: Option<Arc<Tls>>, on_refusal: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
         Self { guard: Guard { tls, on_refusal: Box::new(on_refusal) }, ..self }
@@ -162,9 +161,9 @@ impl Listener {
 
     /// Accepts connections from now on, with the default [`HandshakeLimits`].
     ///
-    /// `on_hello` gets each hello and its socket; a system socket is blocking and without timeouts. It runs on a
-    /// short-lived thread for that connection, several at once. The callee judges the hello, sends a [`reply`], and
-    /// hands the socket on or drops it.
+    /// `on_hello` gets each hello and its socket; a system socket is blocking and has no timeouts. It runs
+    /// concurrently, on a short-lived thread per connection. It must check the hello, send a [`reply`], and pass the
+    /// socket on or drop it.
     ///
     /// # Errors
     /// When no thread can be started.
@@ -172,10 +171,6 @@ impl Listener {
         self.serve_within(HandshakeLimits::default(), on_hello)
     }
 
-    /// Like [`serve`](Self::serve), with other limits.
-    ///
-    /// # Errors
-    /// When no thread can be started.
     pub fn serve_within(
         self,
         limits: HandshakeLimits,
@@ -184,7 +179,7 @@ impl Listener {
         self.serve_told(limits, move |hello, _, socket| on_hello(hello, socket))
     }
 
-    /// Like [`serve_within`](Self::serve_within); `on_hello` also gets the hello's [`Extension`].
+    /// Like [`serve`](Self::serve), with other limits; `on_hello` also gets the hello's [`Extension`].
     ///
     /// # Errors
     /// When no thread can be started.
@@ -241,8 +236,8 @@ impl ServingListener {
         self.addr
     }
 
-    /// Accepts nothing more, breaks off the handshakes in progress and waits until their threads are done, including
-    /// those in `on_hello`: so never call it from there. May be called again.
+    /// Stops accepting, aborts the handshakes in progress, and waits for their threads, including any in `on_hello`:
+    /// never call it from there. Idempotent.
     pub fn stop(&mut self) {
         self.handshakes.stop();
         if let Some(accepts) = self.accepts.take() {
@@ -275,7 +270,7 @@ fn accept_all(door: &Door, handshakes: &Arc<Handshakes>) {
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted) => {}
             Err(error) => {
-                // Usually a full descriptor table: the connection stays in the backlog. Logged once, not at each try.
+                // Usually a full descriptor table: the connection stays in the backlog. Logged once, not per retry.
                 if !failing {
                     tracing::warn!(%error, "cannot accept connections, trying on: raise the limit of open files (ulimit -n)");
                 }
@@ -286,10 +281,9 @@ fn accept_all(door: &Door, handshakes: &Arc<Handshakes>) {
     }
 }
 
-/// Gets each hello, its extension, and its socket.
 type OnHello = dyn Fn(Hello, Extension<'_>, Socket) + Send + Sync;
 
-/// What the accepting thread and the handshake threads share.
+/// State shared by the accepting thread and the handshake threads.
 struct Handshakes {
     limits: HandshakeLimits,
     guard: Guard,
@@ -302,8 +296,7 @@ struct Handshakes {
 #[derive(Default)]
 struct Running {
     next_id: u64,
-    /// The sockets of the handshakes in progress, so that a stop can break them off; `None` once the hello has been
-    /// read.
+    /// The sockets of the handshakes in progress, so that `stop` can abort them; `None` once the hello has been read.
     sockets: BTreeMap<u64, Option<Arc<Socket>>>,
     stopping: bool,
 }
@@ -353,7 +346,7 @@ impl Handshakes {
     }
 }
 
-/// One handshake in progress; its place is freed when this is dropped, even by a panic.
+/// One handshake in progress. Dropping it, even in a panic, frees its share of the concurrency limit.
 struct Slot {
     handshakes: Arc<Handshakes>,
     id: u64,
@@ -372,7 +365,7 @@ impl Slot {
         }
     }
 
-    /// The hello, its bytes, and the stream to go on with if that is an encrypted one.
+    /// The hello, its bytes and, with TLS, the encrypted stream to continue on.
     fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
         let (deadline, tls) = (Instant::now() + self.handshakes.limits.timeout, self.handshakes.guard.tls.as_deref());
         plain.set_nodelay()?;
@@ -406,48 +399,48 @@ impl Drop for Slot {
     }
 }
 
-/// Tells a stranger why it is refused and nothing else, if that is possible without waiting.
+/// Sends a bare rejection, if that is possible without blocking.
 fn refuse(stream: &Socket, node: u64, status: HelloStatus, text: &str) {
     let reply = HelloReply::bare(status, node, text);
     stream.write_now(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()));
 }
 
-/// Answers a hello. If the status is not [`HelloStatus::Ok`], drop the socket afterwards.
+/// Replies to a hello. If the status is not [`HelloStatus::Ok`], drop the socket afterwards.
 ///
 /// # Errors
-/// When the dialer has gone or takes nothing for 5 seconds: drop the socket.
+/// If the dialer is gone or does not read for 5 seconds: drop the socket.
 pub fn reply(stream: &Socket, reply: &HelloReply) -> io::Result<()> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     stream.write_all_by(&encode_frame(KIND_HELLO_REPLY, 0, &reply.encode()), deadline)?;
     stream.clear_timeouts()
 }
 
-/// Why there is no connection. Dial again later, unless it was refused for a lasting reason.
+/// Why a dial failed. Retry later, unless the rejection is permanent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DialError {
-    /// Nobody answers at this address.
+    /// The connection could not be established.
     #[error("cannot connect to {addr}: {source}")]
     Connect {
-        /// Where to.
+        /// The dialled address.
         addr: SocketAddr,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
-    /// Somebody answers, but not as a node would, or not in time.
+    /// The connection was established, but the handshake failed or timed out.
     #[error("no handshake with {addr}: {source}")]
     Handshake {
-        /// Where to.
+        /// The dialled address.
         addr: SocketAddr,
-        /// Why.
+        /// The cause.
         source: HandshakeError,
     },
-    /// The node refuses the connection, and says why.
+    /// The node rejected the hello.
     #[error("node {} at {addr} refuses ({:?}): {}", reply.node, reply.status, reply.text)]
     Refused {
-        /// Where to.
+        /// The dialled address.
         addr: SocketAddr,
-        /// Its answer; the status is never [`HelloStatus::Ok`].
+        /// The node's reply; the status is never [`HelloStatus::Ok`].
         reply: Box<HelloReply>,
     },
 }
@@ -456,7 +449,7 @@ pub enum DialError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
-    /// The connection broke, or time ran out.
+    /// The connection failed or timed out.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The bytes are not a frame.
@@ -465,37 +458,33 @@ pub enum HandshakeError {
     /// The frame's body is not a hello or a reply.
     #[error(transparent)]
     Hello(#[from] HelloError),
-    /// Another frame came first.
+    /// The first frame has the wrong kind.
     #[error("a frame of kind {found} came, kind {wanted} must be first: the other end breaks the protocol")]
     Kind {
-        /// What came.
+        /// The received kind.
         found: u8,
-        /// What was expected.
+        /// The expected kind.
         wanted: u8,
     },
 }
 
 impl HandshakeError {
-    /// Whether one end does not accept what the other one is: waiting does not help.
+    /// Whether one end rejected the other's identity or protocol, so that a retry will not help.
     pub fn is_denial(&self) -> bool {
         matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::PermissionDenied)
     }
 }
 
-/// Connects, says hello and waits for the reply, all within `timeout`. The returned socket is blocking and without
-/// timeouts; the status of the returned reply is [`HelloStatus::Ok`]. This blocks: never call it on a shard's thread.
+/// Connects, sends the hello and waits for the reply, all within `timeout`. The returned socket is blocking and has no
+/// timeouts; the reply's status is [`HelloStatus::Ok`]. This blocks: never call it on a shard's thread.
 ///
 /// # Errors
-/// When nobody answers in time, or the answer is a refusal.
+/// If the connection or the handshake fails, or the hello is rejected.
 pub fn dial(addr: SocketAddr, hello: &Hello, timeout: Duration) -> Result<(HelloReply, TcpStream), DialError> {
     let (reply, socket) = dial_from(None, addr, hello, Extension::default(), timeout)?;
     Ok((reply, socket.into_tcp().expect("no other transport was given")))
 }
 
-/// Like [`dial`], over another transport.
-///
-/// # Errors
-/// When nobody answers in time, or the answer is a refusal.
 pub fn dial_over(
     transport: &dyn Transport,
     addr: SocketAddr,
@@ -505,10 +494,10 @@ pub fn dial_over(
     dial_from(Some(transport), addr, hello, Extension::default(), timeout)
 }
 
-/// Like [`dial`], or [`dial_over`] another transport, with an [`Extension`].
+/// Like [`dial`], with an [`Extension`] and optionally over a custom transport.
 ///
 /// # Errors
-/// When nobody answers in time, or the answer is a refusal.
+/// As [`dial`].
 pub fn dial_from(
     transport: Option<&dyn Transport>,
     addr: SocketAddr,
@@ -524,10 +513,10 @@ pub fn dial_from(
     greet(dialled.map_err(|source| DialError::Connect { addr, source })?, addr, hello, extension, deadline)
 }
 
-/// Like [`dial_from`], with TLS. The hello leaves only when the other end has proved to be the node that it is for.
+/// Like [`dial_from`], with TLS. The hello is sent only after the other end has authenticated as the target node.
 ///
 /// # Errors
-/// When nobody answers in time, or one end refuses the other.
+/// As [`dial`], or if authentication fails.
 pub fn dial_tls(
     tls: &Tls,
     addr: SocketAddr,
@@ -563,7 +552,7 @@ fn greet(
     }
 }
 
-/// The instant when `timeout` is over; a dialer may pass a timeout that no clock can represent.
+/// The deadline for `timeout`, capped because a huge timeout would overflow `Instant`.
 fn after(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(DIAL_TIMEOUT_MAX)
 }

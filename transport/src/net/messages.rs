@@ -1,4 +1,4 @@
-//! Messages of any length over a blocking connection, cut into wire frames.
+//! Messages of any length over a blocking connection, split into wire frames.
 //!
 //! Invariant: memory for a message is allocated as its frames arrive, never by a length that the other end has claimed.
 
@@ -57,7 +57,7 @@ impl MessageStream {
     /// Sends messages, in as few writes as possible.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, which ends the connection.
     pub fn send(&self, messages: impl IntoIterator<Item = Message>) -> io::Result<()> {
         let mut frames = Vec::new();
         for Message { kind, tag, body } in messages {
@@ -73,12 +73,12 @@ impl MessageStream {
         self.socket.write_all_by(&frames, Instant::now() + self.timeout)
     }
 
-    /// Who the other end has proved to be, if there is TLS.
+    /// The other end's authenticated identity, with TLS.
     pub fn proof(&self) -> Option<&Proof> {
         self.socket.proof()
     }
 
-    /// Ends the connection, and with it the reads and writes that wait.
+    /// Shuts the connection down; pending reads and writes return.
     pub fn shutdown(&self) {
         self.socket.shutdown();
     }
@@ -88,7 +88,7 @@ impl MessageReader {
     /// Waits for the next message.
     ///
     /// # Errors
-    /// The connection has ended, is silent, or carries something else than messages.
+    /// If the connection has ended, timed out, or carries invalid frames.
     pub fn receive(&mut self) -> io::Result<Message> {
         let mut body = Vec::new();
         loop {

@@ -1,6 +1,6 @@
-//! What comes before the hello: the first bytes say what the other end speaks, and TLS says who it is.
+//! The steps before the hello: protocol detection from the first bytes, and TLS authentication.
 //!
-//! An error of the kind [`PermissionDenied`](io::ErrorKind::PermissionDenied) is one that a person must mend.
+//! An error of the kind [`PermissionDenied`](io::ErrorKind::PermissionDenied) needs an operator to fix it.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -14,7 +14,7 @@ use crate::tls::{Principal, Tls};
 /// The first byte of a TLS record: an alert, or a part of the handshake.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
-/// How long, and for how many reads, a refused dialer is heard out.
+/// How long, and for how many reads, a rejected dialer's input is drained.
 const LINGER: Duration = Duration::from_millis(500);
 const LINGER_READS: usize = 8;
 
@@ -25,7 +25,7 @@ pub(super) fn denied(why: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::PermissionDenied, why.into())
 }
 
-/// The listener's side: the encrypted stream, or `None` if the dialer speaks plain text.
+/// The listener's side: the encrypted stream, or `None` if the dialer uses plaintext.
 pub(super) fn accept(socket: &Socket, tls: Option<&Tls>, deadline: Instant) -> io::Result<Option<Socket>> {
     let Socket::Tcp(socket) = socket else { return Ok(None) };
     let mut first = [0; 4];
@@ -49,7 +49,7 @@ pub(super) fn accept(socket: &Socket, tls: Option<&Tls>, deadline: Instant) -> i
     Err(refused)
 }
 
-/// Closing a socket with unread bytes resets it, and the dialer would not learn why it is refused.
+/// Drains the socket: closing it with unread bytes would reset it, and the dialer would miss the rejection's reason.
 fn linger(socket: &TcpStream, deadline: Instant) {
     let _ = socket.shutdown(Shutdown::Write);
     for _ in 0..LINGER_READS {
@@ -57,7 +57,7 @@ fn linger(socket: &TcpStream, deadline: Instant) {
     }
 }
 
-/// Whether the dialer has proved to be who its hello says.
+/// Checks that the dialer's certificate matches its hello.
 pub(super) fn admit(encrypted: Option<&mut Socket>, tls: &Tls, hello: &Hello) -> Result<(), String> {
     match encrypted {
         Some(Socket::Tls(stream)) => {
@@ -72,7 +72,7 @@ pub(super) fn admit(encrypted: Option<&mut Socket>, tls: &Tls, hello: &Hello) ->
     }
 }
 
-/// The dialer's side: the encrypted stream to this node, or `None` if the listener speaks no TLS.
+/// The dialer's side: the encrypted stream to `node`, or `None` if the listener does not support TLS.
 pub(super) fn dial(socket: TcpStream, tls: &Tls, node: u64, deadline: Instant) -> io::Result<Option<Socket>> {
     socket.set_nodelay(true)?;
     let mut stream = TlsStream::new(socket, tls.dial(node)?);
@@ -84,7 +84,7 @@ pub(super) fn dial(socket: TcpStream, tls: &Tls, node: u64, deadline: Instant) -
         peeked => peeked?,
     };
     if !matches!(first, [ALERT | HANDSHAKE]) {
-        // Whatever it says, nobody has proved to have said it.
+        // The reply is unauthenticated, so its contents are ignored.
         return Err(io::Error::other("it answers in plain text: it is busy with other handshakes, or it is no node"));
     }
     stream.shake_hands(deadline)?;

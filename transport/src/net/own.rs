@@ -1,7 +1,7 @@
-//! A stream of another transport on an executor.
+//! Adapts a custom transport's stream to an executor.
 //!
-//! Invariant: only the executor's own thread ever holds one of its wakers, since a task of an executor that is gone
-//! must not be woken. A stream gets a *bell* instead, which is silent once the connection is shut down.
+//! Invariant: only the executor's thread owns its wakers, because a task of a dropped executor must not be woken. The
+//! stream gets a [`ProxyWaker`] instead, which is disconnected at shutdown.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -34,7 +34,7 @@ impl OwnStream {
     }
 
     pub(super) fn try_send(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        // No waker is needed: if bytes are left, the writer asks again, and waits.
+        // No waker is needed: if bytes remain, the writer polls again and waits.
         match self.send(&mut Context::from_waker(Waker::noop()), slices) {
             Poll::Ready(sent) => sent,
             Poll::Pending => Ok(0),
@@ -64,7 +64,7 @@ impl OwnStream {
     }
 }
 
-/// What a stream may ring from any thread, and the task that hears it.
+/// A waker that the stream may use from any thread, and that forwards to the waiting task.
 struct Bell {
     task: Arc<Task>,
     waker: Waker,
@@ -101,7 +101,7 @@ impl Bell {
 
 impl Task {
     fn lock(&self) -> MutexGuard<'_, Option<Waker>> {
-        // Each change is a single step.
+        // Each update is a single step, so a poisoned lock still guards consistent data.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -111,8 +111,8 @@ impl Wake for Task {
         self.wake_by_ref();
     }
 
-    /// The waker stays here, and is dropped on its own thread. It is used under the lock, so [`Bell::close`] waits for
-    /// that.
+    /// The task's waker stays here, to be dropped on its own thread. It is used under the lock, so
+    /// [`ProxyWaker::close`] waits for a concurrent wake.
     fn wake_by_ref(self: &Arc<Self>) {
         if let Some(waker) = &*self.lock() {
             waker.wake_by_ref();

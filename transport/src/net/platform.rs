@@ -1,4 +1,4 @@
-//! Everything that differs between systems.
+//! Platform-specific code.
 
 use std::io;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A TCP socket that waits with this thread's [`Reactor`].
+//! An asynchronous TCP socket, driven by its thread's [`Reactor`].
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};
@@ -12,18 +12,18 @@ use rustix::net::{RecvFlags, SendAncillaryBuffer, Shutdown};
 use super::platform::SEND_FLAGS;
 use super::reactor::{BUFFER_BYTES, Direction, Reactor, Readiness};
 
-/// After so many short reads in a row, the ring receives again.
+/// After this many consecutive short reads, the stream returns to multishot receives.
 const SHORT_READS: u8 = 16;
 
 /// A connected socket.
 pub(super) struct PolledStream {
-    // Before the socket, which must stay open until nobody polls it. A receive keeps it open by itself.
+    // Declared first, so that they are dropped before the socket closes. A receive holds its own reference.
     readable: Box<dyn Readiness>,
     writable: Box<dyn Readiness>,
     socket: Rc<TcpStream>,
-    /// The next read asks the reactor first. Only the reactor clears this: it may have bytes that come before the socket's.
+    /// The next read asks the reactor first. Only the reactor's result clears this: it may have buffered earlier bytes.
     is_empty: Cell<bool>,
-    /// How many short reads must follow the last long one before the ring receives again.
+    /// Short reads remaining until the stream returns to multishot receives.
     short_reads_due: Cell<u8>,
 }
 
@@ -93,12 +93,12 @@ impl PolledStream {
     }
 
     pub(super) fn shutdown(&self) {
-        // It can only fail because there is no connection any more, which is the goal.
+        // This fails only if the connection is already closed.
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Both);
     }
 }
 
-/// A full socket takes 0 bytes.
+/// A write to a full socket returns 0.
 impl io::Write for &PolledStream {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.try_send(&[IoSlice::new(buf)])
@@ -113,7 +113,7 @@ impl io::Write for &PolledStream {
     }
 }
 
-/// Sends what a socket takes at once: 0 if it takes nothing.
+/// Sends without waiting. Returns 0 if the socket is full.
 fn send(socket: impl std::os::fd::AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     loop {
         match rustix::net::sendmsg(&socket, slices, &mut SendAncillaryBuffer::default(), SEND_FLAGS) {

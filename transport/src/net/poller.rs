@@ -1,7 +1,7 @@
 //! The portable reactor: readiness polling through mio.
 //!
-//! mio reports edges, and a reader may wait although its socket still has bytes or an end of stream. So each wait registers
-//! its descriptor again, which makes the system report its present state.
+//! mio is edge-triggered, and a reader may wait although its socket still has bytes or an end of stream. So each wait
+//! re-registers its descriptor, which makes the system report the current state.
 
 use std::cell::RefCell;
 use std::io;

@@ -1,7 +1,7 @@
-//! One wait for everything that a thread's tasks wait for: sockets, the disk and the mailbox.
+//! The reactor: a thread's single wait for sockets, the disk and the mailbox.
 //!
-//! The loop that runs the tasks calls [`Reactor::enter`] when none of them is ready, and then [`Reactor::wake`]. The backend is
-//! an io_uring, or readiness polling.
+//! The event loop calls [`Reactor::enter`] when no task is ready, and then [`Reactor::wake`]. The backend is io_uring
+//! or readiness polling.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,7 +16,7 @@ use rustix::io::Errno;
 use super::platform::ring;
 use super::poller::Poller;
 
-/// A message of this length costs less to read by a call of its own than to copy from a buffer of the ring.
+/// From this length on, a separate read call is cheaper than a copy from the ring's buffers.
 pub(super) const BUFFER_BYTES: usize = 16 << 10;
 
 thread_local! {
@@ -38,16 +38,16 @@ pub(super) trait Backend {
     fn readiness(self: Rc<Self>, fd: RawFd, direction: Direction) -> Box<dyn Readiness>;
 }
 
-/// One descriptor that is waited for, in one direction, by one task at a time.
+/// One direction of a descriptor, awaited by one task at a time.
 pub(super) trait Readiness {
-    /// Ready once for each time that the descriptor was found ready, also if it was so before the wait began.
+    /// Ready once per readiness event, including readiness that predates the wait.
     fn poll(&self, context: &Context<'_>) -> Poll<()>;
 
     /// As [`Event::poll`]; `fd` is this descriptor.
     fn poll_event(&self, context: &Context<'_>, fd: BorrowedFd<'_>) -> Poll<()>;
 
-    /// Takes bytes that the backend has received from the socket, which is this descriptor. `None`: the caller is to read by
-    /// itself. If the caller expects much, no receive is begun.
+    /// Copies out bytes that the backend received from `socket`, which is this descriptor. `None` means that the caller
+    /// must read the socket itself. No receive is started if the caller expects a long message.
     fn poll_receive(
         &self,
         context: &Context<'_>,
@@ -63,7 +63,7 @@ pub(super) trait Readiness {
 pub struct Reactor(Rc<dyn Backend>);
 
 impl Reactor {
-    /// Creates a reactor on io_uring. From now on, connections that are made on this thread wait with it.
+    /// Creates an io_uring reactor, which drives all connections created on this thread from now on.
     ///
     /// # Errors
     /// When io_uring cannot be used.
@@ -71,7 +71,7 @@ impl Reactor {
         ring::open(true).map(Self::install_with)
     }
 
-    /// Like [`Reactor::install`], with only what Linux 5.15 has.
+    /// Like [`Reactor::install`], using only features of Linux 5.15.
     ///
     /// # Errors
     /// When io_uring cannot be used.
@@ -107,10 +107,10 @@ impl Reactor {
         self.0.receives()
     }
 
-    /// Waits until a descriptor is ready, for at most this long.
+    /// Waits until a descriptor is ready, for at most `wait`.
     ///
     /// # Errors
-    /// When the backend fails: nobody will be woken any more.
+    /// If the backend fails: no task will be woken again.
     pub fn enter(&self, wait: Duration) -> io::Result<()> {
         self.0.enter(wait)
     }
@@ -138,12 +138,12 @@ pub struct Event<'fd> {
 }
 
 impl<'fd> Event<'fd> {
-    /// An event that tasks of this reactor's thread wait for.
+    /// An event that tasks on the reactor's thread can await.
     pub fn new(reactor: &Reactor, fd: BorrowedFd<'fd>) -> Self {
         Self { fd, readiness: reactor.readiness(&fd, Direction::Read) }
     }
 
-    /// Ready when it was raised since the last time.
+    /// Ready if the event was raised since it was last ready.
     pub fn poll(&self, context: &Context<'_>) -> Poll<()> {
         self.readiness.poll_event(context, self.fd)
     }

@@ -1,4 +1,4 @@
-//! A connection that no shard owns yet, and what a handshake does with it on a blocking thread.
+//! A connection that no shard owns yet, with the blocking operations that a handshake needs.
 
 use std::fmt;
 use std::io::{self, IoSlice, Read, Write};
@@ -18,7 +18,7 @@ pub enum Socket {
     Tcp(TcpStream),
     /// A system socket with TLS.
     Tls(Box<TlsStream>),
-    /// A stream of another transport.
+    /// A custom transport's stream.
     Own(Box<dyn ByteStream>),
 }
 
@@ -39,7 +39,7 @@ impl From<TcpStream> for Socket {
 }
 
 impl Socket {
-    /// The system's socket, if it is one.
+    /// The TCP socket, if this is a plaintext one.
     pub fn into_tcp(self) -> Option<TcpStream> {
         match self {
             Self::Tcp(stream) => Some(stream),
@@ -47,7 +47,7 @@ impl Socket {
         }
     }
 
-    /// Who the other end has proved to be, if there is TLS.
+    /// The other end's authenticated identity, with TLS.
     pub fn proof(&self) -> Option<&Proof> {
         if let Self::Tls(stream) = self { stream.proof() } else { None }
     }
@@ -60,7 +60,6 @@ impl Socket {
         }
     }
 
-    /// From now on, small messages are sent at once.
     pub(super) fn set_nodelay(&self) -> io::Result<()> {
         self.tcp().map_or(Ok(()), |stream| stream.set_nodelay(true))
     }
@@ -79,8 +78,8 @@ impl Socket {
         }
     }
 
-    /// Fills `buf` before the deadline. It is one deadline for all reads together: otherwise a byte now and then would
-    /// hold the place for ever.
+    /// Fills `buf` before the deadline. It covers all reads together, so that a slow sender cannot hold the thread
+    /// forever.
     pub(super) fn read_exact_by(&self, mut buf: &mut [u8], deadline: Instant) -> io::Result<()> {
         while !buf.is_empty() {
             time_left(deadline)?;
@@ -116,9 +115,8 @@ impl Socket {
         }
     }
 
-    /// Sends what can be sent without waiting, once.
     pub(super) fn write_now(&self, bytes: &[u8]) {
-        // Best effort: the connection is closed in any case.
+        // One non-blocking attempt: the connection is about to be closed anyway.
         match self {
             Self::Tcp(stream) => {
                 let mut socket = stream;
@@ -132,14 +130,14 @@ impl Socket {
         }
     }
 
-    /// The handshake is over: the connection's next owner waits as long as it likes.
+    /// Ends the handshake's timeouts, for the connection's next owner.
     pub(super) fn clear_timeouts(&self) -> io::Result<()> {
         let Some(stream) = self.tcp() else { return Ok(()) };
         stream.set_write_timeout(None)?;
         stream.set_read_timeout(None)
     }
 
-    /// Ends the connection; it fails only when the connection is over already.
+    /// Errors are ignored: they only mean that the connection is already closed.
     pub(super) fn shutdown(&self) {
         match self {
             Self::Tcp(stream) => drop(stream.shutdown(Shutdown::Both)),
@@ -163,14 +161,14 @@ pub(super) fn read_tcp_by(
     loop {
         stream.set_read_timeout(Some(time_left(deadline)?))?;
         match read(stream) {
-            // Platforms report a timeout differently; the next round notices that the deadline has passed.
+            // Platforms report timeouts differently; the next iteration checks the deadline.
             Err(error) if matches!(error.kind(), Interrupted | TimedOut | WouldBlock) => {}
             read => return read,
         }
     }
 }
 
-/// Checks the number of bytes that a stream of another transport says it moved, against the most that it could.
+/// Validates the byte count that a custom transport reported.
 pub(super) fn check_count(given: usize, most: usize) -> io::Result<usize> {
     if given <= most {
         return Ok(given);
@@ -179,7 +177,7 @@ pub(super) fn check_count(given: usize, most: usize) -> io::Result<usize> {
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
 
-/// Like [`check_count`], for bytes to be sent.
+/// Like [`check_count`], for a write, which must not be empty.
 pub(super) fn check_written(given: usize, most: usize) -> io::Result<usize> {
     if given == 0 {
         return Err(io::Error::new(

@@ -7,7 +7,7 @@ use super::*;
 const CONTROL: u8 = b'c';
 const BULK: u8 = b'b';
 
-/// A frame that names its lane, its number and its length, in multiples of 16 bytes.
+/// A frame that encodes its queue, its number and its length, in multiples of 16 bytes.
 fn frame(lane: u8, number: u32, units: usize) -> Vec<u8> {
     let mut bytes = vec![number as u8; units * FRAME_ALIGN];
     bytes[0] = lane;

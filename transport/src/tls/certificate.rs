@@ -1,4 +1,4 @@
-//! What a certificate says: whose it is, and for how long.
+//! A certificate's principal and validity period.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::{Principal, Settings};
 
 const DAY: u64 = 86_400;
-/// How long before its end a certificate should have been renewed.
+/// How long before its expiry a certificate is due for renewal.
 const RENEW_SECONDS: u64 = 14 * DAY;
 
 /// When a certificate is valid, in seconds since 1970.
@@ -21,7 +21,7 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// webpki shows the dates only in its errors, so it is asked about the first and the last of all times.
+    /// webpki exposes the dates only in its errors, so verify at the earliest and the latest possible time.
     fn of(certificate: &EndEntityCert<'_>) -> Option<Self> {
         let at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
@@ -35,17 +35,18 @@ impl Expiry {
         Some(Self { not_before, not_after: not_after.as_secs() })
     }
 
-    /// The last second of it.
+    /// The last second of validity.
     pub fn not_after(self) -> u64 {
         self.not_after
     }
 
-    /// How long it has left; negative once it has expired.
+    /// Seconds until expiry; negative once expired.
     pub fn seconds_left(self) -> i64 {
         self.not_after as i64 - UnixTime::now().as_secs() as i64
     }
 
-    /// Whether it ends within 14 days, and within a quarter of its life: short-lived ones are not always due.
+    /// Whether expiry is within 14 days and within a quarter of the lifetime, so that short-lived certificates are not
+    /// always due.
     pub fn is_near(self) -> bool {
         self.seconds_left() < RENEW_SECONDS.min((self.not_after - self.not_before) / 4) as i64
     }
@@ -59,22 +60,22 @@ impl fmt::Display for Expiry {
 }
 
 pub(super) fn date(seconds: u64) -> String {
-    // No certificate can state a later one than the end of 9999.
+    // No certificate can state a date after the year 9999.
     let time = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds.min(253_402_300_799));
     format!("{} at {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 
-/// Who has shown a certificate.
+/// The identity in a presented certificate.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proof {
-    /// Whom it names.
+    /// The certificate's principal.
     pub principal: Principal,
     pub(super) expiry: Expiry,
     serial: String,
 }
 
 impl Proof {
-    /// Reads a chain, without a look at its signatures. An error goes on from "the certificate".
+    /// Parses a chain without verifying its signatures. An error text continues the phrase "the certificate".
     pub(super) fn of(chain: &[CertificateDer<'_>], settings: &Settings) -> Result<Self, String> {
         let chain: Result<Vec<_>, _> = chain.iter().map(EndEntityCert::try_from).collect();
         let chain = chain.map_err(|error| format!("is no X.509 certificate of version 3 ({error})"))?;

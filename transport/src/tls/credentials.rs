@@ -1,4 +1,4 @@
-//! From PEM files to what rustls needs. What others would refuse is refused here, where it can be mended.
+//! Builds rustls configurations from PEM files. Credentials that peers would reject fail here, where they can be fixed.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) fn wrong(file: &Path, why: impl ToString) -> TlsError {
     TlsError { file: file.to_owned(), why: why.to_string() }
 }
 
-/// A file's lines, without what editors add around them.
+/// Reads a text file, stripping byte order marks and the white space around each line.
 fn read(file: &Path) -> Result<String, TlsError> {
     let unread = |error| wrong(file, format!("cannot be read: {error}"));
     let found = file.metadata().map_err(unread)?;
@@ -51,7 +51,6 @@ pub(super) fn read_revoked(settings: &Settings) -> Result<Vec<Revoked>, TlsError
     lines.filter(|(line, _)| !line.is_empty()).map(parse).collect()
 }
 
-/// What the files hold.
 #[derive(PartialEq, Eq)]
 pub(super) struct Contents {
     certificate: String,
@@ -65,7 +64,7 @@ impl Contents {
     }
 }
 
-/// What new connections are made with. The tickets for resumption live and die with it.
+/// The configurations for new connections. Replacing them invalidates the resumption tickets.
 pub(super) struct Credentials {
     pub(super) client: Arc<ClientConfig>,
     pub(super) server: Arc<ServerConfig>,
@@ -76,7 +75,7 @@ impl Credentials {
     pub(super) fn new(settings: &Settings, contents: &Contents) -> Result<Self, TlsError> {
         #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
         let mut provider = ring::default_provider();
-        // The fastest where the processor has AES.
+        // The fastest suite on CPUs with AES instructions.
         provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let provider = Arc::new(provider);
         let mut roots = RootCertStore::empty();
@@ -130,7 +129,7 @@ impl Credentials {
     }
 }
 
-/// At least one.
+/// Parses at least one certificate.
 fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => {
@@ -140,7 +139,7 @@ fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>,
     }
 }
 
-/// Checks a listener's certificate like any server's, but for the host name: [`Proof`] says which node it is.
+/// Verifies a listener's certificate like any server's, except for the host name: [`Proof`] identifies the node.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

@@ -1,4 +1,4 @@
-//! A certificate authority for trials and tests.
+//! A certificate authority for development and tests.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -16,10 +16,10 @@ use super::credentials::wrong;
 use super::{Principal, TlsError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
-/// By how much a clock may lag and still take a new certificate.
+/// How far a clock may lag and still accept a new certificate.
 const LEEWAY: Duration = Duration::from_secs(3600);
 
-/// A CA whose key lies unprotected in a directory, beside the certificates that it has signed.
+/// A development CA. Its key is stored unencrypted in a directory, beside the certificates that it has signed.
 pub struct DevAuthority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -51,12 +51,12 @@ impl DevAuthority {
         Ok(Self { dir: dir.to_owned(), issuer: Issuer::new(params, key) })
     }
 
-    /// Where somebody's certificate is in such a directory: `node-3.pem`, `client-admin.pem`. Its key ends with `.key`.
+    /// The path of a principal's certificate in `dir`: `node-3.pem`, `client-admin.pem`. The key's path ends in `.key`.
     pub fn file(dir: &Path, principal: Principal) -> PathBuf {
         dir.join(format!("{principal}.pem").replace('/', "-"))
     }
 
-    /// Writes a new key and a certificate for a year, in the place of earlier ones.
+    /// Writes a new key and a certificate valid for a year, replacing earlier ones.
     ///
     /// # Errors
     /// If they cannot be written.
@@ -64,7 +64,7 @@ impl DevAuthority {
         self.issue_for(cluster, principal, from_now(YEAR))
     }
 
-    /// Like [`DevAuthority::issue`], for another time.
+    /// Like [`DevAuthority::issue`], with another validity period.
     ///
     /// # Errors
     /// If the files cannot be written.
@@ -108,10 +108,10 @@ fn params(name: &str, valid: Range<SystemTime>) -> CertificateParams {
     params
 }
 
-/// Replaces a file in one step: a node may be reading it.
+/// Replaces a file atomically: a node may be reading it.
 fn write(file: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let new = file.with_extension("new");
-    // One that was left over may be readable by others.
+    // A leftover file may be readable by other users.
     let _ = fs::remove_file(&new);
     let out = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new);
     let written = out.and_then(|mut out| out.write_all(text.as_bytes()).and_then(|()| out.sync_all()));

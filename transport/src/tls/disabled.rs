@@ -1,4 +1,4 @@
-//! Stands in for this module without the feature `tls`. [`Tls::load`] fails and the types have no values, so their users need no
+//! The stub used without the feature `tls`. [`Tls::load`] fails and the types are uninhabited, so their users need no
 //! conditional compilation.
 
 #![expect(missing_docs, reason = "the real module has them")]
@@ -11,7 +11,7 @@ use std::{fmt, io};
 pub use principal::{Access, Principal};
 pub use settings::{Settings, TlsError};
 
-/// Declares a type without values, and the methods that can therefore never be called.
+/// Declares an uninhabited type, and its methods, which can never be called.
 macro_rules! uninhabited {
     ($name:ident { $(fn $method:ident($receiver:ty $(, $argument:ty)*) -> $result:ty;)* }) => {
         #[derive(Clone, PartialEq, Eq, Debug)]

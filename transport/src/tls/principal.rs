@@ -1,15 +1,15 @@
-//! Whom a certificate names, and what clients may do.
+//! Principals, and the roles of clients.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// What a client may do. Each role includes those before it.
+/// A client's role. Each role includes the preceding ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]
 pub enum Access {
     /// Read entries and the cluster's state.
     Read,
-    /// Append, open sessions, and keep the places of readers.
+    /// Append, open sessions, and store reader cursors.
     Write,
     /// Change members and groups, trim, and transfer leadership.
     Admin,
@@ -30,7 +30,7 @@ impl fmt::Display for Access {
     }
 }
 
-/// Whom a certificate names, written `node/3` or `client/admin`.
+/// The identity in a certificate, written `node/3` or `client/admin`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Principal {
@@ -41,12 +41,12 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// Its name in a certificate.
+    /// The principal's URI in a certificate.
     pub fn uri(self, cluster: u128) -> String {
         format!("synod://{cluster:032x}/{self}")
     }
 
-    /// What it may do as a client: a node, nothing.
+    /// The client's role; `None` for a node.
     pub fn access(self) -> Option<Access> {
         match self {
             Self::Node(_) => None,

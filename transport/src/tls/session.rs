@@ -1,4 +1,4 @@
-//! One connection's encryption, sans-IO: bytes in, bytes out. Shards, blocking threads and the simulator drive it alike.
+//! One connection's TLS state, sans-IO. Shards, blocking threads and the simulator all drive it the same way.
 
 use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::ops::Range;
@@ -8,11 +8,11 @@ use rustls::{AlertDescription, CertificateError, Connection, Error, HandshakeKin
 
 use super::certificate::date;
 
-/// The most that waits encrypted for the socket, and the most that is taken from it at once.
+/// The limit on buffered outgoing ciphertext, and on one read from the socket.
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const INBOX_BYTES_MIN: usize = 4 << 10;
 
-/// Bytes that have arrived and are not decrypted yet. rustls alone would ask the socket for 4 KiB at a time.
+/// Received ciphertext. Without this buffer, rustls would read only 4 KiB at a time.
 #[derive(Default)]
 pub struct Inbox {
     bytes: Vec<u8>,
@@ -20,10 +20,10 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// Where to put what arrives next. It grows while it gets filled.
+    /// The buffer for the next read. It grows whenever a read fills it.
     ///
     /// # Panics
-    /// If [`Session::decrypt`] has not asked for more.
+    /// If undecrypted bytes remain.
     pub fn space(&mut self) -> &mut [u8] {
         assert!(self.left.is_empty(), "what has arrived is decrypted first");
         if self.left.end == self.bytes.len() {
@@ -32,7 +32,7 @@ impl Inbox {
         &mut self.bytes
     }
 
-    /// So many bytes were put there.
+    /// Reports that a read put `bytes` bytes into [`Inbox::space`].
     pub fn filled(&mut self, bytes: usize) {
         self.left = 0..bytes;
     }
@@ -52,20 +52,20 @@ impl Session {
         self.0.peer_certificates().filter(|_| !self.is_handshaking()).unwrap_or_default()
     }
 
-    /// Whether the handshake is still under way.
+    /// Whether the handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
         self.0.is_handshaking()
     }
 
-    /// Whether it goes on from an earlier session.
+    /// Whether an earlier session was resumed.
     pub fn is_resumed(&self) -> bool {
         self.0.handshake_kind() == Some(HandshakeKind::Resumed)
     }
 
-    /// Takes what has arrived, as far as it belongs to the handshake.
+    /// Consumes the handshake bytes in `inbox`.
     ///
     /// # Errors
-    /// The connection is over; [`Session::send`] tells the other end why.
+    /// If the handshake fails; [`Session::send`] then sends the alert.
     pub fn shake_hands(&mut self, inbox: &mut Inbox) -> io::Result<()> {
         while self.is_handshaking() && !inbox.left.is_empty() {
             self.take(inbox)?;
@@ -82,10 +82,10 @@ impl Session {
         taken.map(drop).map_err(|error| io::Error::new(ErrorKind::PermissionDenied, explain("its", &error)))
     }
 
-    /// Decrypts into `out`, which is not empty. Returns how many bytes: 0 at the end, `None` if more must arrive first.
+    /// Decrypts into `out`, which is not empty. Returns the byte count: 0 at the end, `None` if more input is needed.
     ///
     /// # Errors
-    /// The connection is over.
+    /// On a TLS error, which ends the connection.
     pub fn decrypt(&mut self, inbox: &mut Inbox, out: &mut [u8]) -> io::Result<Option<usize>> {
         let mut filled = 0;
         while filled < out.len() {
@@ -100,10 +100,10 @@ impl Session {
         Ok(Some(filled))
     }
 
-    /// Encrypts as much as there is room for, and returns how much.
+    /// Encrypts as many bytes as the buffer has room for, and returns their number.
     ///
     /// # Errors
-    /// The connection is over.
+    /// On a TLS error, which ends the connection.
     pub fn encrypt(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         self.0.writer().write_vectored(slices)
     }
@@ -113,17 +113,17 @@ impl Session {
         self.0.wants_write()
     }
 
-    /// Gives `to` what waits, until it takes no more. Returns whether that was all.
+    /// Writes buffered ciphertext to `to` until it accepts no more. Returns whether the buffer is empty.
     ///
     /// # Errors
-    /// Those of `to`.
+    /// If `to` fails.
     pub fn send(&mut self, to: &mut dyn Write) -> io::Result<bool> {
         while self.has_unsent() && self.0.write_tls(to)? > 0 {}
         Ok(!self.has_unsent())
     }
 }
 
-/// An error in words that say what to do. `whose` stands before "certificate".
+/// Describes an error and its remedy. `whose` precedes the word "certificate".
 pub(super) fn explain(whose: &str, error: &Error) -> String {
     use {AlertDescription as Alert, CertificateError as Wrong};
     match error {

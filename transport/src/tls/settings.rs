@@ -1,37 +1,37 @@
-//! The files of one end, and their errors.
+//! TLS settings and errors.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::Principal;
 
-/// Where one end finds its credentials, and whom it lets in.
+/// The locations of one end's credentials, and its admission rules.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The cluster that certificates must name.
     pub cluster: u128,
-    /// The node that this end is; `None` for a client.
+    /// The local node id; `None` for a client.
     pub node: Option<u64>,
-    /// Its certificate, then any intermediate ones.
+    /// The certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The private key.
     pub key: PathBuf,
-    /// The CAs that it trusts.
+    /// The trusted CAs.
     pub ca: PathBuf,
-    /// Principals and serial numbers that it refuses.
+    /// The list of revoked principals and serial numbers.
     pub revoked: Option<PathBuf>,
-    /// Whom DNS names stand for.
+    /// Maps DNS names in certificates to principals.
     pub names: BTreeMap<String, Principal>,
-    /// It also talks to those that have no TLS.
+    /// Whether plaintext connections are also allowed, in both directions.
     pub accept_plaintext: bool,
 }
 
-/// Why a file cannot be used, and what to do.
+/// A TLS file that cannot be used.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{}: {why}", file.display())]
 pub struct TlsError {
     /// The file.
     pub file: PathBuf,
-    /// What is wrong with it.
+    /// The reason and, if known, the remedy.
     pub why: String,
 }

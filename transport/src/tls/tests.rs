@@ -33,7 +33,7 @@ fn trial() -> (tempfile::TempDir, DevAuthority, Tls, Tls) {
     (dir, ca, node, client)
 }
 
-/// Gives a session bytes in pieces of this size, and collects what they say.
+/// Feeds a session bytes in pieces of this size, and collects the plaintext.
 fn feed(to: &mut Session, bytes: &[u8], piece: usize, out: &mut Vec<u8>) -> io::Result<()> {
     let (mut inbox, mut buf) = (Inbox::default(), vec![0; piece]);
     for piece in bytes.chunks(piece) {

@@ -1,4 +1,4 @@
-//! Sockets for datagrams.
+//! UDP sockets.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 

@@ -1,4 +1,4 @@
-//! The handshake over real loopback sockets: who is let in, and what strangers can do.
+//! The handshake over real loopback sockets: admission, and misbehaving dialers.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -53,7 +53,7 @@ fn answer(status: HelloStatus, text: &str) -> HelloReply {
     }
 }
 
-/// A listener that passes on what it gets.
+/// A listener that forwards each hello and socket to a channel.
 fn listener(limits: HandshakeLimits) -> (ServingListener, mpsc::Receiver<(Hello, Socket)>) {
     let (sender, receiver) = mpsc::channel();
     let serving = Listener::bind(any_port())

@@ -16,7 +16,7 @@ use synod_transport::{Connection, Outbox};
 
 use crate::executor::{PATIENCE, run, with_each_reactor};
 
-/// Two ends with small buffers, so that they are full or empty often, whatever the machine's defaults are.
+/// Two ends with small buffers, so that they are often full or empty, whatever the host's defaults are.
 fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let ours = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

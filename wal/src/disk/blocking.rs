@@ -1,7 +1,7 @@
-//! The driver of plain system calls: pwrite and fdatasync, on the caller's thread. For tests, offline work, and
-//! tools that inject faults into system calls.
+//! The blocking driver: pwrite and fdatasync on the caller's thread. For tests, offline work, and tools that inject
+//! faults into system calls.
 //!
-//! Invariant: a write is answered with success only after all its bytes were written and, if asked for, synced.
+//! Invariant: a write succeeds only after all its bytes are written and, if configured, synced.
 
 use std::{
     io,
@@ -19,7 +19,7 @@ use crate::{
     ops::{DiskDone, DiskError, DiskOp},
 };
 
-/// A disk of blocking calls.
+/// A driver that blocks on every write.
 #[derive(Debug)]
 pub struct BlockingDisk {
     files: SegmentFiles,
@@ -31,10 +31,10 @@ pub struct BlockingDisk {
 }
 
 impl BlockingDisk {
-    /// A driver over a directory, which the owner has locked.
+    /// A driver for a directory that the caller has locked.
     ///
     /// # Errors
-    /// If the directory cannot be used, or a thread or an eventfd cannot be made.
+    /// If the directory cannot be used, or a thread or an eventfd cannot be created.
     pub fn new(config: DiskConfig) -> Result<Self, DiskError> {
         let files = SegmentFiles::open(&config)?;
         let failed = |error: io::Error| DiskError::from_io("start", config.directory.display().to_string(), &error);

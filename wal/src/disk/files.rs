@@ -1,7 +1,7 @@
 //! Segment files in a directory: names, opening, flushing, and reading for recovery.
 //!
-//! Invariants: a file named `*.seg` always has its full size, since it is created under another name first; nothing
-//! here locks the directory, its owner does.
+//! Invariants: a `*.seg` file always has its full size, because it is created under a temporary name. The caller locks
+//! the directory.
 
 use std::{
     fs::{File, OpenOptions},
@@ -24,17 +24,17 @@ use crate::{
 
 /// Suffix of a file that is still being created.
 const UNFINISHED: &str = ".seg.tmp";
-/// Where writes need new blocks, a segment is prepared only if there is room for this many more: the ones already
-/// prepared, and the new one.
+/// On copy-on-write file systems, a segment is preallocated only if there is free space for this many: the existing
+/// spares and the new one.
 const UNRESERVED_SEGMENTS: u64 = 3;
-/// How much is read at once where a segment's end is searched for zeros.
+/// The read size when scanning a segment's end for zeros.
 const ZEROS_READ_BYTES: usize = 1 << 20;
 
-/// Flushes the file of the log's newest segment, and the directory. Must be called after recovery and before anything
-/// is written: the kept tail may not be durable yet.
+/// Syncs the newest segment and the directory. Must be called after recovery and before any write: the recovered tail
+/// may not be durable yet.
 ///
 /// # Errors
-/// If the file or the directory cannot be flushed.
+/// If the file or the directory cannot be synced.
 pub fn flush_tail(directory: &Path, generation: u64) -> Result<(), DiskError> {
     let path = directory.join(segment_name(generation));
     let flush = || OpenOptions::new().read(true).write(true).open(&path)?.sync_all();
@@ -42,7 +42,7 @@ pub fn flush_tail(directory: &Path, generation: u64) -> Result<(), DiskError> {
     sync_directory(directory).map_err(|error| DiskError::from_io("flush", directory.display().to_string(), &error))
 }
 
-/// Whether a path is on a file system in memory, where nothing survives a reboot. Only Linux tells.
+/// Whether a path is on an in-memory file system, where nothing survives a reboot. Always false outside Linux.
 ///
 /// # Errors
 /// If the path cannot be examined.
@@ -61,12 +61,12 @@ pub(crate) struct SegmentFiles {
     pub(crate) segment_bytes: u64,
     direct: bool,
     kind: FileSystem,
-    /// Whether a prepared segment can be written even when the disk is full.
+    /// Whether a preallocated segment can be written even when the disk is full.
     reserves: bool,
 }
 
 impl SegmentFiles {
-    /// Finds out which I/O the directory supports, and deletes what an earlier process left unfinished.
+    /// Probes which I/O the directory supports, and deletes an earlier process's temporary files.
     pub(crate) fn open(config: &DiskConfig) -> Result<Self, DiskError> {
         let directory = config.directory.clone();
         let failed = |error: &io::Error| DiskError::from_io("use", directory.display().to_string(), error);
@@ -86,15 +86,14 @@ impl SegmentFiles {
         Ok(Self { direct, reserves, ..files })
     }
 
-    /// Frees the empty rest of segments that get no more frames: a crash may have come before that was done, or an older
-    /// release did not do it.
+    /// Frees the unused tails of sealed segments, in case a crash or an older release left them allocated.
     fn shorten_ended(&self) -> io::Result<()> {
         let mut source = FileSource::new(&self.directory);
         let mut page = AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
         let (generations, mut newest) = (source.generations()?, 0);
         for &generation in &generations {
-            // Files that cannot be read are left for recovery to judge.
+            // Unreadable files are left to recovery.
             let whole = source.read_at(generation, 0, &mut page).is_ok_and(|bytes| bytes == PAGE_BYTES);
             let header = SegmentHeader::decode(&page).ok().filter(|header| whole && header.generation == generation);
             let Some(header) = header else { continue };
@@ -103,15 +102,14 @@ impl SegmentFiles {
                 self.shorten(end.generation, end.offset);
             }
         }
-        // A start needs another segment. On a full disk there may be no room for it but here.
+        // A start needs a new segment. On a full disk, this may be the only space for it.
         if 0 < newest && generations.iter().all(|generation| *generation <= newest) {
             self.free_zeros(newest);
         }
         Ok(())
     }
 
-    /// Gives back the disk's blocks for the zeros at a segment's end. The file keeps its size and reads the same, so a
-    /// crash changes nothing for recovery.
+    /// Punches a hole over the zeros at a segment's end. The file keeps its size and contents, so this is crash-safe.
     fn free_zeros(&self, generation: u64) {
         let free = || {
             let file = File::options().read(true).write(true).open(self.path(generation))?;
@@ -137,8 +135,8 @@ impl SegmentFiles {
         }
     }
 
-    /// Frees the rest of a segment that ended at `bytes`, if another frame would have gone there. Nothing depends on
-    /// it: if it fails, or a crash comes first, the file is only larger than it needs to be.
+    /// Frees the tail of a segment that ended at `bytes`, if another frame would have fit there. Best effort: after a
+    /// failure or crash, the file is merely larger than necessary.
     pub(crate) fn shorten(&self, generation: u64, bytes: u64) {
         match self.try_shorten(generation, bytes) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -148,8 +146,8 @@ impl SegmentFiles {
         }
     }
 
-    /// The file must keep the size that its header states: release bb8ef8d takes a shorter one for damage, and sets the
-    /// whole log aside. So it is replaced by a smaller segment with the same frames, as is a file that 3b0b169 truncated.
+    /// The file's size must match its header: release bb8ef8d treats a shorter file as corruption, and quarantines the
+    /// whole WAL. So the file is replaced by a smaller segment with the same frames, as is one that 3b0b169 truncated.
     fn try_shorten(&self, generation: u64, bytes: u64) -> io::Result<()> {
         let file = File::options().read(true).write(true).open(self.path(generation))?;
         let mut page = [0; PAGE_BYTES];
@@ -164,7 +162,7 @@ impl SegmentFiles {
         if let Err(error) = copy_frames(&file, bytes, &SegmentHeader { segment_bytes: wanted, ..header }, &unfinished) {
             tracing::debug!(file = self.file(generation), %error, "an old segment cannot be copied: it is made sparse");
             let _ = std::fs::remove_file(&unfinished);
-            // This needs no room, which is what a full disk lacks.
+            // This needs no free space, so it works on a full disk.
             file.set_len(bytes)?;
             file.set_len(full)?;
             return file.sync_all();
@@ -186,8 +184,8 @@ impl SegmentFiles {
         self.kind.syncs_writes
     }
 
-    /// Refuses to prepare a segment unless that leaves room for the writes to the segments already prepared. Where
-    /// those have their blocks, there always is room.
+    /// Fails unless a new segment leaves enough free space for the writes to the existing spares. That always holds
+    /// where preallocation reserves blocks.
     pub(crate) fn check_room(&self) -> io::Result<()> {
         if self.reserves {
             return Ok(());
@@ -218,7 +216,7 @@ impl SegmentFiles {
         self.path(generation).display().to_string()
     }
 
-    /// Tries something on a temporary file.
+    /// Runs a probe on a temporary file.
     fn probe<R>(&self, tried: impl FnOnce(&Path) -> io::Result<R>) -> io::Result<R> {
         let path = self.directory.join(format!("probe{UNFINISHED}"));
         let tried = tried(&path);

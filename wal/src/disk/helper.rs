@@ -1,13 +1,11 @@
-//! One thread per shard for everything that may block: creating, recycling and deleting segment files, and reading
-//! records back.
+//! The file thread, one per shard, for blocking work: creating, recycling and deleting segments, and reading records.
 //!
 //! Invariants:
-//! - jobs are done one by one in the order given, so files leave in the order of their generations, and no file is
-//!   recycled or deleted while it is open for reads. Only a read may be done earlier, while a new file is being filled
-//!   with zeros: that takes long, and nobody asks for records of a file already given up;
-//! - once an old file could not be deleted or renamed, all later ones stay: recovery must not find a gap;
-//! - no length from outside is trusted: a place is checked against its file, a record against its checksums;
-//! - the shard's thread never waits for this one, except when the driver is dropped.
+//! - jobs run one at a time in submission order, so segments are reclaimed oldest first, and never while open for
+//!   reads. Only reads may overtake, during the slow zero-filling of a new file; released segments are never read;
+//! - once deleting or renaming an old file fails, all later ones are kept too: recovery must not find a gap;
+//! - no external length is trusted: a location is checked against its file, a record against its checksums;
+//! - the shard's thread never waits for this thread, except when the driver is dropped.
 
 use std::{
     collections::VecDeque,
@@ -38,27 +36,27 @@ use crate::{
     segment::{End, SegmentHeader},
 };
 
-/// How many jobs may wait in the channel; the rest wait on the shard's side.
+/// The channel's capacity; further jobs wait in the backlog.
 const JOBS_MAX: usize = 256;
-/// Segments kept open between reads. Groups may be read at many places at once, but all shards share the process's file
-/// descriptors.
+/// How many segments stay open between reads. Reads may be spread over many segments, but all shards share the
+/// process's file descriptors.
 const OPEN_MAX: usize = 8;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Lets the shards' threads run before this one when there are too few cores for all: nobody waits for it as urgently.
-/// Where the system does not allow that, it runs at normal priority.
+/// Lowers this thread's priority, so that shards run first when CPUs are scarce. Does nothing where the system does not
+/// allow it.
 pub fn yield_to_shards() {
     platform::lower_thread_priority();
 }
 
-/// The shard's side of the helper.
+/// The shard's handle to the file thread.
 #[derive(Debug)]
 pub(crate) struct Helper {
     /// `None` only while being dropped.
     jobs: Option<Sender<Job>>,
     done: Option<Receiver<DiskDone>>,
     backlog: VecDeque<Job>,
-    /// The end of the segment before the open one, until the open one has its first frame: its header is durable then.
+    /// The previous segment's end, held until the open segment's first frame proves that its header is durable.
     ended: Option<End>,
     answers_due: usize,
     stop: Arc<AtomicBool>,
@@ -74,7 +72,7 @@ pub(crate) enum Job {
     Discard {
         generation: u64,
     },
-    /// A segment has ended here: free the empty rest of its file.
+    /// Free the unused tail of a segment that ended at `bytes`.
     Shorten {
         generation: u64,
         bytes: u64,
@@ -123,8 +121,7 @@ impl Helper {
         self.hand_over();
     }
 
-    /// Has the rest of a segment freed once the first frame goes into the next one: the next one's header is then
-    /// durable, and states where the segment ends.
+    /// Shortens a segment when the first frame is written to its successor, whose header then durably records the end.
     pub(crate) fn note_end(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Write { data: WriteData::Page(page), .. } => {
@@ -147,7 +144,7 @@ impl Helper {
                     done.push(answer);
                 }
                 Err(TryRecvError::Empty) => break,
-                // The thread only ends by panicking: better to fail loudly than to wait for ever.
+                // The thread ends only by panicking: fail loudly instead of waiting forever.
                 Err(TryRecvError::Disconnected) => panic!("the log's file thread died"),
             }
         }
@@ -178,7 +175,7 @@ impl Helper {
 impl Drop for Helper {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // Both channels close, so the thread waits neither for a job nor for room for an answer.
+        // Close both channels, so that the thread blocks on neither.
         self.jobs = None;
         self.done = None;
         if let Some(thread) = self.thread.take()
@@ -197,8 +194,7 @@ struct Worker {
     later: VecDeque<Job>,
     done: Sender<DiskDone>,
     signal: Signal,
-    /// Segments open for reads. They are read by system calls: a lost sector is an error then, while with a mapping it
-    /// would kill the process.
+    /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
     open: Vec<(u64, File)>,
     old_stay: bool,
 }
@@ -221,7 +217,7 @@ impl Worker {
         }
     }
 
-    /// Sends an answer to the shard's thread. If that no longer takes any, no further job comes either.
+    /// Sends a completion to the shard's thread. If the receiver is gone, no further jobs come either.
     fn answer(&self, answer: DiskDone) {
         if self.done.send(answer).is_ok() {
             self.signal.raise();
@@ -233,8 +229,7 @@ impl Worker {
         self.answer(DiskDone::Read { request, result });
     }
 
-    /// Serves the reads that have arrived, until they have returned `bytes_max` bytes. Returns how many bytes that
-    /// were.
+    /// Serves queued reads until they total `bytes_max` bytes. Returns the bytes read.
     fn serve_reads(&mut self, bytes_max: u64) -> u64 {
         let mut bytes = 0;
         while bytes < bytes_max
@@ -265,7 +260,7 @@ impl Worker {
         };
         if !recycled {
             self.create(generation).map_err(|error| {
-                // What was written so far only fills the disk.
+                // The partial file only wastes space.
                 let _ = std::fs::remove_file(self.files.unfinished_path(generation));
                 self.error("prepare", generation, &error)
             })?;
@@ -309,14 +304,14 @@ impl Worker {
 
     fn write_zeros(&mut self, unfinished: &Path) -> io::Result<()> {
         let file = self.files.create(unfinished)?;
-        // This detects a full disk before the file is filled. Merely reserved blocks are not enough: the first write to
-        // them changes metadata.
+        // Reserving detects a full disk early. It is not enough by itself: the first write to a reserved block changes
+        // metadata.
         platform::reserve(&file, self.files.segment_bytes)?;
         let mut memory = MmapMut::map_anon(2 * HUGE_PAGE_BYTES)?;
         let zeros = huge_page(&mut memory);
         let (mut offset, mut read) = (0, 0);
-        // As fast as it goes: with pauses, each piece still delays the syncs after it, and more syncs are affected
-        // (measured: p90 rose by half).
+        // No pauses: each piece would still delay the syncs behind it, and more syncs would be affected (measured: p90
+        // rose by half).
         while offset < self.files.segment_bytes {
             if self.stop.load(Ordering::Relaxed) {
                 return Err(io::Error::new(io::ErrorKind::Interrupted, "the node is stopping"));
@@ -324,7 +319,7 @@ impl Worker {
             let bytes = (self.files.segment_bytes - offset).min(PIECE_BYTES as u64);
             file.write_all_at(&zeros[..bytes as usize], offset)?;
             offset += bytes;
-            // Read at most as much as was written: a log that waits for this file then waits at most twice as long.
+            // Read at most as much as was written, so that reads at most double the WAL's wait for this file.
             read += self.serve_reads(offset.saturating_sub(read));
         }
         file.sync_all()
@@ -394,14 +389,13 @@ impl Worker {
     }
 }
 
-/// The first piece of a huge page in `memory`, filled with zeros. A disk takes contiguous memory as one piece, but
-/// pages of 4 KiB one by one: with a huge page a file is filled in two thirds of the time (measured). Where there are
-/// no huge pages, ordinary ones are used.
+/// The first piece of a huge page in `memory`, zeroed. A disk transfers contiguous memory in one request, but 4 KiB
+/// pages one by one: a huge page fills a file in two thirds of the time (measured). Falls back to ordinary pages.
 fn huge_page(memory: &mut MmapMut) -> &[u8] {
     platform::advise_huge_pages(memory);
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
     let zeros = &mut memory[start..start + PIECE_BYTES];
-    // Memory that was never written to is one and the same page, mapped again and again.
+    // Touch the memory: untouched pages all map to the same zero page.
     zeros.fill(0);
     zeros
 }

@@ -1,9 +1,9 @@
-//! The portable driver: positioned writes and syncs on a thread beside the shard.
+//! The portable driver: positioned writes and syncs on a writer thread.
 //!
 //! Invariants:
-//! - writes run one at a time, each with its own sync. The system reports a failed write-back to only one sync, so of two
-//!   concurrent syncs, the wrong one could succeed;
-//! - the data of a write is held until the thread has finished with it, also when the driver is dropped: the drop waits;
+//! - writes run one at a time, each with its own sync. The system reports a failed write-back to only one sync, so of
+//!   two concurrent syncs, the wrong one could succeed;
+//! - a write's data is held until the thread has finished with it; dropping the driver waits for that;
 //! - a lone write may run within `submit`, unless the disk is slow.
 
 use std::collections::VecDeque;
@@ -22,7 +22,7 @@ use super::writing::{LoneWrites, OpenSegment, WriteCall};
 use super::{Disk, DiskConfig, Signal};
 use crate::ops::{DiskDone, DiskError, DiskOp, WriteData};
 
-/// A disk that needs only the calls of every Unix.
+/// A driver that needs only standard Unix calls.
 pub struct PortableDisk {
     files: SegmentFiles,
     open: OpenSegment,
@@ -49,7 +49,7 @@ fn timed_write(call: WriteCall, file: &File, bytes: &[u8], offset: u64) -> Compl
 }
 
 impl PortableDisk {
-    /// A driver over a directory, which its owner has locked.
+    /// A driver for a directory that the caller has locked.
     ///
     /// # Errors
     /// If the directory cannot be used, or a thread or a descriptor cannot be created.
@@ -70,7 +70,7 @@ impl PortableDisk {
         })
     }
 
-    /// Makes lone writes always block, or never, however fast the disk is. `None` goes by its speed.
+    /// Forces lone writes to always block, or never. `None` decides by the disk's latency.
     #[must_use]
     pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
         self.lone_writes.force(blocks);

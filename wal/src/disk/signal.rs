@@ -1,4 +1,4 @@
-//! The descriptor on which a shard's thread sleeps: an eventfd, or a pipe where there is none.
+//! The descriptor that wakes a shard's thread: an eventfd, or a pipe on systems without one.
 
 use std::{
     io,
@@ -25,10 +25,10 @@ impl Signal {
         Ok(Self { ends: Arc::new(signal_ends()?) })
     }
 
-    /// Makes it readable.
+    /// Makes the descriptor readable.
     pub fn raise(&self) {
         let (reader, writer) = &*self.ends;
-        // Only a full pipe refuses, and that is readable already.
+        // Only a write to a full pipe fails, and a full pipe is readable already.
         let _ = write(writer.as_ref().unwrap_or(reader), &1u64.to_ne_bytes());
     }
 

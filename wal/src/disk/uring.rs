@@ -1,15 +1,14 @@
-//! The driver on io_uring: a direct write linked to an fdatasync, on a ring of its own.
+//! The io_uring driver: a direct write linked to an fdatasync, on a dedicated ring.
 //!
 //! Invariants:
-//! - a ticket succeeds only through the success of its fdatasync, which runs only after the whole write (a short write
-//!   breaks the link); any other completion fails it, except that a write which found no room is repeated;
-//! - a ring that did not take a write and its sync together is given up, and plain calls do its work: a sync that is
-//!   taken on its own says nothing of the write;
-//! - data and file of a write are held until its completion, also when the driver is dropped: the drop waits;
-//! - a write that is alone may be carried out within `submit`, by one blocking call; while such writes are slow they take
-//!   the ring instead, so that a slow disk does not hold its thread;
-//! - plain ring flags: with DEFER_TASKRUN completions are posted only when this thread enters this ring, so the event fd
-//!   would never fire while its executor sleeps elsewhere.
+//! - a write succeeds only if its fdatasync does, which runs only after the whole write (a short write breaks the
+//!   link). Any other completion fails it, except that a write that hit ENOSPC is retried;
+//! - a ring that did not submit a write and its sync together is abandoned for blocking calls: a sync submitted
+//!   separately proves nothing about the write;
+//! - a write's data and file are held until its completion; dropping the driver waits for that;
+//! - a lone write may run as a blocking call within `submit`, unless the disk is slow and would stall the thread;
+//! - the ring has no DEFER_TASKRUN: completions would be posted only when this thread enters this ring, so the event fd
+//!   would never fire while the executor sleeps elsewhere.
 
 use std::{
     fs::File,
@@ -36,24 +35,24 @@ use crate::{
 const RING_ENTRIES: u32 = 64;
 /// Writes that may be in flight, two entries each.
 const WRITES_MAX: usize = RING_ENTRIES as usize / 2;
-/// Marks the ticket of a write's sync.
+/// The bit that marks a sync's `user_data`.
 const SYNC: u64 = 1 << 63;
-/// Has the kernel wait for completions (`IORING_ENTER_GETEVENTS`).
+/// `IORING_ENTER_GETEVENTS`: wait for completions.
 const ENTER_GETEVENTS: u32 = 1;
 
-/// A disk on io_uring.
+/// The io_uring driver.
 pub struct UringDisk {
     ring: IoUring,
-    /// Those of a write that a sync follows. Before Linux 5.17, the kernel cannot be told to keep its success to itself.
+    /// Flags of a write that is linked to a sync. Before Linux 5.17, its success completion cannot be suppressed.
     link_flags: squeue::Flags,
     pending: Vec<Pending>,
-    /// Writes that were carried out within `submit`, or failed before the ring took them.
+    /// Writes that ran within `submit`, or failed before reaching the ring.
     answered: Vec<DiskDone>,
     lone_writes: LoneWrites,
     open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
-    /// The ring did not take all of a write to this segment, and gets nothing more.
+    /// The segment whose write was only partly submitted. Once set, the ring is no longer used.
     given_up: Option<u64>,
     #[cfg(test)]
     takes_only: Option<u32>,
@@ -73,10 +72,10 @@ struct Pending {
 }
 
 impl UringDisk {
-    /// Tries whether io_uring can be used here.
+    /// Checks whether io_uring is usable.
     ///
     /// # Errors
-    /// A message that says what to do.
+    /// The reason, with a remedy.
     pub fn probe() -> Result<(), String> {
         let ring = IoUring::new(2).map_err(|error| explain(&error))?;
         if !ring.params().is_feature_native_workers() {
@@ -87,10 +86,10 @@ impl UringDisk {
         ring.submit().map(drop).map_err(|error| explain(&error))
     }
 
-    /// Tries whether rings of so many KiB in all can exist at once.
+    /// Checks whether the memlock limit allows rings totalling `kib` KiB.
     ///
     /// # Errors
-    /// A message that says what to do.
+    /// The reason, with a remedy.
     pub fn probe_memory(kib: u64) -> Result<(), String> {
         // A completion has 16 bytes.
         let ring_of_64_kib = |_| IoUring::builder().setup_cqsize(4096).build(2);
@@ -100,10 +99,10 @@ impl UringDisk {
         }
     }
 
-    /// A driver over a directory, which its owner has locked. To be used and dropped on one thread.
+    /// A driver for a directory that the caller has locked. It must be used and dropped on one thread.
     ///
     /// # Errors
-    /// If io_uring or the directory cannot be used, or a thread or an eventfd cannot be made.
+    /// If io_uring or the directory cannot be used, or a thread or an eventfd cannot be created.
     pub fn new(config: DiskConfig) -> Result<Self, DiskError> {
         let directory = config.directory.display().to_string();
         Self::probe().map_err(|text| DiskError::invalid("start io_uring for", &directory, text))?;
@@ -132,19 +131,19 @@ impl UringDisk {
         })
     }
 
-    /// Has writes that are alone always block, or never, however fast the disk is. `None` goes by its speed.
+    /// Forces lone writes to always block, or never. `None` decides by the disk's latency.
     #[must_use]
     pub fn blocking_alone(mut self, blocks: Option<bool>) -> Self {
         self.lone_writes.force(blocks);
         self
     }
 
-    /// Whether a write is carried out by a blocking call.
+    /// Whether a write runs as a blocking call.
     fn blocks(&self, alone: bool) -> bool {
         self.given_up.is_some() || alone && self.lone_writes.block()
     }
 
-    /// Gives a write to the ring.
+    /// Submits a write to the ring.
     fn write(&mut self, ticket: u64, generation: u64, offset: u64, data: WriteData) -> Result<(), DiskError> {
         assert!(self.pending.len() < WRITES_MAX, "the writer has at most two frames and a header in flight");
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
@@ -165,12 +164,12 @@ impl UringDisk {
         let pending = self.pending.pop().expect("just added");
         let result = self.write_at_once(generation, offset, &pending.data);
         self.answered.push(DiskDone::Written { ticket, result });
-        // The kernel may have taken the write without its sync, and never tells when it has ended.
+        // The kernel may have taken the write without its sync, and then never reports its completion.
         std::mem::forget(pending);
         Ok(())
     }
 
-    /// Has the kernel take what is queued. It may take less than all.
+    /// Submits the queued entries. The kernel may take only some.
     fn hand_over(&mut self) -> io::Result<usize> {
         #[cfg(test)]
         if let Some(most) = self.takes_only.take() {
@@ -184,10 +183,10 @@ impl UringDisk {
         }
     }
 
-    /// Gives the kernel so many entries of the queue, and waits for completions.
+    /// Submits `entries` queued entries, and waits for `completions`.
     #[allow(unsafe_code)]
     fn enter(&self, entries: u32, completions: u32) -> io::Result<usize> {
-        // SAFETY: no argument is given, and what is queued was queued soundly.
+        // SAFETY: no argument is passed, and the queued entries were valid when pushed.
         unsafe { self.ring.submitter().enter::<()>(entries, completions, ENTER_GETEVENTS, None) }
     }
 
@@ -220,8 +219,8 @@ impl UringDisk {
                 let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build();
                 let pair =
                     [write.flags(self.link_flags).user_data(pending.ticket), sync.user_data(pending.ticket | SYNC)];
-                // SAFETY: the buffer and the file live in `pending`, unmoved on the heap, until the completion is reaped or
-                // for ever; a sealed frame or page is not changed meanwhile.
+                // SAFETY: the buffer and the file live in `pending`, unmoved on the heap, until the completion is
+                // reaped, or are leaked; a sealed frame or page is immutable.
                 unsafe { self.ring.submission().push_multiple(&pair) }
             }
             SyncMode::Os => {
@@ -254,7 +253,7 @@ impl UringDisk {
         }
     }
 
-    /// What became of a write of which the ring has told this, or, with `of_sync`, of its sync.
+    /// The outcome of a write, given the `result` of its completion or, with `of_sync`, of its sync's.
     fn outcome(&self, pending: &Pending, told: i32, of_sync: bool) -> Result<(), DiskError> {
         let is_done = match self.sync {
             SyncMode::Durable => of_sync && told == 0,
@@ -268,10 +267,10 @@ impl UringDisk {
         } else {
             short_write(told as usize, pending.data.bytes())
         };
-        // A failed sync may have dropped the pages of other writes too: it is never repeated.
+        // A failed sync may have dropped other writes' pages too, so it is never retried.
         if error.kind() == io::ErrorKind::StorageFull && !of_sync {
-            // The ring tries without waiting first, and btrfs then finds no room that it would have to make, even for blocks
-            // that the file has. Nothing was written: a call that waits may go well.
+            // The ring first tries without blocking, and btrfs then fails instead of making space, even for allocated
+            // blocks. Nothing was written, and a blocking call may succeed.
             return self.write_to(&pending.file, pending.generation, pending.offset, &pending.data);
         }
         Err(self.error(pending.generation, &error))
@@ -298,7 +297,7 @@ impl Disk for UringDisk {
                 }
             }
             DiskOp::Prepare { generation, recycle } => {
-                // A write that the ring took in part may still come: its file becomes no other segment.
+                // A partly submitted write may still land, so its file must not be recycled.
                 let strayed = recycle.filter(|old| self.given_up == Some(*old));
                 if let Some(generation) = strayed {
                     self.helper.submit(Job::Discard { generation });
@@ -343,7 +342,7 @@ impl Drop for UringDisk {
     fn drop(&mut self) {
         let mut done = Vec::new();
         while !self.pending.is_empty() {
-            // What a ring that was given up has left in its queue must not be written any more.
+            // Submit nothing: entries left in an abandoned ring must not be written.
             match self.enter(0, 1) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     tracing::error!(%error, "cannot wait for writes in flight");

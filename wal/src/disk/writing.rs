@@ -11,9 +11,9 @@ use super::files::SegmentFiles;
 use crate::platform;
 use crate::writer::LONE_BYTES_MAX;
 
-/// Blocking saves some 0.1 ms, which is not worth holding the shard's thread for longer than this.
+/// Blocking saves about 0.1 ms, which does not justify stalling the shard's thread for longer than this.
 const BLOCKING_TIME_MAX: Duration = Duration::from_millis(2);
-/// The newest write has a weight of one in so many in the average.
+/// The newest write's weight in the moving average is 1 / this.
 const AVERAGE_OVER: u32 = 16;
 
 /// The newest segment that was written to.

@@ -1,4 +1,4 @@
-//! Linux's own calls.
+//! Linux-specific system calls.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -67,14 +67,14 @@ pub(crate) fn punch_hole(file: &File, offset: u64, bytes: u64) -> io::Result<()>
 #[allow(unsafe_code)]
 pub(crate) fn write_back(file: &File, offset: u64, bytes: usize) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call takes numbers only, and the descriptor is open as long as `file` is borrowed.
+    // SAFETY: the call takes only integers, and the descriptor is open as long as `file` is borrowed.
     let result = unsafe { libc::sync_file_range(file.as_raw_fd(), offset as i64, bytes as i64, flags) };
     if result == 0 {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    // A failed write is reported once, here or by the sync that follows. Where this call does not exist, that sync does
-    // all the work.
+    // A failed write is reported once, here or by the following sync. If this call is unsupported, that sync does all
+    // the work.
     match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EINVAL | libc::ESPIPE | libc::EOPNOTSUPP) => Ok(()),
         _ => Err(error),
@@ -89,8 +89,8 @@ pub(crate) fn lower_thread_priority() {
     let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
 }
 
-/// The end to wait on, and the end to write to if that is another one.
+/// The read end and, if it is a different descriptor, the write end.
 pub(crate) fn signal_ends() -> io::Result<(OwnedFd, Option<OwnedFd>)> {
-    // Blocking on purpose: io_uring answers a read of a non-blocking eventfd at once with EAGAIN.
+    // Blocking on purpose: io_uring fails a read of a non-blocking eventfd immediately with EAGAIN.
     Ok((eventfd(0, EventfdFlags::CLOEXEC)?, None))
 }

@@ -1,6 +1,6 @@
-//! The files of a log, read through one window of bounded size.
+//! Reads a WAL's files through one window of bounded size.
 //!
-//! Invariant: the window holds what is in the file, with zeros after the file's end.
+//! Invariant: the window mirrors the file, with zeros after the file's end.
 
 use std::io;
 
@@ -23,10 +23,9 @@ const _: () = assert!(FRAME_BYTES_MAX <= WINDOW_BYTES && WINDOW_BYTES.is_multipl
 
 pub(super) const PAGE: u64 = PAGE_BYTES as u64;
 
-/// What a page that cannot be read counts as: neither as a frame nor as a place where nothing was written.
+/// Fills an unreadable page, so that it looks neither like a frame nor like unwritten space.
 const UNREADABLE: u8 = 0xee;
 
-/// The files, read through one window.
 pub(super) struct Files<'a> {
     source: &'a mut dyn SegmentSource,
     window: Window,
@@ -69,7 +68,7 @@ impl<'a> Files<'a> {
         Ok(&self.window.buf[at..at + bytes])
     }
 
-    /// A file whose header page is not one of a live segment was never opened, unless frames say otherwise: a segment's
+    /// Checks that a file without a live header was never opened. A frame in it proves otherwise, because a segment's
     /// first frame is written only once its header is durable.
     pub(super) fn check_unused(&mut self, generation: u64, newest: Option<&SegmentHeader>) -> Result<(), RecoverError> {
         let file_bytes = self.len(generation)?;
@@ -98,13 +97,12 @@ impl<'a> Files<'a> {
     }
 }
 
-/// Whether the error of a read says that the data is lost. A disk that is only unavailable says the same.
+/// Whether a read error indicates lost data. A temporarily unavailable disk returns the same errors.
 pub fn is_lost(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|error| crate::platform::MEDIA_ERRORS.contains(&error))
 }
 
-/// Whether a disk that has lost a page can still read one far from it. If it cannot, it may just be unavailable, with
-/// everything still there.
+/// Whether a page far from the lost one is readable. If not, the disk may be merely unavailable, with all data intact.
 fn answers_elsewhere(source: &mut dyn SegmentSource, generation: u64, file_bytes: u64, lost: u64) -> bool {
     let last = file_bytes.saturating_sub(1) / PAGE * PAGE;
     let far = if lost < file_bytes / 2 { last } else { 0 };
@@ -113,7 +111,7 @@ fn answers_elsewhere(source: &mut dyn SegmentSource, generation: u64, file_bytes
     far != lost && source.read_at(generation, far, &mut page).is_ok()
 }
 
-/// What was last read of one file.
+/// The buffered range of one file.
 struct Window {
     generation: u64,
     start: u64,
@@ -130,7 +128,7 @@ impl Window {
         self.generation == generation && self.start <= offset && offset + bytes as u64 <= end
     }
 
-    /// Moves the window to `offset`, keeping what it holds from there on.
+    /// Moves the window to `offset`, keeping the bytes already buffered from there on.
     fn fill(
         &mut self,
         source: &mut dyn SegmentSource,
@@ -146,7 +144,7 @@ impl Window {
             have = self.buf.len() - at;
             self.buf.copy_within(at.., 0);
         }
-        // Whole windows, except that a header page is read alone: of most files only that page is looked at.
+        // Read whole windows, except for a header page: for most files, nothing else is needed.
         let want = if offset == 0 { PAGE_BYTES } else { WINDOW_BYTES };
         let file_rest = file_bytes.saturating_sub(offset).next_multiple_of(PAGE);
         let want = want.min(file_rest as usize).max(bytes);
@@ -165,7 +163,7 @@ impl Window {
             let read = match source.read_at(generation, at, &mut self.buf[have..end]) {
                 Ok(read) => read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                // Sectors in this range are lost, or it was a passing fault. Reading page by page finds all the others.
+                // Lost sectors, or a transient fault. Retry page by page to recover the readable ones.
                 Err(error) if is_lost(&error) && failed != Some(at) => {
                     (step, failed) = (PAGE_BYTES, Some(at));
                     continue;
@@ -178,7 +176,6 @@ impl Window {
                     PAGE_BYTES
                 }
                 Err(error) => {
-                    // The window holds nothing useful.
                     self.buf.clear();
                     return Err(error);
                 }

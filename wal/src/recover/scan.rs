@@ -1,4 +1,4 @@
-//! Reads one segment frame by frame, and judges the first bad frame of the newest one.
+//! Reads one segment frame by frame, and classifies the first bad frame of the newest segment.
 //!
 //! Invariant: `chain` and `offset` are just after the last intact frame; only intact frames are visited.
 
@@ -35,14 +35,14 @@ pub(super) struct Scan<'a, 'b> {
 }
 
 impl Scan<'_, '_> {
-    /// Reads up to the end that the successor states; anything bad before it is damage.
+    /// Reads up to the end recorded in the successor's header; a bad frame before it is corruption.
     pub(super) fn read_sealed(&mut self, successor: &SegmentHeader, visit: &mut Visit<'_>) -> Result<(), RecoverError> {
         let end = successor.previous.expect("a header with generation over 1 states an end");
         assert_eq!(end.generation, self.header.generation, "checked by decoding and by the lack of gaps");
         while self.offset < end.offset {
             if let Err(bad) = self.step(end.offset, visit)? {
                 if is(Bug::SegmentsAreReadAlone) {
-                    // It looks torn, and the next segment is read as if nothing were missing.
+                    // Treat it as a torn tail, and continue with the next segment.
                     self.chain = Chain { sequence: end.sequence, crc: end.crc };
                     self.offset = end.offset;
                     return Ok(());
@@ -56,7 +56,7 @@ impl Scan<'_, '_> {
         Ok(())
     }
 
-    /// Reads up to the first bad frame, and judges it.
+    /// Reads up to the first bad frame, and classifies it.
     pub(super) fn read_newest(&mut self, visit: &mut Visit<'_>) -> Result<Verdict, RecoverError> {
         loop {
             // No room for one more page: nothing can be torn.
@@ -65,21 +65,21 @@ impl Scan<'_, '_> {
             }
             match self.step(self.header.segment_bytes, visit)? {
                 Ok(()) => {}
-                // A torn write never leaves an intact frame from another place in the chain.
+                // A torn write never leaves an intact frame that belongs elsewhere in the chain.
                 Err(bad @ (Bad::Chain | Bad::Sequence(_))) => return self.damaged(bad.to_string()),
                 Err(bad) => return self.judge(&bad),
             }
         }
     }
 
-    /// Judges the bad frame X at `offset`: damage if anything after it says that X was acknowledged, otherwise a torn
-    /// tail.
+    /// Classifies the bad frame at `offset`: corruption if a later frame proves that it was acknowledged, otherwise a
+    /// torn tail.
     fn judge(&mut self, bad: &Bad) -> Result<Verdict, RecoverError> {
         let generation = self.header.generation;
         let sequence = self.chain.sequence + 1;
         let file_bytes = self.files.len(generation)?;
         let head = self.files.page(generation, self.offset)?;
-        // The header may be cut before its checksum: magic and generation show that something was written here.
+        // The header may be torn before its checksum: magic and generation show that something was written here.
         let mut torn = matches!(bad, Bad::Body(_)) || (u32_at(head, 0) == FRAME_MAGIC && u64_at(head, 8) == generation);
         let mut at = self.offset;
         while at < file_bytes.min(self.header.segment_bytes) {
@@ -177,7 +177,7 @@ impl Scan<'_, '_> {
     }
 }
 
-/// Why the next frame is not there.
+/// Why the next frame cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 enum Bad {
     #[error("no intact frame stands there ({0})")]

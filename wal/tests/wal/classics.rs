@@ -1,5 +1,4 @@
-//! Classic mistakes that other logs have made, each by its name. Related tests are in `evidence.rs`, `verdicts.rs` and
-//! `writer.rs`.
+//! Classic bugs of other WALs, one named test each. See also `evidence.rs`, `verdicts.rs` and `writer.rs`.
 
 use synod_wal::{DiskDone, DiskOp, RecoverError, Verdict, WalError, segment_name};
 

@@ -1,4 +1,4 @@
-//! Both drivers on real files.
+//! The disk drivers on real files.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use crate::log::{EXPECT, PAGE, SEGMENT_BYTES, config, frame};
 
 type Open = fn(DiskConfig) -> Result<Box<dyn Disk>, DiskError>;
 
-/// Runs `test` with each driver that this machine supports.
+/// Runs `test` with each driver that this host supports.
 fn with_each_disk(test: impl Fn(Open, &Path)) {
     for open in drivers() {
         test(open, tempfile::tempdir().expect("a temporary directory").path());

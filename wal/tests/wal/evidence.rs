@@ -1,4 +1,4 @@
-//! What recovery accepts as evidence, rule by rule.
+//! The evidence by which recovery distinguishes a torn tail from corruption, rule by rule.
 
 use synod_wal::{RecoverError, Verdict, segment_name};
 

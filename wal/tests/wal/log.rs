@@ -1,4 +1,4 @@
-//! A log in memory: the writer runs on a tiny disk that keeps files as byte vectors, and recovery from it.
+//! An in-memory WAL: the writer and recovery on a disk whose files are byte vectors.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -50,7 +50,7 @@ pub(crate) struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// Carries out one operation.
+    /// Executes one operation.
     pub(crate) fn run(&mut self, op: DiskOp) -> Option<DiskDone> {
         match op {
             DiskOp::Write { ticket, generation, offset, data, .. } => {
@@ -123,7 +123,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// A started log over what `disk` holds; nothing has been carried out yet.
+    /// A started WAL over the contents of `disk`; no operation has been executed yet.
     pub(crate) fn starting(mut disk: MemoryDisk) -> Self {
         let (recovery, _) = disk.recover().expect("the log is sound");
         let mut log = Self { disk, writer: Writer::new(config(), &recovery), ops: VecDeque::new(), events: Vec::new() };
@@ -131,7 +131,7 @@ impl Log {
         log
     }
 
-    /// An open log over what `disk` holds.
+    /// An open WAL over the contents of `disk`.
     pub(crate) fn open(disk: MemoryDisk) -> Self {
         let mut log = Self::starting(disk);
         log.drive();
@@ -147,7 +147,7 @@ impl Log {
         result
     }
 
-    /// Submits a frame with these records, without carrying it out.
+    /// Submits a frame with these records, without executing the write.
     pub(crate) fn submit(&mut self, records: &[(u64, &[u8])]) -> Appended {
         self.with_ops(|writer, ops| writer.append(frame(records), false, ops))
     }
@@ -159,7 +159,7 @@ impl Log {
         appended
     }
 
-    /// Carries out all operations, including those that follow from them.
+    /// Executes all operations, including those that they trigger.
     pub(crate) fn drive(&mut self) {
         while let Some(op) = self.ops.pop_front() {
             self.complete(op);

@@ -1,4 +1,4 @@
-//! Every cut and every flipped bit of a small log, and what recovery says.
+//! Recovery's verdict on every truncation and every flipped bit of a small WAL.
 
 use proptest::prelude::*;
 use synod_wal::{RecoverError, Verdict, segment_name};

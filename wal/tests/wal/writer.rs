@@ -4,7 +4,7 @@ use synod_wal::{DiskDone, DiskError, DiskOp, WalError, WalEvent};
 
 use crate::log::{Log, MemoryDisk, PAGE, SEGMENT_BYTES, config, disk_error, ticket};
 
-/// Appends until the log needs the next segment, without carrying out the last frame.
+/// Appends until the WAL needs the next segment, without executing the last write.
 fn fill(log: &mut Log) {
     loop {
         log.submit(&[(0, &[1; 8000])]);
@@ -173,7 +173,7 @@ fn a_failed_preparation_poisons() {
     assert!(log.writer.is_poisoned());
 }
 
-/// An open log whose second segment was just opened. Another one is asked for.
+/// An open WAL that has just opened its second segment and requested a third.
 fn with_a_full_segment() -> Log {
     let mut log = Log::open(MemoryDisk::default());
     fill(&mut log);
@@ -188,7 +188,7 @@ fn full_disk() -> DiskError {
     DiskError::from_io("prepare", "x.seg", &std::io::Error::from_raw_os_error(28))
 }
 
-/// Carries everything out on a disk that has no room for another file.
+/// Executes all operations on a disk that has no space for another file.
 fn drive_without_room(log: &mut Log) {
     while let Some(op) = log.ops.pop_front() {
         match op {

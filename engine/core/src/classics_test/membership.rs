@@ -1,4 +1,4 @@
-//! Classic mistakes in changing who votes.
+//! Classic bugs in membership changes.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -9,13 +9,13 @@ use crate::*;
 
 const ALL: [u16; 3] = [1, 2, 3];
 
-/// Delivers what is in flight to `me`, and drops everything else.
+/// Delivers the packets in flight to `me`, and drops all others.
 fn deliver_to(w: &mut World, me: u16) {
     let packets: Vec<Packet> = w.net.drain(..).filter(|packet| packet.1 == member(me)).collect();
     packets.into_iter().for_each(|packet| w.receive(packet));
 }
 
-/// Lets a replica try to lead among `up`, as many times as it may take.
+/// Makes a replica campaign among `up`, retrying as needed.
 fn try_to_lead(w: &mut World, me: u16, up: &[u16]) {
     for _ in 0..6 {
         w.act(me, Replica::leader_lost);

@@ -1,4 +1,4 @@
-//! Classic mistakes with states that replace part of the log.
+//! Classic bugs in snapshot installation.
 
 use crate::replica_test::{Wire, World, member};
 use crate::*;

@@ -1,8 +1,11 @@
 //! The acceptor: promises and accepts.
 //!
-//! Invariants: never a vote below `promised`; accepting at b raises the promise to b; an acknowledgement names the end
-//! of an unbroken run of slots that are chosen or accepted at exactly its ballot, so it can be cumulative. A suffix
-//! accepted at an older ballot is not cut off before its replacement is complete: a value in it may be chosen.
+//! Invariants:
+//! - the acceptor never votes below `promised`, and accepting at a ballot promises that ballot;
+//! - a slot's accepted ballot never decreases until the slot is chosen;
+//! - voting for another replica's ballot ends this replica's leadership;
+//! - an acknowledgement covers an unbroken run of slots that are chosen or accepted at exactly its ballot;
+//! - a suffix accepted at an older ballot is overwritten slot by slot, never truncated: it may hold a chosen value.
 
 use crate::action::{Action, Record, RecordSeq};
 use crate::ids::{Ballot, MemberId, Slot};
@@ -18,9 +21,9 @@ use crate::value::{Payload, Value};
 pub struct Acceptor<P> {
     pub(crate) promised: Ballot,
     pub(crate) log: Log<P>,
-    /// The run of slots accepted at one ballot, once it is known.
+    /// Caches the result of `run_up_to`.
     run: Option<(Ballot, Slot)>,
-    /// The gap last reported, so that a burst of Accepts after it is answered once.
+    /// The gap last reported, so that a burst of Accepts after it gets one response.
     gap: Option<(Ballot, Slot)>,
 }
 
@@ -49,7 +52,7 @@ impl<P: Payload> Acceptor<P> {
         up_to
     }
 
-    /// All slots up to `slot` are chosen, though their values are not held here.
+    /// Skips to a snapshot at `slot`. The promise and later votes are kept.
     pub(crate) fn skip_to(&mut self, slot: Slot) {
         self.log.skip_to(slot);
         if is(Bug::InstallForgetsPromise) {
@@ -94,8 +97,7 @@ impl<P: Payload> Replica<P> {
         } else {
             mark(Mark::PrepareAgain);
         }
-        // The report covers everything appended before. It is sent only once the last record is durable, so all of it
-        // is durable then.
+        // The reports may cover any record appended so far, so they wait for the last one.
         let seq = self.last_record();
         let (chosen, mut last) = (self.log().chosen(), self.log().last());
         if is(Bug::ReportsAreCutShort) {
@@ -117,9 +119,9 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
-    /// Promises the ballot of the leader this replica follows, in case it missed the election. A leader with nothing to
-    /// propose sends no Accept that would raise the promise, and without it this voter can neither confirm the leader
-    /// to readers nor take over on its order.
+    /// Promises the followed leader's ballot, in case this voter missed the election. An idle leader sends no Accept
+    /// that would raise the promise, and without it this voter can neither confirm a ReadIndex nor accept a leadership
+    /// transfer.
     pub(crate) fn promise_followed(&mut self, ballot: Ballot, out: Out<'_, P>) {
         if ballot > self.promised() && self.following.is_some_and(|following| following.ballot == ballot) {
             mark(Mark::FollowedPromised);
@@ -155,7 +157,7 @@ impl<P: Payload> Replica<P> {
         }
         self.follow(from, ballot, first, out);
         if self.log().chosen().next() < first {
-            // Slots chosen before this ballot are missing here, and the leader does not propose them again.
+            // Slots chosen before this ballot are missing here, and the leader will not re-propose them.
             mark(Mark::AcceptBeforeLearning);
             self.learn(from, first.prev(), out);
             return;
@@ -191,8 +193,8 @@ impl<P: Payload> Replica<P> {
         let seq = if unrecorded.into_iter().all(|slot| at_ballot(Slot(slot))) {
             seq
         } else {
-            // The run includes slots that are only known to be chosen, and no record says so yet. If that were
-            // forgotten, they would count as accepted at their older ballots.
+            // The run includes slots that are only known to be chosen, and no record says so yet. After a crash they
+            // would count as accepted at their older ballots.
             self.persist(Record::Chosen, out)
         };
         // The last record carries this chosen prefix, so once that record is durable the prefix is too.

@@ -1,8 +1,10 @@
 //! Elections: pre-vote, then phase 1 over all open slots.
 //!
-//! Invariants: no ballot is begun twice, since the candidate's own promise is durable before its first Prepare is sent;
-//! a promise counts once per voter, only for its exact ballot and attempt, only when its report is complete, and only
-//! when the candidate knows everything that the promise says is chosen.
+//! Invariants:
+//! - a candidate campaigns under its own id, above its promise, and persists its own promise before sending a Prepare,
+//!   so no ballot is used twice;
+//! - a promise counts once per voter, for its exact ballot and attempt, and only when all its reports have arrived;
+//! - a promise counts only once the candidate has learned that acceptor's chosen prefix.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -17,10 +19,10 @@ use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
-/// How often phase 1 is tried at one ballot before a new pre-vote.
+/// The number of phase-1 attempts at one ballot before a new pre-vote.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// What one promise has brought so far.
+/// A received promise, with the reports that have arrived so far.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Promise<P> {
     chosen: Slot,
@@ -30,7 +32,7 @@ struct Promise<P> {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Stage<P> {
-    /// A set of voters by index, as bits.
+    /// `granted` is a bitmap, indexed by voter.
     PreVote {
         granted: u32,
     },
@@ -42,11 +44,11 @@ enum Stage<P> {
     },
 }
 
-/// A replica that tries to lead.
+/// A campaigning replica's state.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Candidate<P> {
     ballot: Ballot,
-    /// The ballot of the leader that ordered this; zero if nobody did.
+    /// In a leadership transfer, the old leader's ballot; otherwise zero.
     order: Ballot,
     stage: Stage<P>,
 }
@@ -65,11 +67,9 @@ impl<P> Candidate<P> {
 }
 
 impl<P: Payload> Replica<P> {
-    /// Asks everyone whether they would promise. This changes nothing at any of them, so a replica that cannot win
-    /// disturbs nobody.
+    /// Asks all voters whether they would promise. No promise changes, so a replica that cannot win disrupts nobody.
     fn start_pre_vote(&mut self, out: Out<'_, P>) {
-        // Only what is heard from now on counts for the next try: one stray message must not push the rounds too high
-        // for all others for ever.
+        // Reset `round_seen`, so that one stray message cannot inflate the rounds permanently.
         let round = core::mem::take(&mut self.round_seen).max(self.promised().round) + 1;
         if round > Ballot::ROUND_MAX {
             return; // The rounds are used up: refuse to lead rather than wrap around.
@@ -125,13 +125,13 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn on_pre_vote(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role {
             mark(Mark::PreVoteAtLeader);
-            // The asker does not know that there is a leader: tell it.
+            // The sender does not know the leader: tell it.
             let message = leader.commit_message(self.log().chosen(), self.low);
             out.push(Action::Send { to: from, message });
         }
         if self.following.is_some_and(|following| following.ballot.member == from) {
             mark(Mark::PreVoteFromLeader);
-            // A leader that asks for votes no longer leads; the news that it stepped down was lost.
+            // A leader that campaigns has stepped down, and its Resign was lost.
             self.leader_lost(out);
         }
         let led = matches!(self.role, Role::Leader(_)) || self.following.is_some();
@@ -159,7 +159,7 @@ impl<P: Payload> Replica<P> {
             self.conclude_pre_vote(out);
         } else if promised.round <= self.round_seen.saturating_add(Ballot::ROUND_JUMP_MAX) {
             mark(Mark::PreVoteRefused);
-            // The next try starts above the ballot promised there.
+            // The next campaign starts above that promise.
             self.round_seen = self.round_seen.max(promised.round);
         }
     }
@@ -167,20 +167,20 @@ impl<P: Payload> Replica<P> {
     fn conclude_pre_vote(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::PreVote { granted } = &candidate.stage else { return };
-        // A replica that could be elected but then choose nothing cannot win either.
+        // Require both quorums: a leader that can commit nothing is useless.
         if (granted.count_ones() as usize) < self.electorate.quorums.both() {
             return;
         }
         let ballot = candidate.ballot;
         if ballot <= self.acceptor.promised {
-            // Another ballot was promised in the meantime; the timer starts a new pre-vote above it.
+            // A higher ballot was promised meanwhile; the timer starts a new pre-vote above it.
             self.role = Role::Follower;
             return;
         }
         self.begin_phase_1(ballot, Ballot::ZERO, out);
     }
 
-    /// Promises `ballot` to itself, durably, and asks everyone for theirs.
+    /// Persists the candidate's own promise, then sends Prepare to all voters.
     pub(crate) fn begin_phase_1(&mut self, ballot: Ballot, order: Ballot, out: Out<'_, P>) {
         assert!(!self.is_witness(), "a witness never leads");
         self.following = None;
@@ -241,7 +241,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         let Some(promise) = &mut promises[index] else { return };
-        // Reports follow their promise in slot order; anything else does not belong to this report.
+        // Reports follow their promise in slot order; drop any other.
         if slot.0.checked_sub(promise.chosen.0) != Some(1 + promise.reports.len() as u64)
             || promise.reports.len() as u32 == promise.expected
         {
@@ -251,12 +251,12 @@ impl<P: Payload> Replica<P> {
         self.conclude_phase_1(out);
     }
 
-    /// Leads once a phase-1 quorum of promises counts.
+    /// Becomes leader once a phase-1 quorum of promises counts.
     pub(crate) fn conclude_phase_1(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let Stage::Phase1 { own_durable: true, promises, .. } = &candidate.stage else { return };
         let prefix = self.log().chosen();
-        // Its own promise, which is durable.
+        // The candidate's own promise, which is durable.
         let mut counted = if is(Bug::SamePromiseCountsTwice) { 2 } else { 1 };
         let mut of_witnesses = 0;
         let mut behind = None;
@@ -266,8 +266,7 @@ impl<P: Payload> Replica<P> {
                 continue;
             }
             if promise.chosen > prefix && !is(Bug::PromisesAheadCount) {
-                // Everything up to there is chosen: it must be learned, never filled. Until then this promise does not
-                // count.
+                // The promise counts only once its chosen prefix is learned: those slots must not be proposed again.
                 let member = self.electorate.voters[index];
                 if behind.is_none() || !self.electorate.is_witness(member) {
                     behind = Some((member, promise.chosen));
@@ -282,11 +281,10 @@ impl<P: Payload> Replica<P> {
         let all = |_: usize| true;
         let full = |index: usize| !self.electorate.is_witness(self.electorate.voters[index]);
         let adopted = (counted >= needed).then(|| self.adopt(promises, prefix, all)).flatten();
-        // The other voters are a quorum by themselves: a value that none of them holds was never chosen.
+        // If the non-witnesses are a quorum by themselves, a value that none of them holds was never chosen.
         let enough = counted - of_witnesses >= needed && of_witnesses > 0;
         let adopted = adopted.or_else(|| enough.then(|| self.adopt(promises, prefix, full)).flatten());
-        // Where only witnesses report a value, its payload must come from another voter's promise, or by learning
-        // chosen values.
+        // If only witnesses report a value, wait for its payload from another promise or from catch-up.
         let Some(adopted) = adopted else {
             if let Some((member, target)) = behind {
                 mark(Mark::PromiseAhead);
@@ -306,10 +304,9 @@ impl<P: Payload> Replica<P> {
         self.lead(Leader::new(ballot, prefix.next(), &self.electorate), adopted, out);
     }
 
-    /// The values to propose again, from the slot after `prefix` on. For each slot it is the one accepted at the
-    /// highest ballot among the promises that count, of the voters for which `counts` is true; a slot that is empty in
-    /// all of them is filled with a no-op. `None` when only witnesses reported one of the values: it may be chosen, and
-    /// its payload is elsewhere.
+    /// The values to re-propose after `prefix`: per slot, the one accepted at the highest ballot among the valid
+    /// promises of the voters that `counts` selects, or a no-op for a hole. `None` if one of these values is available
+    /// only as a stub: it may be chosen, so its payload must be found first.
     fn adopt(
         &self,
         promises: &[Option<Promise<P>>],
@@ -351,7 +348,7 @@ impl<P: Payload> Replica<P> {
         let mut adopted: Vec<(Slot, &Value<P>)> = (prefix.0 + 1..=last.0)
             .map(|slot| (Slot(slot), best.get(&Slot(slot)).map_or(&fill, |(_, value)| *value)))
             .collect();
-        // What comes after a configuration is not for this one to choose.
+        // Slots after a configuration belong to that configuration.
         if let Some(at) = adopted.iter().position(|(_, value)| matches!(value.body, Body::Configuration(_))) {
             adopted.truncate(at + 1);
         }
@@ -359,8 +356,8 @@ impl<P: Payload> Replica<P> {
         whole.collect()
     }
 
-    /// The value of a slot with its payload. (slot, origin) names a value, so it is the same wherever it is found,
-    /// whatever ballot it was accepted at there, and whether or not that promise counts.
+    /// Finds the payload of a slot's value. (slot, origin) identifies a value, so any copy will do, whatever its
+    /// accepted ballot and whether or not its promise counts.
     fn completed<'a>(
         &'a self,
         promises: &'a [Option<Promise<P>>],

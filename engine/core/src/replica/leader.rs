@@ -1,13 +1,15 @@
-//! Phase 2: a leader proposes, counts cumulative acknowledgements and announces what is chosen.
+//! Phase 2: the leader proposes values, counts cumulative acknowledgements and announces the chosen prefix.
 //!
-//! Invariants: all slots from `first` on are proposed at one ballot; proposals are taken only once everything adopted,
-//! and the epoch start after it, are chosen by votes at that ballot; the leader's own vote counts only when its own
-//! record is durable.
+//! Invariants:
+//! - slots from `first` on are proposed in order, at one ballot, and with their payloads;
+//! - only slots proposed at this ballot are sent, acknowledged or chosen at it;
+//! - batches are accepted only once the adopted values and the epoch start are chosen at this ballot;
+//! - nothing is proposed after a configuration;
+//! - the leader's own vote counts only once its record is durable.
 //!
-//! *Witnesses* vote and keep no payloads: they are sent stubs. So that losing one voter never leaves a stub without its
-//! payload, they only stand in for others. A witness is sent a slot only after enough voters that keep payloads have
-//! acknowledged it: as many as choose a value, or all that are not away, and at least one. No slot is chosen before
-//! that.
+//! *Witnesses* vote but store only stubs. They act only as substitutes, so that losing one voter never leaves a stub
+//! without its payload: a slot is sent to witnesses, or chosen, only after enough *full voters* (non-witnesses) have
+//! acknowledged it. Enough is a phase-2 quorum, or all available full voters, and at least one.
 
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
@@ -22,16 +24,16 @@ use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role, VOTERS_MAX};
 use crate::value::{Body, Payload, Value};
 
-/// A leader gives up after this many timeouts in a row without progress.
+/// A leader steps down after more than this many consecutive timeouts without progress.
 const STALLS_MAX: u32 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Flow {
-    /// Accepts go out as they are proposed.
+    /// Accepts are sent as they are proposed.
     Streaming,
     /// The connection is down or full.
     Paused,
-    /// The peer needs slots from before this ballot, or slots no longer in memory here: it asks for them itself.
+    /// The peer needs slots that precede this ballot or have left the leader's memory, and requests them itself.
     CatchingUp,
 }
 
@@ -41,9 +43,8 @@ struct Peer {
     stable: Slot,
     next: Slot,
     flow: Flow,
-    /// It keeps no payloads.
     witness: bool,
-    /// It keeps payloads, but cannot be waited for: witnesses stand in for it.
+    /// The leader does not wait for this full voter: witnesses substitute for it.
     away: bool,
 }
 
@@ -51,19 +52,19 @@ struct Peer {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct Leader {
     pub(crate) ballot: Ballot,
-    /// Whether proposals are taken.
+    /// Whether the epoch start is chosen.
     pub(crate) open: bool,
     first: Slot,
     epoch_start: Slot,
     /// The configuration to propose when nothing is in flight.
     pub(crate) next: Option<Box<Configuration>>,
-    /// A configuration was proposed: nothing may follow it at this ballot.
+    /// Nothing may follow a configuration at the same ballot.
     pub(crate) last: bool,
-    /// The last slot proposed at this ballot. While the adopted values are being proposed again, the log may hold more,
-    /// accepted at older ballots. Those are never sent at this ballot before they are proposed at it.
+    /// The last slot proposed at this ballot. While adopted values are being re-proposed, the log may hold later slots
+    /// from older ballots, which must not be sent yet.
     proposed: Slot,
     peers: Vec<Peer>,
-    /// Its own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
+    /// The leader's own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
     own: VecDeque<(RecordSeq, Slot, Slot)>,
     unchosen_bytes: u64,
     announced: (Slot, Slot),
@@ -109,7 +110,7 @@ impl Leader {
         visit(self.own.as_slices().0.as_ptr().cast(), 1);
     }
 
-    /// Whether proposals are taken: what was adopted is chosen, and no change of the configuration is in progress.
+    /// Whether the epoch start is chosen and no configuration change is in progress.
     pub(crate) fn takes_proposals(&self) -> bool {
         self.open && self.next.is_none() && !self.last
     }
@@ -128,11 +129,11 @@ impl Leader {
         if is(Bug::WitnessesAloneChoose) && self.peers.iter().any(|peer| peer.witness) {
             return acked.max(self.acked_by(1, |peer| peer.witness));
         }
-        // Without witnesses, whatever a quorum has is borne.
+        // Without witnesses, every acknowledgement implies a stored payload.
         if self.peers.iter().any(|peer| peer.witness) { acked.min(self.borne(quorum)) } else { acked }
     }
 
-    /// The highest slot acknowledged by this many of the voters for which `counts` is true.
+    /// The highest slot acknowledged by `voters` of the peers that `counts` selects.
     fn acked_by(&self, voters: usize, counts: impl Fn(&Peer) -> bool) -> Slot {
         let mut acked = [Slot::ZERO; VOTERS_MAX];
         let mut len = 0;
@@ -144,8 +145,8 @@ impl Leader {
         acked[voters - 1]
     }
 
-    /// The highest slot whose payload enough voters keep: as many as choose a value, or all that are not away, and at
-    /// least one. Witnesses are sent nothing above it, and nothing above it is chosen.
+    /// The highest slot whose payload enough full voters store (see the module docs). Nothing above it is chosen or
+    /// sent to witnesses.
     fn borne(&self, quorum: usize) -> Slot {
         let here = self.peers.iter().filter(|peer| !peer.witness && !peer.away).count();
         self.acked_by(here.clamp(1, quorum), |peer| !peer.witness)
@@ -162,7 +163,7 @@ impl Leader {
 }
 
 impl<P: Payload> Replica<P> {
-    /// Begins to lead: proposes again what was adopted, then the epoch start.
+    /// Becomes leader: re-proposes the adopted values, then proposes the epoch start.
     pub(crate) fn lead(&mut self, leader: Leader, adopted: Vec<Value<P>>, out: Out<'_, P>) {
         let ballot = leader.ballot;
         self.following = None;
@@ -185,8 +186,8 @@ impl<P: Payload> Replica<P> {
         assert!(slot == self.log().last(), "the epoch start ends what was adopted");
     }
 
-    /// For a leader: how far each voter, in the order of [`Replica::members`], has acknowledged, and how much of the
-    /// chosen prefix its durable log covers.
+    /// For a leader: each voter's last acknowledged slot and persisted chosen prefix, in the order of
+    /// [`Replica::members`].
     pub fn progress(&self) -> Vec<(Slot, Slot)> {
         match &self.role {
             Role::Leader(leader) => leader.peers.iter().map(|peer| (peer.acked, peer.stable)).collect(),
@@ -194,7 +195,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Whether [`Replica::propose`] would take a batch now.
+    /// Whether [`Replica::propose`] would accept a batch now.
     pub fn can_propose(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let unchosen = self.log().last().0 - self.log().chosen().0;
@@ -234,7 +235,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Sends a peer what it has not been sent.
+    /// Sends a peer its unsent Accepts.
     fn pump(&mut self, index: usize, out: Out<'_, P>) {
         let to = self.electorate.voters[index];
         if Some(to) == self.electorate.me {
@@ -251,7 +252,7 @@ impl<P: Payload> Replica<P> {
         }
         if peer.next < first || peer.next <= log.floor() {
             mark(Mark::PeerCatchesUp);
-            // Tell it what is chosen; it asks for what it lacks.
+            // Send the commit index; the peer then requests the missing slots.
             (peer.flow, peer.away) = (Flow::CatchingUp, true);
             out.push(Action::Send { to, message: leader.commit_message(chosen, low) });
             return;
@@ -278,7 +279,7 @@ impl<P: Payload> Replica<P> {
 
     pub(crate) fn on_peer_connected(&mut self, member: MemberId, out: Out<'_, P>) {
         let index = self.electorate.index_of(member);
-        // It may not know who leads.
+        // The peer may not know the leader.
         let (chosen, low) = (self.log().chosen(), self.low);
         let message = self.leader_mut().commit_message(chosen, low);
         out.push(Action::Send { to: member, message });
@@ -333,7 +334,7 @@ impl<P: Payload> Replica<P> {
             advanced = true;
         }
         if leader.own.is_empty() {
-            // The next vote then takes the same place in memory.
+            // Rewinds the ring buffer, so that the next vote reuses the same cache line.
             leader.own.clear();
         }
         if advanced {
@@ -342,7 +343,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Chooses what a phase-2 quorum has durably accepted at this ballot, and sends witnesses what enough others keep.
+    /// Advances the chosen prefix, and sends witnesses the slots that enough full voters now store.
     fn count_votes(&mut self, out: Out<'_, P>) {
         self.choose_acknowledged(out);
         for index in 0..self.electorate.voters.len() {
@@ -422,7 +423,7 @@ impl<P: Payload> Replica<P> {
             self.resign(ballot, out);
         } else if !progress {
             mark(Mark::ProgressStalled);
-            // Something was lost: send it again. Do not wait for voters that have not even answered.
+            // Messages may have been lost: resend them, and stop waiting for unresponsive voters.
             let own = self.electorate.me;
             for (index, member) in self.electorate.voters.iter().enumerate() {
                 let Role::Leader(leader) = &mut self.role else { break };
@@ -432,7 +433,7 @@ impl<P: Payload> Replica<P> {
             self.count_votes(out);
             let (chosen, low) = (self.log().chosen(), self.low);
             let Role::Leader(leader) = &self.role else { return };
-            // This makes a voter that is catching up slowly hurry.
+            // The `stalled` flag lifts a lagging voter's catch-up rate limit.
             let message = leader.commit_message(chosen, low);
             self.broadcast(&message, out);
             for index in 0..self.electorate.voters.len() {
@@ -445,7 +446,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// What a leader with nothing in flight can tell the other voters for [`Replica::receive_hint`].
+    /// The hint for [`Replica::receive_hint`], if this replica leads and has nothing in flight.
     pub fn hint(&self) -> Option<Hint> {
         self.hint_in_flight().filter(|hint| hint.chosen == self.log().last())
     }
@@ -456,12 +457,12 @@ impl<P: Payload> Replica<P> {
         Some(Hint { ballot: leader.ballot, first: leader.first, chosen: self.log().chosen() })
     }
 
-    /// For a group that has gone quiet: announces what the peers have not been told, and makes the leader's own chosen
-    /// prefix durable. `again` repeats what was announced before, in case it was lost. Returns true once the durable
-    /// logs of all voters cover the whole chosen prefix: then the group is silent.
+    /// For an idle group: announces a changed commit index or low watermark, and persists the leader's own chosen
+    /// prefix. `again` repeats the last announcement, in case it was lost. Returns true once the group is quiescent:
+    /// all voters have persisted the whole chosen prefix.
     pub fn heartbeat(&mut self, again: bool, out: Out<'_, P>) -> bool {
         if !self.electorate.witnesses.is_empty() && matches!(self.role, Role::Leader(_)) {
-            // A voter may have gone away since, and witnesses must stand in for it.
+            // A voter may have become unavailable, and witnesses must substitute for it.
             self.count_votes(out);
         }
         let (chosen, low) = (self.log().chosen(), self.low);
@@ -483,19 +484,18 @@ impl<P: Payload> Replica<P> {
         low == chosen && self.log().last() == chosen
     }
 
-    /// Appends a vote again, unchanged, because the part of the log that holds it is about to be deleted. It is the
-    /// same vote, so nothing else changes.
+    /// Appends a vote to the WAL again, unchanged, because its segment is about to be reclaimed.
     ///
     /// # Panics
-    /// When the slot is chosen, or holds nothing.
+    /// If the slot is chosen or empty.
     pub fn append_again(&mut self, slot: Slot, out: Out<'_, P>) {
         assert!(slot > self.log().chosen(), "what is chosen is not voted for");
         let entry = self.log().get(slot).expect("the caller has seen that it is there");
         let (ballot, value) = (entry.accepted, entry.value.clone());
         assert!(ballot <= self.promised(), "an accept at {ballot} promises it");
         let first = match &self.role {
-            // The record may later be sent from its new place in the log: with another first slot, its receiver would
-            // take the slots before it as acknowledged.
+            // The record may later be sent from its new location. With a different `first`, the receiver would
+            // acknowledge the earlier slots too.
             Role::Leader(leader) if leader.ballot == ballot => leader.first,
             // Only the leader of a ballot sends its Accepts.
             _ => slot,

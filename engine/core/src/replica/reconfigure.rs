@@ -1,7 +1,11 @@
-//! Changing who votes; and learners: how they catch up, and how they get a vote.
+//! Membership changes, learner catch-up, and snapshot installation.
 //!
-//! The invariants are those of [`crate::configuration`]. A replica without a vote asks its peers in turn for what is
-//! chosen. A leader that it has caught up with reports this to its caller, which may have it made a voter.
+//! A learner requests chosen values from its peers in turn. The leader reports a learner that has caught up to its
+//! caller, which may promote it.
+//!
+//! Invariants, besides those of [`crate::configuration`]:
+//! - only a chosen, valid and newer configuration takes effect, and it ends any ballot begun under the old one;
+//! - a leader never installs a snapshot, and a snapshot never moves the chosen prefix back.
 
 use alloc::boxed::Box;
 
@@ -13,29 +17,27 @@ use crate::planted::{Bug, is};
 use crate::replica::{Out, Replica, Role};
 use crate::value::{Body, Payload, Value};
 
-/// A replica that lags by no more slots than this counts as caught up: the pipeline alone can be as long.
+/// A learner that lags by fewer slots counts as caught up: the pipeline alone can be this long.
 const CAUGHT_UP_SLOTS: u64 = 256;
-/// An answer with fewer slots, and with fewer bytes than [`LITTLE_BYTES`], may be all that its sender has.
+/// A response below both of these sizes may be all that its sender has.
 const LITTLE_SLOTS: u64 = 32;
 const LITTLE_BYTES: u64 = 64 << 10;
-/// With large values, another peer is asked each time this many slots have come: the leader must hear that this replica
-/// keeps up.
+/// With large values, a learner switches peers at multiples of this many slots, so that the leader sees its progress.
 const ROUND_SLOTS: u64 = 16;
 
 impl<P: Payload> Replica<P> {
-    /// The configuration that governs the slot after the chosen prefix.
+    /// The configuration in effect for the slot after the chosen prefix.
     pub fn configuration(&self) -> &Configuration {
         &self.configuration
     }
 
-    /// The slot of the configuration that governs, or a later one when that is all that is known. Once anything above
-    /// it is chosen, this configuration's voters have chosen something.
+    /// The slot of the current configuration, or an upper bound if the exact slot is unknown. Any chosen slot above it
+    /// was chosen by this configuration's voters.
     pub fn configured_at(&self) -> Slot {
         self.configured_at
     }
 
-    /// The voter with this number, in this configuration or the one before: a replica that lost its vote hears so under
-    /// its old number.
+    /// The voter with this id in the current or previous configuration: a removed voter is notified under its old id.
     pub fn voter(&self, member: MemberId) -> Option<&Voter> {
         self.configuration.voter(member).or_else(|| self.former.iter().find(|voter| voter.member == member))
     }
@@ -45,18 +47,18 @@ impl<P: Payload> Replica<P> {
         self.electorate.me.is_some()
     }
 
-    /// Takes the group's first configuration, which has just become known.
+    /// Sets the group's initial configuration, unless the replica already has one.
     pub fn found(&mut self, genesis: Configuration, out: Out<'_, P>) {
         if self.configuration == Configuration::default() {
             self.govern(genesis, Slot::ZERO, out);
         }
     }
 
-    /// Makes `next` govern once everything in flight is chosen. False when this replica does not lead or another change
-    /// is in progress: the caller tries again.
+    /// Proposes `next` once all slots in flight are chosen. Returns false if this replica is not an established leader
+    /// or another change is in progress: the caller retries.
     ///
     /// # Panics
-    /// When `next` is not legal, or does not follow the configuration that governs.
+    /// If `next` is invalid, or cannot follow the current configuration.
     pub fn reconfigure(&mut self, next: Configuration, out: Out<'_, P>) -> bool {
         assert!(next.is_legal() && next.follows(&self.configuration) && !self.configuration.is_end());
         match &mut self.role {
@@ -81,7 +83,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Adopts the configurations in the slots after `before`, which have just been chosen.
+    /// Activates the newest configuration in the newly chosen slots after `before`.
     pub(crate) fn adopt_configurations(&mut self, before: Slot, out: Out<'_, P>) {
         let newest = (before.0 + 1..=self.log().chosen().0).rev().find_map(|slot| {
             match &self.log().get(Slot(slot)).expect("what was just chosen is in memory").value.body {
@@ -94,7 +96,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Makes a chosen configuration govern. A leader continues under it, with a new ballot.
+    /// Puts a chosen configuration into effect. A leader that remains a voter campaigns under it with a new ballot.
     fn govern(&mut self, configuration: Configuration, slot: Slot, out: Out<'_, P>) {
         let newer =
             configuration.version > self.configuration.version || self.configuration == Configuration::default();
@@ -102,8 +104,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         if let Role::Leader(leader) = &self.role {
-            // Whoever has accepted the configuration learns from this that it is chosen, and can promise under it at
-            // once.
+            // Voters that accepted the configuration learn that it is chosen, and can promise under it immediately.
             let message = leader.commit_message(self.log().chosen(), self.low);
             self.broadcast(&message, out);
         }
@@ -112,13 +113,12 @@ impl<P: Payload> Replica<P> {
         self.former = core::mem::replace(&mut self.configuration, configuration).voters;
         let lost = |voter: &&Voter| !self.electorate.is_voter(voter.member) && voter.replica != self.config.replica;
         for to in self.former.iter().filter(lost).map(|voter| voter.member) {
-            // Every replica that knows tells it: some may not reach it now, and it would follow a leader of the old
-            // configuration for ever.
+            // Every replica notifies a removed voter, since some may not reach it. It would otherwise follow the old
+            // leader forever.
             out.push(Action::Send { to, message: self.behind_message() });
         }
         if matches!(self.role, Role::Leader(_)) {
-            // A new voter does not know yet that it has a vote, and may be needed for the next election. It asks when it hears
-            // that there is more.
+            // A new voter does not know of its promotion yet, and the next election may need it: make it catch up.
             let is_new = |voter: &&Voter| !self.former.iter().any(|former| former.member == voter.member);
             for to in self.configuration.voters.iter().filter(is_new).map(|voter| voter.member) {
                 let message = Message::Behind { chosen: self.log().chosen(), ballot: Ballot::ZERO };
@@ -147,8 +147,7 @@ impl<P: Payload> Replica<P> {
         out.push(Action::RestartTimer);
     }
 
-    /// Whether a replica that asks for a vote holds the same configuration. If its own is older, it is told so; if
-    /// newer, this replica asks it.
+    /// Whether a candidate has the same configuration version. If not, whichever side is behind starts catching up.
     pub(crate) fn same_configuration(&mut self, from: MemberId, version: u64, out: Out<'_, P>) -> bool {
         if version < self.configuration.version {
             out.push(Action::Send { to: from, message: self.behind_message() });
@@ -158,26 +157,25 @@ impl<P: Payload> Replica<P> {
         version == self.configuration.version || is(Bug::OldConfigurationsVote)
     }
 
-    /// How far this replica has got, for one that has no vote or lacks a configuration.
+    /// The message that tells a learner, or a replica with an outdated configuration, to catch up.
     pub fn behind_message(&self) -> Message<P> {
         Message::Behind { chosen: self.log().chosen(), ballot: self.epoch().unwrap_or(Ballot::ZERO) }
     }
 
-    /// A peer says how far it has got, and whether it leads: this replica lacks something, or has no vote.
     pub(crate) fn on_behind(&mut self, from: MemberId, chosen: Slot, ballot: Ballot, out: Out<'_, P>) {
         if !self.votes() && ballot.member == from && self.told_leader.is_none_or(|told| told < ballot) {
             self.told_leader = Some(ballot);
             out.push(Action::Follows { ballot });
         }
         if ballot != Ballot::ZERO {
-            // This replica may have lost its vote without knowing. Witnesses serve voters only, and they may be the only other
-            // voters that it knows.
+            // This replica may have been removed without knowing it. Witnesses serve only voters, and may be the only
+            // other voters that it knows.
             self.learning.take_if(|learning| self.electorate.is_witness(learning.from));
         }
         self.learn(from, chosen, out);
     }
 
-    /// A message between two replicas of which at least one has no vote: only what is chosen counts.
+    /// Handles a message when the sender or this replica is not a voter: it can only trigger catch-up.
     pub(crate) fn receive_without_vote(&mut self, from: MemberId, message: &Message<P>, out: Out<'_, P>) {
         match message {
             Message::PreVote { version, .. } => drop(self.same_configuration(from, *version, out)),
@@ -186,7 +184,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Lets a leader check whether a learner has caught up.
+    /// On the leader: reports a learner whose request shows that it has caught up.
     pub(crate) fn note_progress(&mut self, from: MemberId, wants: Slot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role
             && leader.takes_proposals()
@@ -197,13 +195,13 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Whether [`Replica::install`] would take a state up to `slot`.
+    /// Whether [`Replica::install`] would accept a snapshot at `slot`.
     pub fn can_install(&self, slot: Slot) -> bool {
         slot > self.log().chosen() && !matches!(self.role, Role::Leader(_))
     }
 
-    /// Takes over the effects of the chosen slots up to `slot`, whose values are not available any more. The promise
-    /// stays, and so does what is accepted above. False when this replica already knows more.
+    /// Installs a snapshot that covers the chosen slots up to `slot`, whose values were trimmed. The promise and the
+    /// votes above `slot` are kept. Returns false if [`Replica::can_install`] does.
     pub fn install(&mut self, slot: Slot, configuration: Configuration, out: Out<'_, P>) -> bool {
         if !self.can_install(slot) {
             return false;
@@ -212,7 +210,7 @@ impl<P: Payload> Replica<P> {
         self.persist(Record::Installed { slot }, out);
         self.govern(configuration, slot, out);
         if let Some(learning) = self.learning.take() {
-            // The peer that was asked is up, and likely has what follows: a replica without a vote keeps asking it.
+            // That peer is up and likely has the following slots, so a learner keeps asking it.
             let further = if self.votes() { Slot::ZERO } else { self.log().chosen().next() };
             self.learn(learning.from, learning.target.max(further), out);
         }
@@ -223,14 +221,14 @@ impl<P: Payload> Replica<P> {
         true
     }
 
-    /// A replica without a vote keeps asking: `learning` has ended, or its answer did not come.
+    /// A learner never stops catching up: starts its next request.
     pub(crate) fn learn_on(&mut self, out: Out<'_, P>) {
         if !self.votes() && self.config.peers > 0 {
             self.learn_from_next(out);
         }
     }
 
-    /// Asks the next peer for what is chosen.
+    /// Requests chosen values from the next peer, round-robin.
     pub(crate) fn learn_from_next(&mut self, out: Out<'_, P>) {
         let source = self.sources.iter().filter(|peer| **peer >= self.peer_to_ask).min().or(self.sources.iter().min());
         let peer = source.copied().unwrap_or(self.peer_to_ask % self.config.peers.max(1));
@@ -238,7 +236,7 @@ impl<P: Payload> Replica<P> {
         self.learn(MemberId::learner(peer), self.log().chosen().next(), out);
     }
 
-    /// Makes a replica without a vote ask this peer now, which is known to have more.
+    /// Redirects a learner's catch-up to `from`, which is known to be ahead.
     pub fn learn_now(&mut self, from: MemberId, out: Out<'_, P>) {
         if !self.votes() {
             self.learning = None;
@@ -246,15 +244,15 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Says what the sender of the next [`Message::Learned`] knows to be chosen. Without it, a replica that has no vote
-    /// guesses by the size of an answer whether there is more.
+    /// Reports the chosen prefix of the sender of the next [`Message::Learned`]. Without it, a learner guesses from the
+    /// size of a response whether the sender has more.
     pub fn sender_has(&mut self, chosen: Slot) {
         self.sender_chosen = chosen;
     }
 
-    /// Whether to ask another peer after an answer that brought the slots after `since`: it was small, and its sender
-    /// is not known to have much more. With large values even a full answer has few slots; then another peer is asked
-    /// only when the answer passes a multiple of `ROUND_SLOTS`.
+    /// Whether to switch peers after a response with the slots after `since`: it was small, and its sender is not known
+    /// to have much more. With large values even a full response has few slots, so the learner then switches only when
+    /// it crosses a multiple of `SOURCE_SWITCH_SLOTS`.
     pub(crate) fn asks_another(&self, since: Slot) -> bool {
         let chosen = self.log().chosen();
         let left = self.sender_chosen.0.saturating_sub(chosen.0);
@@ -269,14 +267,14 @@ impl<P: Payload> Replica<P> {
         left == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < LITTLE_BYTES
     }
 
-    /// Which peer this replica is asking for chosen values, if any.
+    /// The peer to which a catch-up request is in flight, if any.
     pub fn asks(&self) -> Option<MemberId> {
         self.learning.map(|learning| learning.from)
     }
 }
 
 impl<P: Payload> Replica<P> {
-    /// Begins a ballot without asking first whether it could win: the previous leader continues, or has ordered this.
+    /// Starts phase 1 without a pre-vote: after a configuration change, or in a leadership transfer.
     pub(crate) fn campaign(&mut self, order: Ballot, out: Out<'_, P>) {
         let round = self.round_seen.max(self.promised().round) + 1;
         if round <= Ballot::ROUND_MAX {

@@ -1,5 +1,7 @@
-//! Handing leadership over: a leader that has stopped proposing orders a follower that holds everything it proposed to
-//! campaign at once. The follower's Prepare carries the order.
+//! Leadership transfer: the leader stops proposing, and tells an up-to-date follower to campaign immediately.
+//!
+//! Invariants: the target is never a witness, and campaigns only while the old leader's ballot is still its promise.
+//! Its Prepare carries that ballot.
 
 use crate::action::Action;
 use crate::ids::{Ballot, MemberId};
@@ -9,7 +11,7 @@ use crate::replica::{Out, Replica, Role};
 use crate::value::Payload;
 
 impl<P: Payload> Replica<P> {
-    /// For a leader that takes proposals: how many slots this voter has not acknowledged yet, or are not chosen.
+    /// For an established leader: how many slots are unacknowledged by this voter, or not yet chosen.
     pub fn lags(&self, member: MemberId) -> Option<u64> {
         self.epoch()?;
         let at = self.members().iter().position(|voter| *voter == member)?;
@@ -17,8 +19,8 @@ impl<P: Payload> Replica<P> {
         Some(self.log().last().0.saturating_sub(acknowledged.0))
     }
 
-    /// Orders a voter to take over. The caller has stopped proposing, and from now on serves no read on this leader's
-    /// word alone. `stays` is passed on to that voter.
+    /// Tells a voter to campaign. The caller must have stopped proposing, and must stop serving lease reads. `stays` is
+    /// passed through to the voter.
     pub fn order(&self, to: MemberId, stays: bool, out: Out<'_, P>) {
         if let Some(ballot) = self.epoch()
             && !self.electorate.is_witness(to)
@@ -27,9 +29,8 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// The leader has ordered this replica to take over.
     pub(crate) fn on_order(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
-        // Anything newer than that leader's ballot voids the order.
+        // A newer ballot makes the transfer stale.
         let follows = ballot.member == from && ballot == self.promised() && matches!(self.role, Role::Follower);
         if follows && !self.is_witness() {
             mark(Mark::CampaignOrdered);

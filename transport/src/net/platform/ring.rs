@@ -1,14 +1,13 @@
-//! The reactor on io_uring: it receives from sockets, and polls other descriptors.
+//! The io_uring reactor: receives from sockets, and polls other descriptors.
 //!
-//! One system call starts what was asked for since the last one, waits, and brings the short messages that have arrived. A
-//! multishot receive does that for as long as its connection lasts. For long messages, and before Linux 6.1, the ring only
-//! polls, and the task reads by an ordinary call that does not block. Writes are always such calls.
+//! One system call submits the queued requests, waits, and returns the short messages that multishot receives have
+//! collected. For long messages, and before Linux 6.1, the ring only polls, and the task reads with an ordinary
+//! non-blocking call. Writes are always such calls.
 //!
 //! Invariants:
-//! - the only memory that the ring is given is the reactor's own, so whatever is dropped first, the kernel writes to nothing
-//!   that is gone;
-//! - a socket stays open until its receive has ended, so that none can take the bytes of another socket with the same number;
-//! - while a socket has a receive, or bytes from one, it is not read in any other way.
+//! - the ring gets only the reactor's own memory, so the kernel never writes to freed memory, whatever the drop order;
+//! - a socket stays open until its receive has ended, so that a reused descriptor's bytes cannot be stolen;
+//! - while a socket has an active receive, or buffered bytes from one, it is not read in any other way.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,13 +28,14 @@ mod buffers;
 
 use buffers::{Buffers, Filled};
 
-/// Entries that are queued between two system calls; with more, one more call is made.
+/// The submission queue's size. Overflowing it costs one more system call.
 const RING_ENTRIES: u32 = 256;
-/// Completions that the ring has room for: more than there are connections, or nearly so. The kernel keeps what is beyond.
+/// The completion queue's size: about one per connection at most. The kernel buffers any overflow.
 const COMPLETIONS: u32 = 4096;
-/// A call that brings so many completions may have left others: the kernel finishes only some twenty deferred polls in one.
+/// A call that yields this many completions may have left more: the kernel runs only about twenty deferred polls per
+/// call.
 const MANY: usize = 8;
-/// Completions of what nobody waits for.
+/// The `user_data` of completions to ignore.
 const NOBODY: u64 = u64::MAX;
 
 /// The receives and polls of one thread.
@@ -64,22 +64,22 @@ struct Waits {
 /// One descriptor, in one direction.
 #[derive(Default)]
 struct Wait {
-    /// The kernel polls it or receives from it.
+    /// A poll or receive is active in the kernel.
     is_armed: bool,
-    /// The kernel was asked to end that.
+    /// Its cancellation was requested.
     is_cancelled: bool,
     has_fired: bool,
     /// The socket, while the kernel receives from it.
     socket: Option<Rc<TcpStream>>,
     received: VecDeque<Filled>,
-    /// What ended the receive, after those bytes. The socket does not tell it a second time.
+    /// The error that ended the receive, after the `received` bytes. The socket will not report it again.
     error: Option<Errno>,
-    /// Its [`Readiness`] was dropped: free once the kernel has answered.
+    /// The [`Readiness`] was dropped: free this entry at the final completion.
     is_gone: bool,
     waker: Option<Waker>,
 }
 
-/// Unless it `may_receive`, the ring uses only what Linux 5.15 has.
+/// Without `may_receive`, the ring uses only features of Linux 5.15.
 pub(in crate::net) fn open(may_receive: bool) -> io::Result<Rc<dyn Backend>> {
     let mut plain = IoUring::builder();
     plain.setup_cqsize(COMPLETIONS);
@@ -109,7 +109,7 @@ impl Ring {
         let entered = unsafe { ring.submitter().enter(queued, wanted, flags.bits(), Some(&args)) };
         match entered {
             Ok(_) => Ok(()),
-            // The time is over, a signal, no memory for now, or completions that must be taken first: what is queued stays so.
+            // Timeout, signal, temporary lack of memory, or a completion backlog: the entries stay queued.
             Err(error) => match Errno::from_io_error(&error) {
                 Some(Errno::TIME | Errno::INTR | Errno::AGAIN | Errno::BUSY) => Ok(()),
                 _ => Err(error),
@@ -123,7 +123,7 @@ impl Ring {
         if ring.submission().is_full() && ring.submit().is_err() {
             return false;
         }
-        // SAFETY: no entry has memory of its own, and the buffers live as long as the ring uses them.
+        // SAFETY: no entry points to memory of its own, and the buffers live as long as the ring uses them.
         unsafe { ring.submission().push(entry) }.is_ok()
     }
 }
@@ -178,7 +178,7 @@ impl Backend for Ring {
                     free.push(of);
                 }
             }
-            // The end of a receive counts as ready too, and so does an error: the call that follows says what there is.
+            // The end of a receive or an error also counts as ready: the next read reports the details.
             wait.has_fired |= wait.socket.is_none();
             if let Some(waker) = wait.waker.take() {
                 waker.wake();
@@ -213,7 +213,7 @@ impl Registration {
         opcode::PollAdd::new(types::Fd(self.fd), self.events.bits().into())
     }
 
-    /// If the kernel does not wait for the descriptor yet, it is given what `entry` makes.
+    /// Polls the wait and, if it is not armed, submits the request that `entry` builds.
     fn poll_with(
         &self,
         wait: &mut Wait,
@@ -230,7 +230,7 @@ impl Registration {
             wait.socket = None;
             wait.is_armed = self.reactor.push(&entry(wait).user_data(self.at as u64));
             if !wait.is_armed {
-                // To be tried again.
+                // The queue is full: retry.
                 context.waker().wake_by_ref();
             }
         }
@@ -239,7 +239,7 @@ impl Registration {
 
     fn cancel(&self, wait: &mut Wait) {
         if wait.is_armed && !wait.is_cancelled {
-            // Without this it ends with the connection.
+            // If the push fails, the request ends with the connection.
             wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(NOBODY));
         }
     }
@@ -253,13 +253,14 @@ impl Readiness for Registration {
     fn poll_event(&self, context: &Context<'_>, fd: BorrowedFd<'_>) -> Poll<()> {
         let mut waits = self.reactor.waits.borrow_mut();
         let wait = &mut waits.all[self.at];
-        // A multishot poll tells of each raise, whatever the counter is.
+        // A multishot poll reports each raise, whatever the counter's value.
         ready!(self.poll_with(wait, context, |_| self.poll_entry().multi(true).build()));
-        // The kernel ends it if another ring raises the event. The next poll would fire at once, unless the counter is nought.
+        // The kernel ends the poll if another ring raises the event. Reset the counter, or the next poll fires
+        // immediately.
         if !wait.is_armed {
             let mut counter = [0; 8];
             let mut parts = [io::IoSliceMut::new(&mut counter)];
-            // Does not wait, should another reader have been faster.
+            // Non-blocking, in case another reader was faster.
             if rustix::io::preadv2(fd, &mut parts, u64::MAX, ReadWriteFlags::NOWAIT) == Err(Errno::OPNOTSUPP) {
                 let _ = rustix::io::read(fd, &mut counter);
             }

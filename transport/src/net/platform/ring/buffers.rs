@@ -1,4 +1,4 @@
-//! The buffers that the reactor's ring receives into: io_uring's provided buffer ring.
+//! The reactor's receive buffers: an io_uring provided buffer ring.
 //!
 //! Invariant: each buffer is either offered to the kernel, or held by one [`Filled`]; only a held one is read.
 
@@ -13,12 +13,12 @@ use io_uring::{IoUring, cqueue};
 
 use crate::net::reactor::BUFFER_BYTES;
 
-/// The number under which the ring knows them.
+/// The buffer group id.
 pub(super) const GROUP: u16 = 0;
-/// A power of two, and enough for the clients that an embedder serves on the thread. While all are held, sockets are read by ordinary calls.
+/// A power of two, and enough for an embedder's clients on the thread. While all are held, sockets use ordinary reads.
 const BUFFERS: u16 = 256;
 
-/// What is shared with the kernel.
+/// The memory shared with the kernel.
 #[repr(C)]
 struct Memory {
     offers: [BufRingEntry; BUFFERS as usize],
@@ -26,7 +26,7 @@ struct Memory {
 }
 
 impl Memory {
-    /// The kernel wants the offers at the start of a page, which has 16 or 64 KiB on some CPUs.
+    /// The kernel requires page-aligned offers, and pages have 16 or 64 KiB on some CPUs.
     fn layout() -> Layout {
         Layout::new::<Self>().align_to(rustix::param::page_size()).expect("a page size is a power of two")
     }
@@ -47,7 +47,7 @@ impl Filled {
 /// All buffers of one ring. Their memory is freed only by [`Buffers::unregister`].
 pub(super) struct Buffers {
     memory: NonNull<Memory>,
-    /// How many offers were ever made.
+    /// The total number of offers, wrapping.
     tail: u16,
     held: u16,
 }
@@ -77,7 +77,8 @@ impl Buffers {
     /// `ring` is the one that they were registered with, and it receives only while this thread has entered it.
     pub(super) unsafe fn unregister(self, ring: &IoUring) {
         if ring.submitter().unregister_buf_ring(GROUP).is_ok() {
-            // SAFETY: `register` allocated it so. No receive is under way, and no later one can get a buffer.
+            // SAFETY: `register` allocated it with this layout. No receive is in progress, and no later one can get a
+            // buffer.
             unsafe { std::alloc::dealloc(self.memory.as_ptr().cast(), Memory::layout()) };
         }
     }
@@ -86,7 +87,7 @@ impl Buffers {
         self.held == BUFFERS
     }
 
-    /// The buffer that the kernel hands over with a completion, if it does.
+    /// The buffer attached to a completion, if any.
     pub(super) fn take(&mut self, completion: &cqueue::Entry) -> Option<Filled> {
         let id = cqueue::buffer_select(completion.flags())?;
         let bytes = usize::try_from(completion.result()).unwrap_or(0);
@@ -95,7 +96,7 @@ impl Buffers {
         Some(Filled { id, unread: 0..bytes })
     }
 
-    /// Moves as many bytes as fit, and returns their number.
+    /// Copies out as many bytes as fit, and returns their number.
     pub(super) fn read(&self, filled: &mut Filled, to: &mut [u8]) -> usize {
         // SAFETY: the memory lives as long as `self`, and the kernel leaves a held buffer alone.
         let buffer = unsafe { &(*self.memory.as_ptr()).buffers[usize::from(filled.id)] };
