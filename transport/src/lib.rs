@@ -58,7 +58,7 @@ pub use hello::{
 pub use lane::{LANE_OFFER_BYTES, Lane, LaneOffer, UNANSWERED_MAX};
 pub use net::connection::Connection;
 pub use net::datagrams::DatagramSocket;
-pub use net::listen::{DialError, HandshakeLimits, Listener, ServingListener, dial, dial_over, reply};
+pub use net::listen::{DialError, HandshakeLimits, Listener, ServingListener, dial, reply};
 pub use net::socket::Socket;
 pub use net::transport::{Acceptor, ByteStream, Transport};
 pub use outbox::{Chunk, Full, Outbox};

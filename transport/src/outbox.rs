@@ -186,11 +186,6 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
         [control, bulk].into_iter().flatten().min()
     }
 
-    pub fn next_slices<'a>(&'a self, out: &mut Vec<IoSlice<'a>>) {
-        out.clear();
-        out.extend(self.slices().take(SLICES_MAX).map(IoSlice::new));
-    }
-
     /// Removes the next `n` bytes, which have been sent.
     ///
     /// # Panics

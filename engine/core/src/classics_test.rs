@@ -66,7 +66,7 @@ impl Node {
     }
 
     fn batches(&self) -> Vec<u64> {
-        let mut epoch = Epoch::default();
+        let mut epoch = EpochRun::default();
         let mut batches = vec![];
         for value in &self.applied {
             if let (true, Body::Batch(batch)) = (epoch.apply(value), &value.body) {

@@ -58,21 +58,6 @@ impl MemberId {
     pub fn learner_peer(self) -> Option<usize> {
         self.0.checked_sub(Self::LEARNERS).map(usize::from)
     }
-
-    #[doc(hidden)]
-    pub const OUTSIDERS: u16 = Self::LEARNERS;
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn outsider(peer: usize) -> Self {
-        Self::learner(peer)
-    }
-
-    #[doc(hidden)]
-    #[must_use]
-    pub fn outsider_peer(self) -> Option<usize> {
-        self.learner_peer()
-    }
 }
 
 /// The permanent id of a replica, tied to the WAL that holds its votes. The replacement of a lost or damaged WAL gets a

@@ -46,8 +46,6 @@ pub mod value;
 pub use action::{Action, Record, RecordSeq};
 pub use configuration::{Configuration, Quorums, Voter};
 pub use epoch::EpochRun;
-#[doc(hidden)]
-pub use epoch::EpochRun as Epoch;
 pub use ids::{Ballot, MemberId, ReplicaId, Slot};
 pub use message::{Hint, Message, Vote};
 pub use replica::{Config, Recovered, Replica, Timer};

@@ -4,26 +4,15 @@
 //! Each bug omits one rule that an implementation could plausibly forget.
 
 macro_rules! bugs {
-    ($($(#[doc = $doc:literal])+ $name:ident,)+ ; $($(#[doc = $later_doc:literal])+ $later:ident,)+) => {
-        /// A bug of the first release. Programs may match on all of them, so it gets no more: see [`AnyBug`].
+    ($($(#[doc = $doc:literal])+ $name:ident,)+) => {
+        /// A bug to plant.
         #[derive(Clone, Copy, PartialEq, Eq, Debug)]
         pub enum Bug {
             $($(#[doc = $doc])+ $name,)+
         }
 
-        /// All bugs of the first release.
-        pub const BUGS: &[Bug] = &[$(Bug::$name,)+];
-
-        /// A [`Bug`], under the same name and number, or a later one.
-        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-        #[non_exhaustive]
-        pub enum AnyBug {
-            $($(#[doc = $doc])+ $name,)+
-            $($(#[doc = $later_doc])+ $later,)+
-        }
-
         /// All bugs.
-        pub const ALL_BUGS: &[AnyBug] = &[$(AnyBug::$name,)+ $(AnyBug::$later,)+];
+        pub const ALL_BUGS: &[Bug] = &[$(Bug::$name,)+];
     };
 }
 
@@ -168,8 +157,6 @@ bugs! {
     BusyGroupsAreNotTold,
     /// Files are named without a sync of their directory. Injected by the simulator's disk.
     NamesAreNotSynced,
-    ;
-    // New ones go here.
     /// A sync also counts for a write that the kernel did not include in it. Injected by the simulator.
     SyncsCountAlone,
     /// A single unreadable page prevents the WAL from opening. Injected by the WAL.
@@ -257,28 +244,23 @@ bugs! {
 #[cfg(feature = "planted")]
 static PLANTED: core::sync::atomic::AtomicU32 = core::sync::atomic::AtomicU32::new(u32::MAX);
 
-macro_rules! switches {
-    ($bug:ident, $plant:ident, $is:ident) => {
-        /// Plants a bug in the whole process, or removes it.
-        #[cfg(feature = "planted")]
-        pub fn $plant(bug: Option<$bug>) {
-            PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
-        }
-
-        /// Whether this bug is planted.
-        #[cfg(feature = "planted")]
-        pub fn $is(bug: $bug) -> bool {
-            PLANTED.load(core::sync::atomic::Ordering::Relaxed) == bug as u32
-        }
-
-        /// Whether this bug is planted: never, in this build.
-        #[cfg(not(feature = "planted"))]
-        #[inline(always)]
-        pub const fn $is(_: $bug) -> bool {
-            false
-        }
-    };
+/// Plants a bug in the whole process, or removes it.
+#[cfg(feature = "planted")]
+pub fn plant_any(bug: Option<Bug>) {
+    PLANTED.store(bug.map_or(u32::MAX, |bug| bug as u32), core::sync::atomic::Ordering::Relaxed);
 }
 
-switches!(Bug, plant, is);
-switches!(AnyBug, plant_any, is_any);
+/// Whether this bug is planted.
+#[cfg(feature = "planted")]
+pub fn is(bug: Bug) -> bool {
+    PLANTED.load(core::sync::atomic::Ordering::Relaxed) == bug as u32
+}
+
+/// Whether this bug is planted: never, in this build.
+#[cfg(not(feature = "planted"))]
+#[inline(always)]
+pub const fn is(_: Bug) -> bool {
+    false
+}
+
+pub use {Bug as AnyBug, is as is_any};

@@ -19,7 +19,7 @@ use crate::leader::Leader;
 use crate::log::{Entry, Log};
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message, Vote};
-use crate::planted::{AnyBug, Bug, is, is_any};
+use crate::planted::{Bug, is};
 use crate::value::{Payload, Value};
 
 pub use crate::configuration::VOTERS_MAX;
@@ -264,7 +264,7 @@ impl<P: Payload> Replica<P> {
     /// Makes the next campaign use a ballot above `epoch`. A new voter must be told the log's last epoch: if it
     /// replaced the only voter, no promise records that epoch, and all batches of a lower epoch would be void.
     pub fn campaign_above(&mut self, epoch: Ballot) {
-        if !is_any(AnyBug::EpochsGoBack) {
+        if !is(Bug::EpochsGoBack) {
             self.round_seen = self.round_seen.max(epoch.round);
         }
     }

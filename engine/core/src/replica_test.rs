@@ -397,7 +397,7 @@ impl World {
     }
 
     pub(crate) fn batches(&self, me: u16) -> Vec<u64> {
-        let mut epoch = Epoch::default();
+        let mut epoch = EpochRun::default();
         let log = self.nodes[usize::from(me) - 1].log.iter();
         log.filter_map(|(_, value)| match value.body {
             Body::Batch(batch) => epoch.apply(value).then_some(batch),

@@ -168,15 +168,7 @@ impl Listener {
     /// # Errors
     /// When no thread can be started.
     pub fn serve(self, on_hello: impl Fn(Hello, Socket) + Send + Sync + 'static) -> io::Result<ServingListener> {
-        self.serve_within(HandshakeLimits::default(), on_hello)
-    }
-
-    pub fn serve_within(
-        self,
-        limits: HandshakeLimits,
-        on_hello: impl Fn(Hello, Socket) + Send + Sync + 'static,
-    ) -> io::Result<ServingListener> {
-        self.serve_told(limits, move |hello, _, socket| on_hello(hello, socket))
+        self.serve_told(HandshakeLimits::default(), move |hello, _, socket| on_hello(hello, socket))
     }
 
     /// Like [`serve`](Self::serve), with other limits; `on_hello` also gets the hello's [`Extension`].
@@ -483,15 +475,6 @@ impl HandshakeError {
 pub fn dial(addr: SocketAddr, hello: &Hello, timeout: Duration) -> Result<(HelloReply, TcpStream), DialError> {
     let (reply, socket) = dial_from(None, addr, hello, Extension::default(), timeout)?;
     Ok((reply, socket.into_tcp().expect("no other transport was given")))
-}
-
-pub fn dial_over(
-    transport: &dyn Transport,
-    addr: SocketAddr,
-    hello: &Hello,
-    timeout: Duration,
-) -> Result<(HelloReply, Socket), DialError> {
-    dial_from(Some(transport), addr, hello, Extension::default(), timeout)
 }
 
 /// Like [`dial`], with an [`Extension`] and optionally over a custom transport.

@@ -30,10 +30,9 @@ fn in_parts(frame: &[u8], cut_a: usize, cut_b: usize) -> Vec<Chunk<Rc<[u8]>>> {
 fn take(outbox: &mut Outbox<Rc<[u8]>>, n: usize, wire: &mut Vec<u8>) {
     let mut left = n;
     while left > 0 {
-        let mut slices = Vec::new();
-        outbox.next_slices(&mut slices);
-        assert!(slices.len() <= SLICES_MAX && slices.iter().all(|slice| !slice.is_empty()));
-        let bytes: Vec<u8> = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
+        let slices: Vec<&[u8]> = outbox.slices().collect();
+        assert!(slices.iter().all(|slice| !slice.is_empty()));
+        let bytes: Vec<u8> = slices.concat();
         let taken = left.min(bytes.len());
         assert!(taken > 0);
         wire.extend_from_slice(&bytes[..taken]);
@@ -92,13 +91,9 @@ fn small_control_frames_are_one_slice_but_not_without_bound() {
     for number in 0..100 {
         outbox.push_control(frame(CONTROL, number, 2), 0).unwrap();
     }
-    let mut slices = Vec::new();
-    outbox.next_slices(&mut slices);
-    assert_eq!(slices.len(), 1);
+    assert_eq!(outbox.slices().count(), 1);
     outbox.push_control(frame(CONTROL, 100, CONTROL_MERGE_BYTES_MAX / FRAME_ALIGN), 0).unwrap();
-    let mut slices = Vec::new();
-    outbox.next_slices(&mut slices);
-    assert_eq!(slices.len(), 2);
+    assert_eq!(outbox.slices().count(), 2);
 }
 
 #[test]
