@@ -1,7 +1,8 @@
-//! Which proposals are admitted: limits on what waits to be proposed, in bytes and in time, and the hint for callers that must
-//! try again.
+//! Admission control: limits the bytes and the queueing time of proposals, and computes the retry hint for rejections.
 //!
-//! Invariants: what is refused was never proposed; when a proposal of an ordered handle is refused, the handle is closed.
+//! Invariants:
+//! - A rejected entry was never proposed.
+//! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
 
 use super::Shard;
 use super::group::{GroupKind, OpenBatch};
@@ -11,17 +12,17 @@ use crate::marks::{Mark, mark};
 use crate::state::directory::Order;
 use crate::state::sessions::command::Command;
 
-/// The longest hint for when to try again, in milliseconds.
+/// Upper bound on the retry-after hint.
 const RETRY_MS_MAX: u64 = 1000;
 
-/// How long proposals may wait, and how long they take.
+/// Admission limits, and the current commit latency.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Admission {
-    /// A proposal that has no slot after this long is refused.
+    /// A proposal that is still queued after this long is rejected.
     queue_ns_max: u64,
-    /// Proposals do not make a batch grow beyond this many entries.
+    /// Proposals are merged into one batch only up to this many entries.
     pub(super) batch_entries_max: usize,
-    /// How long a slot takes from its proposal until it is applied: an average over the last few.
+    /// Moving average of the time from proposing a slot to applying it.
     slot_ns: u64,
 }
 
@@ -30,7 +31,6 @@ impl Admission {
         Self { queue_ns_max, batch_entries_max, slot_ns: 0 }
     }
 
-    /// A slot took this long.
     pub(super) fn note_slot(&mut self, took_ns: u64) {
         self.slot_ns = self.slot_ns - self.slot_ns / 8 + took_ns / 8;
     }
@@ -40,14 +40,14 @@ impl Admission {
     }
 }
 
-/// Whether the batch with this session and sequence is a command that may relieve a full log.
+/// Whether a batch with this session and sequence is a command that may free space in a full WAL.
 pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
     matches!(Order::of(session, sequence), Some(Order::End { .. } | Order::Forget { .. } | Order::Piece(_)))
         || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
 }
 
 impl Shard {
-    /// Whether this many bytes, submitted at `submitted_ns`, may wait in a group's queue.
+    /// Checks whether a proposal of `bytes`, submitted at `submitted_ns`, may join the group's queue.
     pub(super) fn admit(&self, at: u32, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
         let group = &self.groups[at as usize];
         if self.stopping {
@@ -61,7 +61,8 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::admit`], for a [command that may free space](frees_space). On a full disk only a directory has any.
+    /// Like [`Shard::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
+    /// commands.
     pub(super) fn admit_command(&self, at: u32) -> Result<(), Rejection> {
         let is_directory = self.groups[at as usize].kind == GroupKind::Directory;
         match self.admit(at, 0, self.now_ns) {
@@ -85,7 +86,7 @@ impl Shard {
         }
     }
 
-    /// What lacks room for more of a group's log, if anything does.
+    /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.
     pub(super) fn lack_of_room(&self, at: u32) -> Option<Overload> {
         if self.writer.starved().is_some() {
             mark(Mark::DiskFull);
@@ -100,7 +101,8 @@ impl Shard {
         }
     }
 
-    /// A refusal with a hint: for queues, the time that a slot currently takes; otherwise, how often the shard checks for room.
+    /// An overload rejection. Its retry hint is the current commit latency for a full queue, and otherwise the interval
+    /// at which the shard checks for space.
     pub(super) fn overloaded(&self, what: Overload) -> Rejection {
         let retry_after_ms = match what {
             Overload::Group | Overload::Memory | Overload::Wait | Overload::Machine => {
@@ -111,10 +113,10 @@ impl Shard {
         Rejection::Overloaded { what, retry_after_ms }
     }
 
-    /// Refuses what has waited too long for a slot, and everything queued after it in its group.
+    /// Rejects batches that have been queued for too long, and all later batches of the same group.
     pub(super) fn expire_queues(&mut self) {
         let late = |at: &u32| {
-            // An entry whose parts are already being proposed is not late.
+            // A large entry does not time out once its first part is proposed.
             let mut open = self.groups[*at as usize].open.iter();
             open.find(|batch| !batch.has_begun())
                 .is_some_and(|batch| self.admission.is_late(batch.opened_ns, self.now_ns))
@@ -128,8 +130,8 @@ impl Shard {
         }
     }
 
-    /// Refuses everything in a group that waits for a slot. A large entry whose last part has no slot never takes effect
-    /// either.
+    /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
+    /// its last part.
     pub(super) fn reject_open(&mut self, at: u32, rejection: Rejection) {
         self.reject_from(at, 0, rejection);
     }

@@ -1,4 +1,8 @@
-//! From a chosen slot to its answers: what is chosen is applied in order, then its proposers are told.
+//! Applies chosen slots, then delivers the outcomes to their proposers.
+//!
+//! Invariants:
+//! - Slots are applied one at a time, in order, and only once chosen.
+//! - A proposal succeeds only if the value chosen in its slot has the ballot at which it was proposed.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot, Value};
@@ -64,7 +68,7 @@ impl Shard {
             Effect::Void => mark(Mark::BatchVoid),
             Effect::Duplicate(_) => mark(Mark::BatchDuplicate),
             Effect::Sessions if group.kind == GroupKind::Directory => {
-                // A command about placement concerns one group, and a directory may have very many.
+                // A placement command affects one group, so avoid rescanning a catalog that may have very many.
                 let is_piece = matches!(&value.body, Body::Batch(of) if Piece::of(of.header().client, 0).is_some());
                 if !is_piece || group.apply.directory.len() < made {
                     self.made.note_applied(group.names.home);
@@ -91,7 +95,7 @@ impl Shard {
         }
         let group = &mut self.groups[at as usize];
         if value.is_stub() {
-            // A witness has no entries to read, and no state machine to apply them to.
+            // A witness stores no payloads and has no state machine.
         } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {
             let header = payload.header();
             group.indexes.push(slot, header.slots(), first_index);
@@ -141,7 +145,7 @@ impl Shard {
                     Effect::Duplicate(None) => Err(ProposeError::Duplicate),
                     Effect::OutOfSession => Err(ProposeError::OutOfSession),
                     Effect::UnknownSession => Err(ProposeError::SessionExpired),
-                    // The slot is the session's id.
+                    // A session's id is derived from the slot that opened it.
                     Effect::Sessions => Ok(Committed { slot: slot.0 ^ session_mark, first_index: 0, count: 0 }),
                     Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
                 };
@@ -151,7 +155,7 @@ impl Shard {
         }
     }
 
-    /// Answers proposers; producers on the shard refill at once.
+    /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
     pub(super) fn deliver_completions(&mut self) {
         let (mut callers, mut took_ns) = (0, 0);
         while !self.proposals.completions.is_empty() {
@@ -163,7 +167,7 @@ impl Shard {
             while let Some((run, at, outcome)) = completions.next() {
                 Callers::prefetch(completions.as_slice());
                 self.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
-                // The leader counts submitted entries.
+                // Forwarded entries are counted by the leader, not by watching replicas.
                 let is_counted = !matches!(run.reply, Reply::Watched(_));
                 if is_counted {
                     self.measures.count(run.count, outcome.err());

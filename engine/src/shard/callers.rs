@@ -1,7 +1,7 @@
-//! Completes the proposals of tasks on other threads.
+//! Delivers outcomes to async tasks on other threads.
 //!
-//! A completion writes to two places that are in the cache of the caller's core: the outcome, and the task's state. Each is
-//! prefetched a few callers before it is written, so that the transfers between the cores overlap.
+//! A completion writes two cache lines that the caller's core owns: the outcome and the task's state. Both are
+//! prefetched a few callers ahead, so that the transfers between cores overlap.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -13,7 +13,7 @@ use crate::api::outcome::Outcome;
 /// The prefetch distance, in callers.
 const DISTANCE: usize = 8;
 
-/// The tasks that have their outcomes and are not woken yet. Dropping this wakes them.
+/// Wakers of tasks whose outcome is written. Dropping this wakes the remaining tasks.
 #[derive(Default)]
 pub(super) struct Callers(VecDeque<Waker>);
 
@@ -46,13 +46,13 @@ impl Drop for Callers {
     }
 }
 
-/// Asks for exclusive ownership of a cache line. The intrinsic would fetch it shared unless the whole build targets `prfchw`.
+/// Prefetches a cache line for writing. The intrinsic would fetch it shared unless the whole build targets `prfchw`.
 #[inline(always)]
 #[allow(unsafe_code)]
 fn prefetch_for_write(address: *const u8) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch is a hint. It changes nothing that the program sees, and ignores an address that is not valid. The
-    // CPUs that io_uring's kernels run on execute it, the older ones as a no-op.
+    // SAFETY: a prefetch is a hint: it has no visible effect and ignores invalid addresses. Every CPU that runs a
+    // kernel with io_uring executes the instruction, older CPUs as a no-op.
     unsafe {
         std::arch::asm!("prefetchw [{}]", in(reg) address, options(nostack, readonly, preserves_flags));
     }

@@ -1,4 +1,4 @@
-//! How full every queue of a shard is, next to its bound, for a simulator to compare.
+//! Reports the size and the limit of each of a shard's queues, so that the simulator can check the limits.
 
 use super::Shard;
 use super::checkpoints::KEPT_MAX;
@@ -8,22 +8,22 @@ use crate::api::limits::*;
 use synod_transport::frame::FRAME_BODY_BYTES_MAX;
 use synod_wal::writer::FRAMES_IN_FLIGHT_MAX;
 
-/// On top of the window: what older leaders left may be adopted, with an epoch start after it, again and again.
+/// Allowance beyond the window: each new leader may adopt its predecessors' unchosen slots and append an epoch start.
 const ADOPTED_SLOTS_MAX: u64 = 64;
 
-/// How full a queue is.
+/// The current size of a queue, and its limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bound {
-    /// What is counted.
+    /// The quantity measured.
     pub name: &'static str,
-    /// How much of it there is.
+    /// The current value.
     pub value: u64,
-    /// How much there may be.
+    /// The highest permitted value.
     pub max: u64,
 }
 
 impl Shard {
-    /// The census, after a turn.
+    /// Measures all queues. The limits hold between turns.
     pub(crate) fn census(&self) -> [Bound; 26] {
         let bound = |name, value: usize, max: usize| Bound { name, value: value as u64, max: max as u64 };
         let most = |of: &dyn Fn(&super::Group) -> usize| self.groups.iter().map(of).max().unwrap_or(0);
@@ -35,7 +35,7 @@ impl Shard {
             + self.frames.flying.iter().map(|f| f.waits.votes.len()).sum::<usize>();
         let outbox = self.peers.iter().map(|peer| peer.outbox.queued_bytes()).max().unwrap_or(0);
         let unsent = self.peers.iter().map(super::links::Peer::unsent_bytes).max().unwrap_or(0);
-        // A peer's message may bring one more frame's worth of records above the limit at which no more are accepted.
+        // One peer message may overshoot the memory limit by a wire frame's worth of records.
         let memory = self.memory.full_bytes() + self.memory.replaced_bytes + FRAME_BODY_BYTES_MAX as usize;
         [
             bound("outbox bytes", outbox, 2 * PEER_OUTBOX_BYTES_MAX),
@@ -75,7 +75,7 @@ impl Shard {
         ]
     }
 
-    /// Groups for which the shard needs its clock.
+    /// The number of groups with unfinished work that needs ticks.
     fn unfinished_groups(&self) -> usize {
         let is_unfinished = |group: &&super::Group| {
             let UnderWay { proposals, reads, orders, state: _ } = group.under_way();
@@ -85,20 +85,20 @@ impl Shard {
     }
 }
 
-/// Votes that may wait for two frames in flight and two that are being filled, for each group and peer: a promise with its
-/// reports, an acknowledgement and a Prepare, and as many again before replaced ones are dropped.
+/// Votes per group and peer that may wait on four WAL frames (two in flight, two being filled): a promise with its
+/// reports, an acknowledgement and a Prepare, doubled because superseded votes are dropped lazily.
 const VOTES_PER_PEER: usize = 4 * 2 * (3 + (WINDOW_SLOTS + ADOPTED_SLOTS_MAX) as usize);
-/// Short lists of votes are left alone.
+/// Short vote lists are not deduplicated.
 const VOTES_MIN: usize = 4 * 256;
 impl Shard {
-    /// Why the oldest segment of a log that refuses proposals is still there, for the report of a failed run.
+    /// Explains why a full WAL cannot reclaim its oldest segment, for the report of a failed simulation.
     pub(crate) fn why_kept(&self) -> Option<String> {
         if !self.writer.bytes_over_limit() && self.writer.starved().is_none() {
             return None;
         }
         let oldest = self.writer.oldest()?;
         let window = self.window();
-        // One group for each reason: the one that never ends may be any of them.
+        // Report one group per reason, since any of the reasons may be the stuck one.
         let mut reasons = Vec::new();
         let held = self.groups.iter().enumerate().filter_map(|(at, group)| {
             let why = self.keeps(at, oldest.generation, window).filter(|why| !reasons.contains(why))?;
@@ -125,5 +125,5 @@ impl Shard {
     }
 }
 
-/// Reads that peers and machines may have requested from a disk that hangs: one per group, learn timeout and peer.
+/// Disk reads that may pile up on a hung disk: one per group, learn timeout and peer.
 const READS_MAX: usize = 4096;

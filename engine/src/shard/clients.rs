@@ -1,4 +1,8 @@
-//! Client connections of a shard: requests in, replies out.
+//! A shard's client connections: decodes and routes requests, and queues responses.
+//!
+//! Invariants:
+//! - There are at most `CLIENTS_MAX` connections, each with at most one upload of a large entry.
+//! - An upload never exceeds its declared size, and nothing is proposed before the upload is complete.
 
 mod submissions;
 mod translation;
@@ -29,27 +33,26 @@ use crate::state::large::LargePermit;
 pub(crate) use translation::Caller;
 use translation::needs_callback;
 
-/// The largest body of a client's frame: a full batch and the rest of the request.
+/// The largest body of a client's wire frame: a full batch plus the request's other fields.
 pub(crate) const CLIENT_BODY_BYTES_MAX: u32 = ENTRY_BYTES_MAX as u32 + 4096;
 
-/// A large entry is forgotten if no part of it has arrived for this long.
+/// An upload is dropped if no part has arrived for this long.
 const UPLOAD_NS: u64 = 10_000_000_000;
 
-/// The outboxes of all client connections.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// Each with a token that lives as long as the connection: see [`Asker`]. And with what it may do.
+    /// Each connection's outbox, liveness token (see [`Asker`]) and access rights.
     connections: HashMap<u64, (Outgoing, Arc<()>, Option<Access>)>,
-    /// Connections with something new to send.
+    /// Connections with newly queued output.
     pub(crate) ready: Vec<u64>,
-    /// Large entries whose first parts have arrived, by connection.
+    /// Incomplete uploads, by connection.
     uploads: HashMap<u64, Upload>,
 }
 
-/// Identifies an entry that arrives in parts: its group, its session, its size in bytes.
+/// Identifies an upload: group, session and total size in bytes.
 type Uploaded = (GroupId, Option<(u64, u64)>, u32);
 
-/// A client's large entry whose first parts have arrived.
+/// A large entry that a client has partly sent.
 #[derive(Debug)]
 struct Upload {
     entry: Uploaded,
@@ -80,14 +83,14 @@ impl Clients {
         self.connections.get_mut(&connection).map(|(outbox, ..)| outbox)
     }
 
-    /// The [`Asker`] for requests over a connection.
+    /// A token that shows whether the connection is still open.
     pub(crate) fn asker(&self, connection: u64) -> Asker {
         Asker(Some(self.connections.get(&connection).map_or_else(Weak::new, |(_, open, _)| Arc::downgrade(open))))
     }
 }
 
 impl Shard {
-    /// A whole frame from a client has arrived.
+    /// Handles a complete wire frame from a client.
     pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
         let body = if kind == CLIENT_REQUEST { body } else { &[] };
         match ClientRequest::decode(body) {
@@ -100,7 +103,8 @@ impl Shard {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
             Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
-                // Half, since clocks drift and an attempt takes a while to reach the leader.
+                // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
+                // leader.
                 let repeat_ns = self.made.maker.config.request_id_seconds.saturating_mul(500_000_000);
                 let terms = SubmitResponse::Terms(Terms { clock_ns: self.now_ns, repeat_ns });
                 self.send_reply(connection, request, &terms.encode());
@@ -118,7 +122,7 @@ impl Shard {
         }
     }
 
-    /// Whether a client lacks a role. If so, it is told.
+    /// If the client lacks the required role, sends an error and returns true.
     fn denies(&mut self, connection: u64, request: u64, needs: Access) -> bool {
         let has = self.clients.connections.get(&connection).and_then(|(.., access)| *access);
         let Some(text) = denial(has, needs) else { return false };
@@ -126,8 +130,7 @@ impl Shard {
         true
     }
 
-    /// A part of a large entry has arrived. If it is refused, the client is told at once; nothing is proposed before the entry
-    /// is complete.
+    /// Handles one part of a large entry. Proposes the entry after its last part.
     fn on_append_part(&mut self, connection: u64, request: u64, entry: Uploaded, offset: usize, bytes: &[u8]) {
         let (group, session, total) = entry;
         let now_ns = self.now_ns;
@@ -160,14 +163,14 @@ impl Shard {
             let entry = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
             self.on_request(group, entry);
         } else {
-            // It gets a new permit on its way.
+            // The entry takes a new permit when it is forwarded.
             drop(permit);
             let append = ClientRequest::V1(Request::Append { group, session, entries });
             self.notices.push(Notice::Forward(connection, request, append));
         }
     }
 
-    /// Whether a large entry may come in: it is better refused now than once all of it has arrived.
+    /// Runs admission on the first part, so that the client does not upload a whole entry only to have it rejected.
     fn admit_upload(&mut self, group: GroupId, bytes: usize) -> Result<LargePermit, Rejection> {
         if bytes > LARGE_ENTRY_BYTES_MAX {
             return Err(Rejection::TooLarge);
@@ -179,14 +182,14 @@ impl Shard {
         self.large.budget.take(bytes)
     }
 
-    /// Forgets large entries whose parts have stopped arriving.
+    /// Drops uploads that have timed out.
     pub(super) fn expire_uploads(&mut self) {
         let now_ns = self.now_ns;
         self.clients.uploads.retain(|_, upload| upload.heard_ns + UPLOAD_NS > now_ns);
     }
 
-    /// What this shard knows about a group or a directory. From number [`SHARDS`] on: about its groups with higher numbers than
-    /// `behind`, as many as fit into one reply.
+    /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's
+    /// groups with ids above `behind`.
     pub(crate) fn infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
         let places =
             if group >= SHARDS { self.places_after(behind) } else { self.electorate_at(group).into_iter().collect() };
@@ -194,8 +197,8 @@ impl Shard {
         ReplyV1::Info { node: self.node, process: std::process::id(), shards: self.shard.1 as u32, groups }
     }
 
-    /// The places of the groups that users see, in the order of their numbers. Does not look at all groups each time: the
-    /// config may have very many, and those are in order already.
+    /// One page of user-visible groups with ids above `after`, sorted by id. Avoids a full scan: there may be very many
+    /// static groups, and they are already sorted.
     pub(super) fn places_after(&self, after: GroupId) -> Vec<u32> {
         let number = |at: u32| self.groups[at as usize].names.id;
         let begin = usize::try_from(after / self.shard.1 as u64).unwrap_or(usize::MAX);
@@ -211,7 +214,7 @@ impl Shard {
         self.reply(connection, request, &outcome.into());
     }
 
-    /// Queues a response that has come by mail.
+    /// Queues a response that arrived through the mailbox.
     pub(crate) fn respond(&mut self, connection: u64, request: u64, response: Response) {
         match response {
             Response::V1(reply) => self.reply(connection, request, &reply),
@@ -224,11 +227,11 @@ impl Shard {
         }
     }
 
-    /// Queues a reply; a client that does not take its replies is closed.
+    /// Queues a reply. Closes the connection if its outbox is full.
     pub(crate) fn reply(&mut self, connection: u64, request: u64, reply: &ReplyV1) {
         let mut body = reply.encode();
         if body.len() > FRAME_BODY_BYTES_MAX as usize {
-            // Whatever may grow is sent in parts, so this is a bug here, but no reason to end the node.
+            // Unbounded replies are paged, so this is a bug, but not worth stopping the node for.
             tracing::error!(connection, request, bytes = body.len(), "a reply to a client is longer than a frame");
             let text =
                 format!("the answer is longer than the {FRAME_BODY_BYTES_MAX} bytes that a reply holds: ask for less");
@@ -237,7 +240,7 @@ impl Shard {
         self.send_reply(connection, request, &body);
     }
 
-    /// Queues the body of a reply, which fits into a frame.
+    /// Queues an encoded reply, which must fit in a wire frame.
     fn send_reply(&mut self, connection: u64, request: u64, body: &[u8]) {
         let now_us = self.now_ns / 1000;
         let Some(outbox) = self.clients.outbox(connection) else { return };

@@ -1,6 +1,8 @@
-//! Proposals that wait for a state machine which prepares them and is on an apply thread.
+//! Defers proposals while the state machine whose `before_propose` hook must see them is on an apply thread.
 //!
-//! Invariant: the requests of a group keep their order, and none waits longer than `queue_ms_max`.
+//! Invariants:
+//! - A group's requests keep their order, and none waits longer than `queue_ms_max`.
+//! - Deferred bytes stay within the queue limits of the group and of the shard. No group has an empty queue.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,12 +14,12 @@ use crate::marks::{Mark, mark};
 
 #[derive(Default)]
 pub(super) struct Deferred {
-    /// The requests of each group, and their bytes.
+    /// Each group's deferred requests, and their total bytes.
     groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
     bytes: usize,
 }
 
-/// When a request that goes into the log was made, and the memory that it takes. Large entries have a budget of their own.
+/// The submission time and memory use of a request that writes to the log. Large entries have a separate budget.
 fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
     match request {
         ShardRequest::Propose { submitted_ns, entries, permit: None, .. } => {
@@ -35,12 +37,11 @@ impl Deferred {
         !self.groups.is_empty()
     }
 
-    /// The requests of a group that wait.
     pub(super) fn of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
         self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
     }
 
-    /// Takes a group's oldest request if it `may_go`, given the time at which it was made.
+    /// Takes the group's oldest request if `is_ready` accepts its submission time.
     fn pop(&mut self, group: GroupId, may_go: impl Fn(u64) -> bool) -> Option<ShardRequest> {
         let (requests, group_bytes) = self.groups.get_mut(&group)?;
         let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| may_go(*submitted_ns))?;
@@ -54,7 +55,7 @@ impl Deferred {
 }
 
 impl Shard {
-    /// Whether a group's proposals cannot be prepared now, and would be admitted.
+    /// Whether this node leads the group, and its `before_propose` hook is unavailable because of an apply job.
     fn awaits_preparation(&self, group: GroupId) -> bool {
         let awaits = |at: u32| {
             let group = &self.groups[at as usize];
@@ -63,7 +64,7 @@ impl Shard {
         !self.stopping && self.group_at(group).is_some_and(awaits)
     }
 
-    /// Keeps a request that must wait, and returns any other.
+    /// Queues the request if it must wait; otherwise returns it.
     pub(super) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
         if !self.awaits_preparation(group) {
@@ -72,7 +73,7 @@ impl Shard {
         }
         let group_bytes = self.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
         if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.deferred.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
-            // Without its machine the group refuses it as overloaded.
+            // The hook is unavailable, so the group will reject the proposal as overloaded.
             return Some(request);
         }
         mark(Mark::ProposalDeferred);
@@ -82,7 +83,7 @@ impl Shard {
         None
     }
 
-    /// Proposes or refuses the requests that need not wait any longer.
+    /// Dispatches deferred requests whose state machine is back, or that have timed out.
     pub(super) fn resume_deferred(&mut self) {
         for group in Vec::from_iter(self.deferred.groups.keys().copied()) {
             self.resume_group(group);

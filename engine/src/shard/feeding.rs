@@ -1,11 +1,14 @@
-//! Hands committed batches to state machines: at once on the shard, or through a [queue](queue) and [jobs](job) on apply threads.
+//! Delivers committed batches to state machines: inline on the shard, or through a [queue](queue) and [jobs](job) on
+//! apply threads.
 //!
-//! With apply threads a group has two positions: [`Group::machine_next`] is the next index to hand over, and
-//! [`Group::applied_next`] the next to take effect. Outcomes, reads and checkpoints wait for the second. A machine whose queue is
-//! full is fed from the log later, as after a restart.
+//! With apply threads a group has two watermarks: [`Group::machine_next`] is the next index to deliver, and
+//! [`Group::applied_next`] the next to be applied. Outcomes, reads and checkpoints wait for the latter. When a queue is
+//! full, the state machine catches up from the log later, as after a restart.
 //!
-//! Invariants: a machine is on its shard or in one job; a group does not leave its shard, and is not restored, while its machine
-//! is in a job; the queues of a shard hold a bounded number of bytes.
+//! Invariants:
+//! - A state machine is either on its shard or in exactly one job.
+//! - A group neither migrates nor restores a checkpoint while its state machine is in a job.
+//! - The bytes in a shard's queues and jobs are bounded.
 
 pub(crate) mod job;
 pub(crate) mod queue;
@@ -25,19 +28,19 @@ use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
 
-/// How a shard's machines are fed.
+/// A shard's apply queues and jobs.
 #[derive(Default)]
 pub(crate) struct Feeding {
-    /// The bytes that one queue, and all queues and jobs together, may hold; `None` without apply threads.
+    /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
     limits: Option<(usize, usize)>,
     bytes: usize,
-    /// Groups that may have work for their machines, some more than once.
+    /// Groups that may have work for an apply thread. May contain duplicates.
     due: Vec<u32>,
-    /// Groups whose next batch has found no room.
+    /// Groups whose next batch did not fit in the queues.
     starved: BTreeSet<u32>,
     jobs: Vec<ApplyJob>,
     loans: usize,
-    /// How many jobs have ended.
+    /// The number of finished jobs.
     ended: u64,
     stalls: Stalls,
 }
@@ -59,7 +62,7 @@ impl Feeding {
         self.limits.is_some()
     }
 
-    /// The jobs for the driver. Each comes back through [`Shard::on_applied_job`].
+    /// Takes the jobs for the driver to run. Each returns through [`Shard::on_apply_done`].
     pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
         self.jobs.drain(..)
     }
@@ -72,36 +75,36 @@ impl Feeding {
         self.stalls.count()
     }
 
-    /// Drops the jobs that the driver has not taken, with the callers that wait in them.
+    /// Drops the jobs that the driver has not taken, including their queries.
     pub(super) fn abandon(&mut self) {
         self.jobs.clear();
     }
 }
 
 impl Group {
-    /// Whether it has a state machine, wherever that is now.
+    /// Whether the group has a state machine: on the shard, in a job, or being restored.
     pub(crate) fn has_machine(&self) -> bool {
         self.machine.is_some() || self.checkpoints.away || self.is_machine_lent()
     }
 
-    /// Whether its machine is in a job.
+    /// Whether the state machine is in an apply job.
     pub(crate) fn is_machine_lent(&self) -> bool {
         self.queue.as_deref().is_some_and(ApplyQueue::is_lent)
     }
 
-    /// Whether its machine is in a job, or about to be.
+    /// Whether the state machine is in an apply job or has queued work.
     pub(crate) fn is_machine_busy(&self) -> bool {
         self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
     }
 
-    /// The first index that its machine has not applied.
+    /// The first index that the state machine has not applied.
     pub(crate) fn applied_next(&self) -> u64 {
         self.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.machine_next)
     }
 }
 
 impl Shard {
-    /// Whether a group's next batch may be handed over. If not, the group is fed again when a job has ended.
+    /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
     pub(super) fn may_hand_over(&mut self, at: u32) -> bool {
         let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
         let group = &self.groups[at as usize];
@@ -114,13 +117,13 @@ impl Shard {
         has_room
     }
 
-    /// Hands a machine the batch in `slot`, whose entries have the indexes from `first_index` on, if it is the next one.
+    /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
     pub(super) fn hand_over(&mut self, at: u32, slot: Slot, first_index: u64, body: &[u8]) {
         let needed_index = self.groups[at as usize].machine_next;
         self.deliver(at, Delivery { slot, first_index, needed_index, large: None, bytes: body });
     }
 
-    /// The same for a large entry whose last part is in `slot`.
+    /// Delivers a reassembled large entry whose last part is in `slot`.
     pub(super) fn hand_over_large(&mut self, at: u32, slot: Slot, index: u64, entry: Vec<u8>) {
         let (needed_index, large) = (self.groups[at as usize].machine_next, Some((entry.len() as u32).to_le_bytes()));
         self.deliver(at, Delivery { slot, first_index: index, needed_index, large, bytes: entry });
@@ -133,8 +136,8 @@ impl Shard {
         }
         let entries = delivery.entries();
         let next = delivery.first_index + entries.len() as u64;
-        // A machine that keeps its own data may be ahead of the log after a power cut has shortened it: what others' votes have
-        // chosen may be applied before it is durable here.
+        // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
+        // other voters can be applied before it is durable here.
         if !(delivery.first_index..next).contains(&delivery.needed_index) && !is(Bug::MachinesAreFedAgain) {
             return;
         }
@@ -154,30 +157,30 @@ impl Shard {
         }
     }
 
-    /// A group's queue, which is looked at at the end of the turn.
+    /// Returns the group's queue, and schedules a check for work at the end of the turn.
     fn queue_of(&mut self, at: u32) -> &mut ApplyQueue {
         self.feeding.due.push(at);
         self.groups[at as usize].queue.get_or_insert_default()
     }
 
-    /// Has a query run on an apply thread. The machine is on the shard, and stands at the query's point.
+    /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
     pub(super) fn queue_query(&mut self, at: u32, query: Query) {
         self.queue_of(at).push_query(query);
     }
 
-    /// Has a checkpoint taken on an apply thread, once the machine has reached this state.
+    /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
     pub(super) fn queue_checkpoint(&mut self, at: u32, state: ApplyState) {
         self.queue_of(at).plan_checkpoint(state);
     }
 
-    /// The machine will jump past the state of its next checkpoint, or the group goes.
+    /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
     pub(super) fn cancel_queued_checkpoint(&mut self, at: u32) {
         if self.groups[at as usize].queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some() {
             self.end_checkpoint(at);
         }
     }
 
-    /// A slot that was proposed here is chosen: its proposers count against the group until the machine has applied it.
+    /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
     pub(super) fn note_unanswered(&mut self, at: u32, pending: &Pending) {
         let index = self.groups[at as usize].apply.next_index - 1;
         if self.feeding.has_threads() && self.awaits_machine(at, index) {
@@ -185,7 +188,7 @@ impl Shard {
         }
     }
 
-    /// Whether an outcome must wait until the group's machine has applied `index`.
+    /// Whether an outcome must wait for the state machine to apply `index`.
     pub(super) fn awaits_machine(&self, at: u32, index: u64) -> bool {
         let group = &self.groups[at as usize];
         if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
@@ -195,12 +198,12 @@ impl Shard {
         }
     }
 
-    /// Whether entries that the log has are still on their way to a group's machine on an apply thread.
+    /// Whether an apply thread still has work to do for the group.
     pub(super) fn is_applying(&self, at: u32) -> bool {
         self.groups[at as usize].is_machine_busy() || self.feeding.starved.contains(&at)
     }
 
-    /// Turns the work of this turn into jobs.
+    /// Turns the work queued in this turn into jobs.
     pub(super) fn lend_machines(&mut self) {
         while let Some(at) = self.feeding.due.pop() {
             let Group { names, queue, machine, answers, machine_next, .. } = &mut self.groups[at as usize];
@@ -210,7 +213,7 @@ impl Shard {
         }
     }
 
-    /// An apply thread has finished a job.
+    /// Takes back a state machine from a finished job.
     pub(crate) fn on_applied_job(&mut self, ApplyDone { at, machine, result }: ApplyDone) {
         self.feeding.loans -= 1;
         self.feeding.ended += 1;
@@ -227,14 +230,14 @@ impl Shard {
         self.feed_starved();
     }
 
-    /// A group's machine has applied more, or was restored.
+    /// Shrinks the backlog after the state machine has applied entries or was restored.
     pub(super) fn note_machine_progress(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let next_index = group.applied_next();
         group.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
     }
 
-    /// Feeds the groups that have found no room: idle machines first, and of those the one that has been idle longest.
+    /// Resumes delivery to groups that hit a queue limit: idle state machines first, the longest idle first.
     fn feed_starved(&mut self) {
         let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
         let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
@@ -242,7 +245,7 @@ impl Shard {
         starved.into_iter().for_each(|at| self.feed_machine(at));
     }
 
-    /// A group leaves the shard. Its machine is in no job.
+    /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
     pub(super) fn forget_queue(&mut self, at: u32) {
         self.cancel_queued_checkpoint(at);
         self.feeding.starved.remove(&at);

@@ -1,10 +1,13 @@
-//! Entries that are submitted at any node: `docs/internals/forwarding.md`.
+//! Forwards entries submitted at any node to the leader: `docs/internals/forwarding.md`.
 //!
-//! A [`submitter`] for each group sends batches to the leader, in a session of its own or under [request ids](identified).
-//! The answers come from this node's replica as it applies them or, where there is none, from the replicas that watch the
-//! session ([`serving`]). This file finds the leader and carries the messages.
+//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by [request
+//! ids](identified). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
+//! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
+//! This file finds the leader and sends and receives the messages.
 //!
-//! Invariant: any message may be lost. That delays a submission or loses its answer, and never repeats its effect.
+//! Invariants:
+//! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
+//! - `Forwarding::bytes` is the sum over all submitters.
 
 mod identified;
 pub(crate) mod serving;
@@ -27,34 +30,35 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, Position, Verdict, unpack_answers};
 use crate::state::placements::Assignment;
 
-/// An attempt without a response is repeated after this time, and answers from other nodes are awaited as long.
+/// Timeout for a verdict, after which the attempt is retried, and for state machine responses from other nodes.
 const RESPONSE_NS: u64 = 1_000_000_000;
-/// How often a node that follows no leader asks for one.
+/// Interval between leader lookups on a node that follows no leader.
 const LOCATE_NS: u64 = 20_000_000;
 
-/// Where a submitter is.
+/// The node that a submitter runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
     Here,
-    /// At the other end of this connection. A restarted peer numbers its attempts anew, and has another connection.
+    /// The peer on this connection. Not a node id, because a restarted peer reuses attempt numbers.
     Peer(u64),
 }
 
-/// A group, and 0 for the submitter that takes new submissions. The others have come from another shard, and end with their work.
+/// A group and a submitter number. Submitter 0 takes new submissions. The others migrated from another shard, and are
+/// dropped once drained.
 type Key = (GroupId, u64);
 
 #[derive(Default)]
 pub(crate) struct Forwarding {
     submitters: BTreeMap<Key, Submitter>,
-    /// The submitters that have submissions, and those of them that have news in this turn.
+    /// The submitters that have submissions, and the submitters to step in this turn.
     active: BTreeSet<Key>,
     due: BTreeSet<Key>,
     bytes: usize,
-    /// The last number that an attempt or a submitter got.
+    /// The last number assigned to an attempt or a submitter.
     number: u64,
-    /// The responses of this shard to its own attempts.
+    /// Verdicts on this shard's own attempts.
     verdicts: Vec<(GroupId, u64, Verdict)>,
-    /// The callers that got their answers in this turn, and when the last of their batches was made.
+    /// The number of callers completed in this turn, and the creation time of the last completed batch.
     answered: (u32, u64),
     /// The session that a peer watches, by group and connection.
     watches: BTreeMap<(GroupId, u64), u64>,
@@ -69,13 +73,13 @@ impl Forwarding {
         !self.due.is_empty() || !self.verdicts.is_empty()
     }
 
-    /// The memory that submissions take.
+    /// Memory used by submissions.
     #[cfg(feature = "simulation")]
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The groups that submissions wait for.
+    /// The groups with outstanding submissions.
     pub(super) fn groups(&self) -> impl Iterator<Item = GroupId> {
         self.active.iter().map(|(group, _)| *group)
     }
@@ -84,7 +88,7 @@ impl Forwarding {
         std::mem::take(&mut self.answered)
     }
 
-    /// Timeouts and leaders may have changed.
+    /// Schedules all active submitters, to check for timeouts and leader changes.
     pub(super) fn tick(&mut self) {
         self.due.extend(&self.active);
     }
@@ -93,7 +97,7 @@ impl Forwarding {
         self.watches.retain(|(_, of), _| *of != connection);
     }
 
-    /// Tells a group's submitters something that may concern one of them.
+    /// Passes an event to all of a group's submitters, and schedules them.
     fn notify(&mut self, group: GroupId, mut event: impl FnMut(&mut Submitter)) {
         for (key, submitter) in self.submitters.range_mut((group, 0)..=(group, u64::MAX)) {
             self.bytes -= submitter.bytes();
@@ -113,7 +117,7 @@ impl Forwarding {
         self.answered = answered;
     }
 
-    /// Who waits for the answers to a batch that has taken effect here.
+    /// The submitter, if any, that awaits the responses to a batch applied here.
     fn watcher_of(&mut self, group: GroupId, session: u64, sequence: u64, position: Position) -> Option<Origin> {
         let keys = (group, 0)..=(group, u64::MAX);
         if self.submitters.range_mut(keys.clone()).any(|(_, of)| of.on_chosen(session, sequence, position)) {
@@ -122,7 +126,7 @@ impl Forwarding {
         self.watches.range(keys).find(|(_, of)| **of == session).map(|((_, connection), _)| Origin::Peer(*connection))
     }
 
-    /// Takes over the submissions of a group that has come from another shard.
+    /// Takes over the submitter of a group that migrated from another shard.
     pub(super) fn adopt(&mut self, group: GroupId, mut submitter: Submitter) {
         self.number += 1;
         submitter.note_moved();
@@ -131,7 +135,7 @@ impl Forwarding {
         self.active.insert((group, self.number));
     }
 
-    /// The node is stopping.
+    /// Fails all submissions because the node is stopping.
     pub(super) fn fail_all(&mut self) {
         self.submitters.values_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
         *self = Self { number: self.number, ..Self::default() };
@@ -143,7 +147,7 @@ impl Shard {
         let config = &self.made.maker.config;
         let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
         if submission.id.is_some() {
-            // An attempt must not arrive after the group has forgotten an earlier one.
+            // A retry must not arrive after the group has expired the request id.
             let last_ns = self.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
             submission.deadline_ns = submission.deadline_ns.min(last_ns);
         }
@@ -165,7 +169,7 @@ impl Shard {
         }
     }
 
-    /// Sends the attempts that are due. Called once a turn.
+    /// Sends the attempts that are due. Called once per turn.
     pub(super) fn step_submitters(&mut self) {
         let now_ns = self.now_ns;
         for (group, attempt, verdict) in std::mem::take(&mut self.forwarding.verdicts) {
@@ -216,7 +220,8 @@ impl Shard {
         if submitter.is_idle() {
             return;
         }
-        // A copy that is leaving may go before it has applied a batch, and one that is arriving may skip it by a checkpoint.
+        // During a replica move, the local replica may be removed before it applies a batch, or skip the batch by
+        // restoring a checkpoint.
         let is_moving = self.assignment_of(group).is_some_and(|assignment| !(votes && assignment.wants(self.node)));
         if !has_copy || is_moving {
             self.have_watched(group, submitter);
@@ -226,7 +231,7 @@ impl Shard {
             Some(Err(error)) => return submitter.fail_queue(error),
             None => return submitter.note_no_route(),
         };
-        // The other half of the outbox is for the log.
+        // Leave half of the outbox for replication.
         while route.peer.is_none_or(|(peer, _)| self.peers[peer].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2)
             && let Some((attempt, entries)) =
                 submitter.next_attempt(route, self.forwarding.number + 1, now_ns, timeout_ns)
@@ -239,12 +244,12 @@ impl Shard {
         }
     }
 
-    /// Where a placed group should be, as far as this node knows.
+    /// The group's assignment to nodes in the local catalog, if it has one.
     pub(super) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
         self.directory_of(group).and_then(|(_, directory)| directory.assignment(group))
     }
 
-    /// The nodes that have a placed group.
+    /// The nodes that the group is assigned to.
     pub(super) fn holders_of(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
         self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
     }
@@ -258,7 +263,7 @@ impl Shard {
         }
     }
 
-    /// Asks the replicas that are connected for the answers in a submitter's session.
+    /// Asks the connected replicas to report the responses for a submitter's session.
     fn have_watched(&mut self, group: GroupId, submitter: &mut Submitter) {
         let Some(session) = submitter.session() else { return };
         let connection = |peer: usize| {
@@ -272,7 +277,7 @@ impl Shard {
         submitter.watching = connected.into_iter().map(|(_, connection)| connection).collect();
     }
 
-    /// The way to a group's leader, if there is one now. A voter knows its leader; any other node asks the replicas.
+    /// The route to the group's leader, if known. A voter knows its leader; any other node asks the replicas.
     fn route(&mut self, group: GroupId, submitter: &mut Submitter) -> Option<Result<Route, SubmitError>> {
         if let Some(epoch) = self.leads_at(group) {
             return Some(Ok(Route { peer: None, epoch }));
@@ -290,7 +295,8 @@ impl Shard {
         self.is_upgraded(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
     }
 
-    /// Whether a peer's release is later than 3b0b169, and so takes submissions. Its first heartbeat on a connection tells.
+    /// Whether the peer supports forwarding (releases after 3b0b169). `None` until its first heartbeat on the
+    /// connection.
     pub(super) fn is_upgraded(&self, peer: usize) -> Option<bool> {
         let of = &self.peers[peer];
         let is_upgraded = of.fitness.takes_forwarding();
@@ -319,7 +325,7 @@ impl Shard {
         self.peers.iter().position(|peer| peer.connection == Some(connection))
     }
 
-    /// Sends a short message, unless the peer runs a release that does not know it.
+    /// Sends a message without payload, if the peer supports forwarding.
     pub(super) fn send_forwarding(&mut self, peer: usize, group: GroupId, message: &ForwardMessage) {
         if self.peers[peer].fitness.takes_forwarding() {
             let mut body = Vec::new();
@@ -328,7 +334,7 @@ impl Shard {
         }
     }
 
-    /// Sends a message with entries or answers, after the earlier ones, if the outbox has room.
+    /// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
     fn send_forwarding_with(&mut self, peer: usize, group: GroupId, message: &ForwardMessage, tail: &Entries) {
         let (mut frame, now_us) = (Vec::with_capacity(tail.body_bytes() + 128), self.now_us());
         append_frame_with(&mut frame, FORWARDING, 0, |out| message.append(group, tail, out));
@@ -360,7 +366,7 @@ impl Shard {
                 self.forwarding.notify(group, |submitter| submitter.on_verdict(attempt, &verdict, now_ns));
             }
             ForwardMessage::Watch { session } => {
-                // A placed group may be on its way here.
+                // A replica of an assigned group may be moving to this node.
                 if at.is_some() || self.holders_of(group).next().is_some() {
                     self.forwarding.watches.insert((group, connection), session);
                 }

@@ -1,12 +1,15 @@
-//! Large entries in a shard: cut into parts when they are proposed, put together when they are handed over.
+//! Large entries: split into parts when proposed, and reassembled for state machines and readers.
 //!
-//! The parts of an entry follow one another in the group's log without a gap, so whatever is proposed after it in the same
-//! group waits until all parts are proposed. Other groups do not wait: each group has only a few parts in flight, and most of
-//! each log frame is left to others. Parts leave memory like any value. Whoever needs the whole entry has it put together, from
-//! memory or from the log, a few parts per turn and a few entries at a time.
+//! An entry's parts occupy consecutive slots, so the group's later proposals wait until all parts are proposed. Other
+//! groups do not wait: a group has only a few parts in flight, and parts get only a small share of each WAL frame.
+//! Parts are evicted from memory like any value. Reassembly reads them from memory or from the WAL, a few parts per
+//! turn and a few entries at a time.
 //!
-//! Invariants: if one part of an entry was proposed but the last one will not be, the entry never takes effect, and its
-//! proposer is told so; a machine gets an entry whole and in order, or not at all.
+//! Invariants:
+//! - If the last part of an entry is never proposed, the entry never takes effect, and its proposer gets an error.
+//! - All parts of an entry are proposed in order, at one ballot.
+//! - A state machine receives an entry complete and in log order, or not at all.
+//! - A group's deferred outcomes are delivered in the order in which they were deferred.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -43,17 +46,17 @@ pub(crate) struct LargeEntry {
     /// The ballot at which the earlier parts were proposed.
     origin: Option<Ballot>,
     _permit: Option<LargePermit>,
-    /// Counts the large entries that are waiting in the shard, by the number of its references.
+    /// The reference count tracks the number of queued large entries in the shard.
     _counted: Rc<()>,
 }
 
 impl LargeEntry {
-    /// How many bytes it counts for in the queue: those of its next part.
+    /// The bytes charged to the queue: the size of one part.
     pub(super) fn weight(&self) -> usize {
         self.part_bytes.min(self.bytes.len())
     }
 
-    /// Whether any part of it was proposed.
+    /// Whether any part was proposed.
     pub(super) fn has_begun(&self) -> bool {
         self.origin.is_some()
     }
@@ -62,14 +65,14 @@ impl LargeEntry {
         self.bytes.len().div_ceil(self.part_bytes) as u16
     }
 
-    /// The bytes of the next part.
+    /// The byte range of the next part.
     fn range(&self) -> Range<usize> {
         let start = usize::from(self.next) * self.part_bytes;
         start..(start + self.part_bytes).min(self.bytes.len())
     }
 }
 
-/// An entry that is being put together.
+/// A large entry that is being reassembled.
 #[derive(Debug)]
 pub(super) struct Gather {
     number: u64,
@@ -80,16 +83,14 @@ pub(super) struct Gather {
     /// The slot of the next part.
     next: Slot,
     bytes: Vec<u8>,
-    /// The log is being read.
+    /// A disk read is in flight.
     reading: bool,
     goal: Goal,
 }
 
-/// Who it is for.
+/// The consumer of a reassembled entry.
 enum Goal {
-    /// The group's state machine.
     Machine,
-    /// A reader.
     Reader(ReadRequest),
 }
 
@@ -102,15 +103,13 @@ impl std::fmt::Debug for Goal {
     }
 }
 
-/// How far an entry has been put together.
+/// The result of one reassembly step.
 enum Step {
-    /// Not completely yet.
     Waits,
-    /// All of it is there.
     Done,
-    /// It is no longer here: the log was trimmed, or another state was taken over.
+    /// The entry was trimmed, or a checkpoint was restored over it.
     Gone,
-    /// It should be here and is not.
+    /// A part is missing from the WAL index.
     Lost,
 }
 
@@ -118,15 +117,15 @@ enum Step {
 #[derive(Debug, Default)]
 pub(crate) struct Large {
     pub(crate) cutting: Cutting,
-    /// The node's budget.
+    /// Shared by all shards of the node.
     pub(crate) budget: LargeBudget,
     counted: Rc<()>,
-    /// Only the first few are worked on.
+    /// Only the first `GATHERS_MAX` make progress.
     gathers: VecDeque<Gather>,
     next_gather: u64,
     /// The last turn stopped at [`GATHER_PARTS_PER_TURN`], so the next one has work even without an event.
     goes_on: bool,
-    /// Groups with outcomes that wait for the state machine. Some may have none left.
+    /// Groups with outcomes deferred until the state machine catches up. May include groups that have none left.
     holding: Vec<u32>,
 }
 
@@ -135,29 +134,29 @@ impl Large {
         Self { cutting, ..Self::default() }
     }
 
-    /// Drops all entries that are being put together.
+    /// Drops all reassemblies.
     pub(super) fn abandon(&mut self) {
         self.gathers.clear();
         self.holding.clear();
         self.goes_on = false;
     }
 
-    /// Entries that are being put together, or are waiting for that.
+    /// The number of reassemblies, running or queued.
     pub(super) fn gathers(&self) -> usize {
         self.gathers.len()
     }
 
-    /// Whether the next turn can put parts together without waiting for anything.
+    /// Whether the next turn can continue a reassembly without waiting for an event.
     pub(super) fn goes_on(&self) -> bool {
         self.goes_on
     }
 
-    /// Groups with outcomes that wait for their machines.
+    /// The number of groups with deferred outcomes.
     pub(super) fn holding(&self) -> usize {
         self.holding.len()
     }
 
-    /// Large entries that are not completely proposed yet.
+    /// The number of large entries that are not fully proposed yet.
     pub(super) fn waiting(&self) -> usize {
         Rc::strong_count(&self.counted) - 1
     }
@@ -166,7 +165,7 @@ impl Large {
 impl Shard {
     // ---- proposing ----
 
-    /// Like [`Shard::propose`], for users' entries: the group's machine may replace or refuse them, and one may have to be cut.
+    /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
     pub(crate) fn propose_any(
         &mut self,
         at: u32,
@@ -197,14 +196,14 @@ impl Shard {
         }
     }
 
-    /// Whether these entries are already committed in their session. The machine might decide differently about them now, but a
-    /// client that repeats them should learn where they are.
+    /// Whether these entries are already committed in their session. A retry must learn their position, even if
+    /// `before_propose` would now reject them.
     fn is_repeated(&self, at: u32, session: Option<(u64, u64)>, entries: usize) -> bool {
         let sessions = &self.groups[at as usize].apply.sessions;
         self.session_here(at, session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
     }
 
-    /// Takes an entry that must be cut.
+    /// Queues an entry that must be split.
     pub(super) fn propose_large(
         &mut self,
         at: u32,
@@ -247,7 +246,8 @@ impl Shard {
         Ok(())
     }
 
-    /// A session's id as the group's log has it. The id of another group's session becomes one that no session here has.
+    /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
+    /// maps to no existing session.
     pub(super) fn session_here(&self, at: u32, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
         session.map(|(id, sequence)| {
             let mark = if is_session(id) { self.groups[at as usize].kind.session_mark() } else { 0 };
@@ -255,8 +255,8 @@ impl Shard {
         })
     }
 
-    /// Gives up large entries that were begun in an earlier epoch, as their other parts would be useless. Everything queued
-    /// after such an entry is refused with it.
+    /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
+    /// batches queued behind them.
     pub(super) fn cut_short(&mut self) {
         let cut: Vec<u32> = self.proposals.dirty.iter().copied().filter(|at| self.is_cut_short(*at)).collect();
         for at in cut {
@@ -319,8 +319,7 @@ impl Shard {
 
     // ---- outcomes ----
 
-    /// Notes the outcome of a run, to be reported in this turn. If the group's machine has yet to be fed up to that run, the
-    /// outcome waits until it has been.
+    /// Queues a run's outcome for delivery in this turn, or defers it until the state machine has caught up.
     pub(super) fn note_outcome(&mut self, at: u32, run: Run, outcome: Outcome) {
         let index = self.groups[at as usize].apply.next_index - 1;
         let awaits = self.awaits_machine(at, index);
@@ -336,7 +335,7 @@ impl Shard {
         group.held.push_back((index, run, outcome));
     }
 
-    /// Notes that a run has failed, to be reported after what was proposed before it.
+    /// Queues a run's failure behind the group's deferred outcomes.
     pub(super) fn note_failure(&mut self, at: u32, run: Run, error: ProposeError) {
         let group = &mut self.groups[at as usize];
         match group.held.back() {
@@ -348,7 +347,7 @@ impl Shard {
         }
     }
 
-    /// Releases outcomes that were waiting for machines which have caught up.
+    /// Releases the deferred outcomes of state machines that have caught up.
     pub(super) fn release_held(&mut self) {
         let mut holding = std::mem::take(&mut self.large.holding);
         holding.retain(|at| {
@@ -362,9 +361,9 @@ impl Shard {
         self.large.holding = holding;
     }
 
-    // ---- putting together ----
+    // ---- reassembly ----
 
-    /// Has the entry at position `place` of a group's indexes put together for the group's machine.
+    /// Starts reassembling the entry at `position` in the group's `indexes`, for the state machine.
     pub(super) fn gather_for_machine(&mut self, at: u32, place: usize) {
         let group = &mut self.groups[at as usize];
         group.feeding = true;
@@ -372,7 +371,7 @@ impl Shard {
         self.gather(at, place, Goal::Machine);
     }
 
-    /// Like [`Shard::gather_for_machine`], for a reader.
+    /// Like [`Shard::reassemble_for_machine`], for a reader.
     pub(super) fn gather_for_reader(&mut self, at: u32, place: usize, request: ReadRequest) {
         let readers = self.large.gathers.iter().filter(|gather| matches!(gather.goal, Goal::Reader(_))).count();
         if readers >= LARGE_READS_MAX {
@@ -402,7 +401,7 @@ impl Shard {
         });
     }
 
-    /// Continues putting entries together. Called once a turn.
+    /// Advances the reassemblies. Called once per turn.
     pub(super) fn step_gathers(&mut self) {
         let (mut place, mut parts) = (0, GATHER_PARTS_PER_TURN);
         self.large.goes_on = false;
@@ -445,7 +444,7 @@ impl Shard {
                 *parts -= 1;
                 continue;
             }
-            // Slots above the floor may still be on their way to the disk.
+            // Slots above the floor may not be on disk yet.
             let end = gather.last.min(log.floor()).min(Slot(gather.next.0 + GATHER_PARTS_PER_TURN as u64 - 1));
             let places = (gather.next.0..=end.0).map(|slot| self.index.get(group.names.uid, slot));
             let Some(places) = places.map(|place| Some(place?.record())).collect::<Option<Vec<RecordPlace>>>() else {
@@ -459,7 +458,7 @@ impl Shard {
         if gather.reading { Step::Waits } else { Step::Done }
     }
 
-    /// Parts were read back.
+    /// Appends parts that were read from the WAL.
     pub(super) fn on_gather_read(&mut self, number: u64, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some(place) = self.large.gathers.iter().position(|gather| gather.number == number) else { return };
         let gather = &mut self.large.gathers[place];
@@ -481,7 +480,7 @@ impl Shard {
         }
     }
 
-    /// An entry is complete.
+    /// Delivers a reassembled entry.
     fn gathered(&mut self, gather: Gather) {
         let Gather { group: at, index, last, bytes, goal, .. } = gather;
         let group = &mut self.groups[at as usize];
@@ -501,7 +500,7 @@ impl Shard {
         }
     }
 
-    /// An entry cannot be put together: for the given reason or, without one, because it is no longer here.
+    /// Aborts a reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
     fn give_up(&mut self, gather: Gather, reason: Option<String>) {
         let at = gather.group;
         let group = &mut self.groups[at as usize];
@@ -510,7 +509,7 @@ impl Shard {
                 self.fatal = Some(format!("group {} cannot be replayed: {reason}", group.names.id));
             }
             (Goal::Machine, None) => {
-                // Another state has replaced it, which the machine has or will be given.
+                // The state machine has restored, or will restore, a checkpoint that covers the entry.
                 (group.feeding, group.gathers_from) = (false, None);
                 self.feed_machine(at);
             }
@@ -522,7 +521,7 @@ impl Shard {
         }
     }
 
-    /// A group is gone, and so are its large entries.
+    /// Cancels the reassemblies of a removed group, and releases its deferred outcomes.
     pub(super) fn forget_large(&mut self, at: u32, error: &ReadError) {
         let (of, others) = std::mem::take(&mut self.large.gathers).into_iter().partition(|gather| gather.group == at);
         self.large.gathers = others;
@@ -576,7 +575,7 @@ impl Shard {
         }
     }
 
-    /// A part was read back.
+    /// Responds with a part that was read from the WAL.
     pub(super) fn on_part_read(
         &mut self,
         slot: Slot,
@@ -601,7 +600,7 @@ impl Shard {
     }
 }
 
-/// The part in a record that was read back, if the record is the one of this slot.
+/// The payload of a WAL record, if the record is the part in `slot`.
 fn part_of(record: &[u8], slot: Slot) -> Option<&[u8]> {
     let (header, body) = read_back(record)?;
     (header.flags == PART && header.numbers[0] == slot.0).then_some(body)

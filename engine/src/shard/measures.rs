@@ -1,4 +1,4 @@
-//! What a shard counts, and what it shows to [`monitoring`](crate::monitoring).
+//! A shard's counters, and the snapshot of them for [`monitoring`](crate::monitoring).
 
 mod health;
 mod refusals;
@@ -16,12 +16,12 @@ use crate::metrics::histogram;
 use crate::monitoring::{GroupMetrics, GroupState, ShardMetrics};
 use refusals::Refusals;
 
-/// How many groups in trouble a shard names.
+/// Limit on the unhealthy groups that a snapshot lists.
 const TROUBLED_MAX: usize = 20;
-/// Why proposals fail. All are shown from the start: a rate needs the 0 before the first.
+/// Failure labels. All are exported from the start, because a rate needs a 0 before the first failure.
 const REASONS: [&str; 6] = ["not_leader", "overloaded", "refused", "session", "superseded", "unknown"];
 
-/// Counts since the start.
+/// Counters since the shard started.
 pub(super) struct Measures {
     pub(super) started_ns: u64,
     pub(super) log_sync: Histogram<u64>,
@@ -46,7 +46,7 @@ impl Default for Measures {
 }
 
 impl Measures {
-    /// So many entries have their outcome.
+    /// Counts the outcome of `entries` proposed entries.
     pub(super) fn count(&mut self, entries: u32, error: Option<ProposeError>) {
         self.proposals += u64::from(entries);
         let reason = match error {
@@ -63,7 +63,7 @@ impl Measures {
 }
 
 impl Shard {
-    /// Only copies: buckets and text are made on the caller's thread.
+    /// Takes a snapshot. Bucketing and formatting happen on the caller's thread.
     pub(super) fn metrics(&self, each_group: bool) -> ShardMetrics {
         let connected = self.peers.iter().filter(|peer| peer.is_up() && self.peers_on(peer.node).all(Peer::is_up));
         let mut metrics = ShardMetrics {

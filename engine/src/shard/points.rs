@@ -1,12 +1,16 @@
-//! Reads with a known age: how far a replica must have applied before it may answer.
+//! ReadIndex and lease reads: finds the index that a replica must have applied before it serves a read.
 //!
-//! A leader answers a linearizable read at once while it holds its lease. Otherwise it answers once a quorum of voters has
-//! named its ballot in a round of questions that began after the read arrived. One round serves all waiting groups and reads,
-//! with one message per peer and turn. A follower asks its leader for the point, and waits until it has applied that far.
+//! A leader that holds a lease serves a linearizable read at once. Without a lease, it waits until a quorum has
+//! confirmed its ballot in a round that started after the read arrived. One round serves all waiting groups and reads,
+//! with one message per peer and turn. A follower requests the read index from its leader, and waits until it has
+//! applied that index.
 //!
-//! Invariants: reads are looked at after all inputs of a turn, on a clock that was read after the last of them; a leader
-//! vouches only once its epoch start is chosen, and for everything that it knows as chosen; an answer counts only for
-//! reads that arrived before its question was asked.
+//! Invariants:
+//! - Reads are served after all inputs of a turn, using a clock sampled after the last input.
+//! - A leader issues a read index only once its epoch start is chosen, and the index covers all slots it knows are
+//!   chosen.
+//! - A response counts only for reads that arrived before its request was sent.
+//! - `waiting` counts the reads of all groups, and is at most `POINT_READS_MAX`.
 
 use crate::api::reads::{Consistency, ReadPoint};
 use synod_core::Ballot;
@@ -23,33 +27,33 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::points::{self, LIST_ENTRIES_MAX, ListEntry, ListHeader};
 use crate::marks::{Mark, mark};
 
-/// A question that got no answer for this long is asked again.
+/// A request without a response is resent after this long.
 const ASK_AGAIN_NS: u64 = 50_000_000;
-/// How long a leader tries to answer a follower. The follower asks again anyway.
+/// How long a leader keeps a follower's request. The follower retries anyway.
 const FORWARDED_NS: u64 = 1_000_000_000;
 
-/// What a callback receives: the point, and the group's state machine as of that point.
+/// The argument of a query: the read index, and the state machine as of that index.
 pub(crate) type AtPoint<'a> = Result<(ReadPoint, Option<&'a dyn StateMachine>), ReadError>;
 
-/// Who gets the answer.
+/// The return address of a read.
 pub(crate) enum PointReply {
     /// A client's request: connection and request id.
     Client(u64, u64),
-    /// A follower: its connection, and the number of its question.
+    /// A follower: its connection, and its request number.
     Peer(u64, u64),
-    /// Anyone else who needs only the point.
+    /// A caller that needs only the read index.
     Callback(Box<dyn FnOnce(Result<ReadPoint, ReadError>) + Send>),
     /// A closure that reads the state machine.
     Query(Box<dyn FnOnce(AtPoint<'_>) + Send>),
 }
 
-/// Whom a read has asked so far.
+/// The request that a read is waiting on.
 #[derive(Clone, Copy, Debug)]
 enum Asked {
     Nobody,
-    /// The voters, as leader at this ballot: the round, and when it was last asked.
+    /// A confirmation round: the leader's ballot, the round number, and when it was last sent.
     Voters(Ballot, u64, u64),
-    /// The leader: the number of the question, and when it was last asked.
+    /// A ReadIndex request to the leader: the request number, and when it was last sent.
     Leader(u64, u64),
 }
 
@@ -58,7 +62,7 @@ pub(crate) struct PointRead {
     consistency: Consistency,
     until_ns: u64,
     asked: Asked,
-    /// The index that the read must see, and the leader that vouches for it.
+    /// The read index, and the ballot of the leader that issued it.
     target: Option<(u64, Ballot)>,
     asker: Asker,
     reply: PointReply,
@@ -73,15 +77,14 @@ impl PointRead {
 /// All waiting reads of a shard.
 #[derive(Debug)]
 pub(crate) struct Points {
-    /// The groups that have any.
+    /// The groups with waiting reads.
     groups: Vec<u32>,
-    /// How many there are.
     waiting: usize,
-    /// The number of the next question to voters or leaders.
+    /// The number of the next confirmation round or ReadIndex request.
     next: u64,
-    /// What the next round asks: the group, and whether to bind it.
+    /// The groups in the next confirmation round, and whether each also requests a lease promise.
     round: Vec<(u32, bool)>,
-    /// What to ask leaders: the peer, the group, and whether the leader must ask a quorum.
+    /// ReadIndex requests to send: the peer, the group, and whether the leader must confirm with a quorum.
     forward: Vec<(usize, u32, bool)>,
 }
 
@@ -92,14 +95,13 @@ impl Default for Points {
 }
 
 impl Points {
-    /// How many reads are waiting.
     pub(super) fn waiting(&self) -> usize {
         self.waiting
     }
 }
 
 impl Shard {
-    /// Accepts a read; it is answered in this turn at the earliest.
+    /// Queues a read, to be served at the end of this turn at the earliest.
     pub(crate) fn read_point(&mut self, id: GroupId, read: PointRead) {
         let refused = match self.group_at(id) {
             None => self.not_readable_here(id),
@@ -124,7 +126,8 @@ impl Shard {
         self.show_interest(at);
     }
 
-    /// Answers what can be answered, after all inputs of the turn and everything that they caused to be chosen.
+    /// Serves the reads that are ready. Runs after all inputs of the turn, and after applying the slots that they
+    /// chose.
     pub(super) fn serve_points(&mut self) {
         for at in std::mem::take(&mut self.points.groups) {
             self.serve_points_of(at);
@@ -134,7 +137,8 @@ impl Shard {
         }
     }
 
-    /// Gives the reads that a leader can vouch for their target. Returns whether any relies on the lease.
+    /// On the leader, assigns a read index to reads covered by the lease or a confirmed round. Returns whether any read
+    /// used the lease.
     fn set_targets(&self, at: u32, reads: &mut [PointRead]) -> bool {
         let group = &self.groups[at as usize];
         let Some(ballot) = group.replica.epoch().filter(|_| group.apply.slot == group.replica.log().chosen()) else {
@@ -166,19 +170,18 @@ impl Shard {
         let by_lease = self.set_targets(at, &mut reads);
         let group = &self.groups[at as usize];
         let applied = group.apply.next_index - 1;
-        // Entries that the state machine has yet to apply do not count as applied either.
+        // An entry counts as applied only once the state machine has applied it.
         let machine_next =
             if is_any(AnyBug::ReadsOutrunApplyThreads) { group.machine_next } else { group.applied_next() };
         let ready = if group.has_machine() { applied.min(machine_next - 1) } else { applied };
-        // A group that stands still must not lend its machine.
+        // A frozen group must not start an apply job.
         let holds_queries = group.is_machine_lent() || group.still && self.feeding.has_threads();
         let away = group.checkpoints.away;
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
         let vouched = |read: &PointRead| match (&read.reply, read.consistency) {
-            // A follower waits for its own machine.
+            // The follower waits for its own state machine.
             (PointReply::Peer(..), _) => read.target.map(|(index, ballot)| point(index, Some(ballot))),
-            // The state machine's data is being replaced: nobody can read it, neither here nor wherever else the machine keeps
-            // it.
+            // A checkpoint is being restored, so the state machine's data is unreadable, even in external storage.
             _ if away => None,
             (PointReply::Query(_), _) if holds_queries => None,
             (_, Consistency::Stale) => Some(point(ready, None)),
@@ -212,7 +215,8 @@ impl Shard {
         }
     }
 
-    /// Asks for what a group's waiting reads need: the voters if this replica leads, otherwise its leader.
+    /// Schedules the requests that waiting reads need: a confirmation round on the leader, otherwise a ReadIndex
+    /// request.
     fn ask_point(&mut self, at: u32, reads: &mut [PointRead], by_lease: bool) {
         let (now_ns, number) = (self.now_ns, self.points.next);
         let needs = |read: &PointRead| {
@@ -225,7 +229,7 @@ impl Shard {
             for read in reads.iter_mut().filter(|read| needs(read)) {
                 binds |= read.consistency == Consistency::Linearizable;
                 match &mut read.asked {
-                    // A later round serves an earlier read too.
+                    // Keep the round number: a later round also confirms an earlier read.
                     Asked::Voters(of, _, since) if *of == ballot => {
                         if stale(*since) {
                             *since = now_ns;
@@ -240,7 +244,7 @@ impl Shard {
             }
             binds &= self.may_lease(at);
             if binds && let Some(tenure) = self.tenure(at) {
-                // A lease in use is renewed before its bindings lapse.
+                // Renew a lease in use before the voters' promises expire.
                 if due || tenure.bind_asked_ns + super::support::BINDING_NS / 2 <= now_ns {
                     tenure.bind_asked_ns = now_ns;
                     due = true;
@@ -258,7 +262,7 @@ impl Shard {
         let (mut due, mut quorum) = (false, false);
         for read in reads.iter_mut().filter(|read| needs(read)) {
             if matches!(read.reply, PointReply::Peer(..)) {
-                // The follower that asked finds the new leader by itself.
+                // The requesting follower finds the new leader itself.
                 continue;
             }
             quorum |= read.consistency == Consistency::Quorum;
@@ -281,8 +285,8 @@ impl Shard {
         }
     }
 
-    /// The peers to ask for a group's leader. A voter asks the leader that it follows. A replica without a vote follows none
-    /// and asks all peers; only the leader answers.
+    /// The peers to send a ReadIndex request to. A voter uses its leader. A non-voter follows no leader and asks all
+    /// replicas; only the leader responds.
     fn who_may_lead(&self, at: u32) -> Vec<usize> {
         let replica = &self.groups[at as usize].replica;
         if replica.votes() {
@@ -291,7 +295,7 @@ impl Shard {
         self.sharers(at).into_iter().filter(|peer| self.peers[*peer].connection.is_some()).collect()
     }
 
-    /// Sends this turn's questions: one message per peer and kind.
+    /// Sends this turn's requests: one message per peer and kind.
     pub(super) fn send_points(&mut self) {
         if self.points.round.is_empty() && self.points.forward.is_empty() {
             return;
@@ -331,7 +335,7 @@ impl Shard {
 
     // ---- peers ----
 
-    /// A list from a peer has arrived.
+    /// Handles a confirmation or ReadIndex message from a peer.
     pub(super) fn on_list(&mut self, peer: usize, kind: u8, body: &[u8]) -> Result<(), Malformed> {
         let (header, entries) = points::decode(body)?;
         match kind {
@@ -344,7 +348,7 @@ impl Shard {
         Ok(())
     }
 
-    /// A leader asks which of its ballots this node has promised.
+    /// Confirms to a leader which of its ballots this node still has promised.
     fn on_round(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         if !self.may_vote() {
             return;
@@ -371,13 +375,13 @@ impl Shard {
         }
     }
 
-    /// A follower asks this node as its leader.
+    /// Handles a follower's ReadIndex requests.
     fn on_points(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
-        // A question from a process that is gone must not be answered to the next one, which numbers its questions anew.
+        // Respond on this connection only: a restarted peer reuses request numbers.
         let Some(connection) = self.peers[peer].connection else { return };
         for entry in entries {
             let Some(at) = self.by_uid.get(&entry.uid).copied() else { continue };
-            // If this node does not lead, the follower asks again, or asks another.
+            // No response is needed: the follower retries, possibly with another node.
             if self.leader_of(at) != Some(self.node) || self.points.waiting >= POINT_READS_MAX || self.stopping {
                 continue;
             }
@@ -387,7 +391,7 @@ impl Shard {
         }
     }
 
-    /// A leader has answered: the answer serves all reads that were waiting when the question was asked.
+    /// Handles a ReadIndex response, which serves all reads that were waiting when the request was sent.
     fn on_points_answer(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         if header.number >= self.points.next {
             return;
@@ -403,14 +407,14 @@ impl Shard {
                 }
             }
             if self.groups[at as usize].apply.next_index <= entry.number {
-                // A voter gets the missing entries anyway; a replica without a vote would only ask for them later.
+                // A voter receives the missing entries anyway, but a non-voter would not fetch them until later.
                 let leader = self.address(at, peer);
                 self.act(at, &[], |r, out| r.learn_now(leader, out));
             }
         }
     }
 
-    // ---- answers ----
+    // ---- responses ----
 
     fn answer_point(&mut self, at: Option<u32>, reply: PointReply, answer: Result<ReadPoint, ReadError>) {
         match reply {
@@ -432,14 +436,14 @@ impl Shard {
                     let header = ListHeader { number, ..ListHeader::default() };
                     let entry = ListEntry { uid: self.groups[at as usize].names.uid, ballot, number: index };
                     self.push_list(peer, points::POINTS_ANSWER, &header, &[entry]);
-                    // The follower may not know yet that the point is chosen.
+                    // The follower may not know yet that the read index is chosen.
                     self.hint_now(at, peer);
                 }
             }
         }
     }
 
-    /// A group no longer exists.
+    /// Fails the reads of a removed group.
     pub(super) fn forget_points(&mut self, at: u32, error: &ReadError) {
         self.points.groups.retain(|of| *of != at);
         self.points.round.retain(|(of, _)| *of != at);
@@ -450,7 +454,7 @@ impl Shard {
         }
     }
 
-    /// The node is stopping: no read is left waiting for an answer that will not come.
+    /// Fails all reads because the node is stopping.
     pub(super) fn fail_points(&mut self) {
         for at in std::mem::take(&mut self.points.groups) {
             for read in std::mem::take(&mut self.groups[at as usize].points) {

@@ -1,4 +1,4 @@
-//! A group's state machine may replace or refuse entries before they are proposed.
+//! Runs the state machine's `before_propose` hook, which may rewrite or reject entries.
 
 use std::borrow::Cow;
 
@@ -8,14 +8,14 @@ use crate::api::outcome::{Overload, Rejection};
 use crate::marks::{Mark, mark};
 
 impl Shard {
-    /// What is proposed in place of an entry; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
+    /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
     pub(super) fn prepare_one<'a>(&mut self, at: u32, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
         let group = &mut self.groups[at as usize];
         if !group.prepares {
             return Ok(Cow::Borrowed(entry));
         }
         let Some(machine) = &mut group.machine else {
-            // It is being restored from a checkpoint, or is on an apply thread.
+            // The state machine is restoring a checkpoint, or is on an apply thread.
             return Err(Overload::Machine.rejection());
         };
         match machine.before_propose(entry) {
@@ -32,7 +32,7 @@ impl Shard {
         }
     }
 
-    /// Which entries of a refused run are at fault. A submitter's batch has the entries of many callers.
+    /// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
     pub(super) fn refused_positions(&mut self, at: u32, entries: &Entries) -> Vec<u32> {
         if entries.len() == 1 {
             return vec![0];
@@ -40,8 +40,7 @@ impl Shard {
         (0..).zip(entries.iter()).filter(|(_, entry)| self.prepare_one(at, entry).is_err()).map(|(at, _)| at).collect()
     }
 
-    /// Like `prepare_one`, for a run of entries that are proposed together or not at all. Returns what is proposed instead, or
-    /// `None` if the run stays as it is.
+    /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
     pub(super) fn prepare(&mut self, at: u32, entries: &Entries) -> Result<Option<Entries>, Rejection> {
         let mut prepared: Option<Entries> = None;
         for (place, entry) in entries.iter().enumerate() {

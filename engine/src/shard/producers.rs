@@ -3,37 +3,37 @@
 use super::Shard;
 use crate::api::outcome::{Epoch, GroupId, Outcome, Rejection};
 
-/// Proposes from the shard's own thread, without channels or allocations: for the hot path of an embedding database, and for
-/// load generators. All calls are made on the shard's thread and must not block.
+/// Proposes from the shard's own thread, without channels or allocations: for the hot path of an embedding database,
+/// and for load generators. All methods are called on the shard's thread and must not block.
 pub trait Producer: 'static {
-    /// The outcome of `count` entries whose tags begin at `tag`. A run is reported as a whole, in the order of proposing.
+    /// Reports the outcome of `count` entries with consecutive tags from `tag` on. Outcomes arrive in proposal order.
     fn completed(&mut self, group: GroupId, tag: u64, count: u32, outcome: Outcome, now_ns: u64);
 
-    /// Time to propose: after completions, in the turn that completed them; at the start; at every tick (5 ms); and when
-    /// [`LocalShard::wake_at`] or [`Handle::wake`](crate::Handle::wake) says so.
+    /// Gives the producer a chance to propose. Called at the start, in each turn that delivered outcomes, on every tick
+    /// (5 ms), and when requested by [`LocalShard::wake_at`] or [`Handle::wake`](crate::Handle::wake).
     fn wake(&mut self, shard: &mut LocalShard<'_>);
 }
 
-/// A shard, as seen by what runs on it.
+/// Access to a shard for code that runs on the shard's thread.
 pub struct LocalShard<'a> {
     pub(crate) shard: &'a mut Shard,
     pub(crate) producer: Option<u32>,
 }
 
 impl LocalShard<'_> {
-    /// The shard's clock in nanoseconds, read once a turn; the same as [`crate::now_ns`].
+    /// The shard's clock in nanoseconds: [`crate::now_ns`], sampled once per event loop iteration.
     pub fn now_ns(&self) -> u64 {
         self.shard.now_ns
     }
 
-    /// Wakes the producers of this shard at this time of its clock. Any wake before then cancels it, so a producer that paces
-    /// itself says in each of them when it wants the next one.
+    /// Wakes this shard's producers at `at_ns` on the shard's clock. Any earlier wake-up cancels the request, so a
+    /// producer that paces itself must call this on every wake-up.
     pub fn wake_at(&mut self, at_ns: u64) {
         let wake_ns = &mut self.shard.producers.wake_ns;
         *wake_ns = Some(wake_ns.map_or(at_ns, |earlier| earlier.min(at_ns)));
     }
 
-    /// The epoch at which this node now takes proposals of `group`.
+    /// The epoch at which this node accepts proposals for `group`, or `None` if it is not the leader.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
         self.shard.group_at(group).and_then(|at| self.shard.epoch_of(at))
     }
@@ -43,14 +43,14 @@ impl LocalShard<'_> {
         self.shard.groups.iter().filter(|g| g.kind.is_visible()).map(|g| g.names.id)
     }
 
-    /// Proposes an entry; its outcome is passed to [`Producer::completed`] under `tag`. Entries of a group whose tags increase
-    /// by one are reported in runs.
+    /// Proposes an entry; its outcome is passed to [`Producer::completed`] under `tag`. A group's entries with
+    /// consecutive tags may be reported in one call.
     ///
     /// # Errors
-    /// A [`Rejection`]: it was not proposed.
+    /// A [`Rejection`]: the entry was not proposed.
     ///
     /// # Panics
-    /// If this is not a producer's own shard.
+    /// If called outside [`Producer::wake`].
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
         let producer = self.producer.expect("only a producer proposes through its shard");
         let at = self.shard.group_at(group).ok_or_else(|| self.shard.not_here(group));
@@ -58,18 +58,18 @@ impl LocalShard<'_> {
         proposed.inspect_err(|rejection| self.shard.measures.count(1, Some((*rejection).into())))
     }
 
-    /// Lets a producer run on this shard from now on.
+    /// Adds a producer to this shard.
     pub fn attach(&mut self, producer: Box<dyn Producer>) {
         self.shard.producers.all.push(Some(producer));
         self.shard.producers.due = true;
     }
 
-    /// Where commits of this shard spend their time, since the last [`LocalShard::reset_phases`].
+    /// The latency of each commit phase on this shard, since the last [`LocalShard::reset_phases`].
     pub fn phases(&self) -> &crate::metrics::Phases {
         &self.shard.phases
     }
 
-    /// Forgets the recorded phases.
+    /// Clears the recorded latencies.
     pub fn reset_phases(&mut self) {
         self.shard.phases.reset();
     }
@@ -85,13 +85,12 @@ impl LocalShard<'_> {
     }
 }
 
-/// The producers of a shard.
 #[derive(Default)]
 pub(crate) struct Producers {
     all: Vec<Option<Box<dyn Producer>>>,
-    /// Whether to wake them in this turn.
+    /// Whether to wake the producers in this turn.
     pub(crate) due: bool,
-    /// When one of them wants to be woken.
+    /// The earliest requested wake-up.
     wake_ns: Option<u64>,
 }
 
@@ -100,7 +99,7 @@ impl Producers {
         !self.all.is_empty()
     }
 
-    /// When to wake them; `u64::MAX` if none has asked for it.
+    /// The earliest requested wake-up, or `u64::MAX`.
     pub(crate) fn due_ns(&self) -> u64 {
         self.wake_ns.unwrap_or(u64::MAX)
     }

@@ -1,4 +1,10 @@
-//! From a proposal to a log frame: proposals wait in a group's open batches, batches become slots, and slots fill frames.
+//! The write path: proposals collect in a group's open batches, batches are closed into slots, and slots fill WAL
+//! frames.
+//!
+//! Invariants:
+//! - A group with open batches is in `dirty`, and `dirty_bytes` is the sum of all groups' `open_bytes`.
+//! - `slots` and `slot_bytes` count exactly the slots in all groups' `pending` queues.
+//! - A batch with a session has a single proposer.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -26,37 +32,38 @@ use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
 use crate::state::sessions::command::is_command;
 
-/// With thousands of busy groups, followers work on one frame while the leader fills the next.
+/// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
+/// next.
 const SLOTS_PER_FRAME_MAX: usize = 1024;
-/// Slots of one group in a frame, where sessions keep its batches apart.
+/// Limit on one group's slots per WAL frame, when sessions prevent merging its batches.
 const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
-/// How many refused handles a shard remembers.
+/// How many closed `Proposer`s a shard remembers.
 pub(super) const CLOSED_HANDLES_MAX: usize = 4096;
 
-/// What is proposed and not answered yet.
+/// A shard's proposals, from admission until their outcome is delivered.
 #[derive(Default)]
 pub(crate) struct Proposals {
-    /// Groups with open batches, and how many bytes are in those.
+    /// Groups with open batches, and the total bytes of those batches.
     pub(super) dirty: Vec<u32>,
     pub(super) dirty_bytes: usize,
-    /// Buffers to be used again.
+    /// Recycled buffers.
     pub(super) spare_entries: Vec<Entries>,
-    /// Slots with this node's proposals that are not yet applied, and their bytes.
+    /// Slots that this node has proposed and not yet applied, and their bytes.
     pub(super) slots: usize,
     pub(super) slot_bytes: usize,
     pub(super) rounds: Rounds,
     pub(super) refill: Refill,
-    /// Answers that are not delivered yet.
+    /// Outcomes awaiting delivery.
     pub(super) completions: Vec<(Run, u32, Outcome)>,
-    /// Entries whose proposers got their answer in this turn.
+    /// Entries reported as committed in this turn.
     pub(super) completed: u64,
-    /// Ordered handles that were refused, the latest last. The refusal tells their owners, so the list only has to cover what
-    /// is already in the mailbox.
+    /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
+    /// proposals already in the mailbox.
     pub(super) closed_handles: VecDeque<u64>,
 }
 
 impl Shard {
-    /// Adds one proposer's run of entries to the group's open batch. None of them is large enough to need cutting.
+    /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
     pub(crate) fn propose(
         &mut self,
         at: u32,
@@ -81,7 +88,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The open batch that takes so many entries of so many bytes next.
+    /// The open batch to append to, given the number of new entries and their bytes.
     fn batch_for(&mut self, at: u32, size: (usize, usize), session: Option<(u64, u64)>) -> &mut OpenBatch {
         let entries_max = self.admission.batch_entries_max;
         let batch = self.groups[at as usize].batch_for(size, entries_max, session, self.now_ns);
@@ -93,7 +100,7 @@ impl Shard {
         batch
     }
 
-    /// Takes one entry from a producer on this shard.
+    /// Proposes one entry from a producer on this shard.
     pub(crate) fn propose_one(&mut self, at: u32, entry: &[u8], producer: u32, tag: u64) -> Result<(), Rejection> {
         let now_ns = self.now_ns;
         let Cutting { entry_bytes_max, part_bytes } = self.large.cutting;
@@ -135,12 +142,12 @@ impl Shard {
         }
     }
 
-    /// The epoch at which this node takes proposals of a group.
+    /// The epoch at which this node accepts proposals for the group.
     pub(crate) fn epoch_of(&self, at: u32) -> Option<Epoch> {
         self.groups[at as usize].replica.epoch().map(Epoch)
     }
 
-    /// Whether an ordered handle may still propose: its epoch is the group's, and it was never refused.
+    /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
     pub(crate) fn handle_is_open(&mut self, handle: u64, at: u32, epoch: Epoch) -> bool {
         let open = self.epoch_of(at) == Some(epoch) && !self.proposals.closed_handles.contains(&handle)
             || is(Bug::HandlesStayOpen);
@@ -151,7 +158,7 @@ impl Shard {
         open
     }
 
-    /// An ordered handle was refused: whatever it sends after that is refused too.
+    /// Closes a `Proposer` after a rejection, so that its later proposals are rejected too.
     pub(crate) fn close_handle(&mut self, handle: u64) {
         if self.proposals.closed_handles.len() == CLOSED_HANDLES_MAX {
             self.proposals.closed_handles.pop_front();
@@ -166,24 +173,24 @@ impl Shard {
         !self.forwarding.is_busy() && !self.groups.iter().any(|group| group.under_way().proposals)
     }
 
-    /// Whether proposals wait for a frame, or submissions to be sent.
+    /// Whether proposals are waiting for a WAL frame, or submissions are waiting to be sent.
     pub(crate) fn has_open_batches(&self) -> bool {
         !self.proposals.dirty.is_empty() || self.forwarding.wants_turn()
     }
 
-    /// Until when new proposals would only wait, should nothing happen before that.
+    /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
     pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
         let refill = self.proposals.refill.wait(now_ns).map(|(until_ns, _)| until_ns);
         refill.or_else(|| self.proposals.rounds.delay(self.proposals.dirty_bytes, now_ns))
     }
 
-    /// How many more proposals and submissions would end that delay; 0 if no number would.
+    /// How many more proposals and submissions would end the batching delay; 0 if no number would.
     pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
         self.proposals.refill.wait(now_ns).map_or(0, |(_, missing)| missing)
     }
 
-    /// Closes open batches into slots and starts frames, as far as the log allows. This sets the pace: one slot per group and
-    /// frame, and no delay timer.
+    /// Closes open batches into slots and starts WAL frames, as far as the WAL allows. The WAL thus paces batching: one
+    /// slot per group and frame, with no delay timer.
     pub(super) fn start_frames(&mut self) {
         loop {
             let pending = self.frames.bytes_filling() + self.proposals.dirty_bytes;
@@ -203,7 +210,7 @@ impl Shard {
                 return;
             }
             let Some(filling) = self.frames.filling.pop_front() else { return };
-            // No earlier slots are waiting for votes, so nothing is lost while the thread waits for this frame.
+            // No earlier slots await votes, so blocking the thread on this write delays nothing.
             let alone = (is_first || self.proposals.slots <= 1) && self.frames.filling.is_empty();
             self.own_log.quiet_since = (self.now_ns, filling.mark);
             let frame = Rc::clone(&filling.frame);
@@ -226,7 +233,7 @@ impl Shard {
                 if *counts && *slot > of.counted {
                     (of.counted, of.written) = (*slot, of.written + u64::from(place.bytes) + padding);
                 }
-                // A group that is not live here has no values in memory.
+                // A removed or still arriving group has no values in memory.
                 if !self.is_gone(*group) {
                     cached.push((*group, *slot));
                 }
@@ -235,7 +242,7 @@ impl Shard {
             let now_us = self.now_us();
             for (peer, part) in filling.sends {
                 if !self.peers[peer as usize].push_bulk(part, now_us) {
-                    // Rare: the peer is away or its outbox is full. Every cursor waits until the peer is connected again.
+                    // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
                     for Held { group, .. } in &filling.held {
                         let member = self.address(*group, peer as usize);
                         self.groups[*group as usize].replica.disconnected(member);
@@ -304,7 +311,7 @@ impl Shard {
             let group = &mut self.groups[*at as usize];
             group.dirty = !group.open.is_empty();
             if group.dirty {
-                // After the groups that have had no turn yet.
+                // Round-robin: requeue behind the groups that got no slot.
                 again.push(*at);
             }
             false
@@ -315,8 +322,8 @@ impl Shard {
         self.proposals.dirty = dirty;
     }
 
-    /// The batch of a session shares its slot with no other entries. So that the sessions of a group do not take a frame each,
-    /// the batches next to one get their slots in the same frame.
+    /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
+    /// group's sessions do not cost a frame each.
     fn close_neighbours(&mut self, at: u32, mut previous: Option<(u64, u64)>) {
         let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
         for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
@@ -347,7 +354,7 @@ impl Shard {
             BatchHeader { entries: count, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
         let local: u64 = runs.iter().filter(|r| matches!(r.reply, Reply::Local(_))).map(|r| u64::from(r.count)).sum();
         if local > 0 {
-            // A producer on this shard puts its entries into the batch itself.
+            // Local producers append directly to the batch, so their queueing time is 0.
             self.phases.queue.record_weighted(0, local);
         }
         let origin = group.replica.epoch().expect("the caller has seen that it may propose");
@@ -364,8 +371,8 @@ impl Shard {
         });
     }
 
-    /// Answers all proposers of a group that this node led until now: what was proposed has an unknown outcome, the rest is
-    /// rejected.
+    /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
+    /// batches are rejected.
     pub(super) fn fail_in_flight(&mut self, at: u32) {
         self.proposals.rounds.give_up();
         for pending in std::mem::take(&mut self.groups[at as usize].pending) {

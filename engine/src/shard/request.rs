@@ -1,8 +1,8 @@
-//! What can be asked of a shard, by any caller, and who gets the answer.
+//! The requests that a shard accepts, and their return addresses.
 //!
-//! Other threads of this process ask through a [`Handle`](crate::Handle), clients over a connection. Both end up as a
-//! [`ShardRequest`], which `Shard::on_request` answers. A new request needs a variant there, its answer in that function, and,
-//! if clients may send it, a `LogRequest` and an arm in `Shard::translate_log`.
+//! Requests from other threads (through a [`Handle`](crate::Handle)) and from clients both become a [`ShardRequest`],
+//! which `Shard::on_request` handles. A new request needs a variant, a match arm in `Shard::dispatch` and, if clients
+//! may send it, a `LogRequest` and an arm in `Shard::translate_log`.
 
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
@@ -25,14 +25,13 @@ use crate::shard::reads::Asker;
 use crate::shard::sessions::Ask;
 use crate::state::large::LargePermit;
 
-/// Receives an answer on the shard's thread, so it must not block.
+/// Receives a response on the shard's thread, so it must not block.
 pub(crate) type Callback<T> = Box<dyn FnOnce(T) + Send>;
 
-/// Who gets the answer to a request.
+/// The return address of a request.
 pub(crate) enum ReplyTo<T> {
     /// A client of this shard: connection and request id.
     Client(u64, u64),
-    /// Anyone else.
     Callback(Callback<T>),
 }
 
@@ -48,76 +47,75 @@ pub(crate) enum ShardRequest {
     Propose {
         entries: Entries,
         session: Option<(u64, u64)>,
-        /// Only at this epoch, and only while the handle was never refused.
+        /// For a `Proposer`: its id and epoch. Rejected at any other epoch, or after an earlier rejection.
         handle: Option<(u64, Epoch)>,
         submitted_ns: u64,
-        /// For a large entry.
+        /// A large entry's share of the memory budget.
         permit: Option<LargePermit>,
         reply: Reply,
     },
-    /// Have entries proposed wherever the group is led.
+    /// Forward entries to the group's leader.
     Submit(Submission),
-    /// Open or close a session, or say how the log is kept.
+    /// Open or close a session, or set the log's retention.
     Session { ask: Ask, submitted_ns: u64, reply: Reply },
     /// Read committed entries.
     Read {
         from_index: u64,
         bytes_max: usize,
         wait_ns: u64,
-        /// Whether a large entry is returned whole, or only reported.
+        /// Whether to reassemble a large entry, or only report its number of parts.
         whole: bool,
         asker: Asker,
         reply: ReplyTo<Result<CommittedEntries, ReadError>>,
     },
     /// Read one part of the large entry at an index.
     ReadPart { index: u64, part: u32, reply: ReplyTo<ReplyV1> },
-    /// How far this node has applied a group, and what its state machine says at that point.
+    /// Get a read index, and optionally query the state machine at that index.
     ReadPoint { consistency: Consistency, wait_ns: u64, asker: Asker, reply: PointReply },
-    /// Hand the group over to a node.
+    /// Transfer leadership to a node.
     Transfer { to: NodeId, timeout_ns: u64, reply: ReplyTo<Result<(), TransferError>> },
-    /// Give up the group's leadership.
+    /// Step down as leader.
     Resign { reply: Callback<bool> },
-    /// What this node knows of the group, or of the shard's groups with higher numbers than `after`.
+    /// Describe the group, or the shard's groups with ids above `after`.
     Info { after: GroupId, reply: ReplyTo<ReplyV1> },
-    /// The epoch at which this node takes proposals of the group.
+    /// Get the epoch at which this node accepts proposals for the group.
     Epoch { reply: Callback<Option<Epoch>> },
-    /// Who votes in the group.
+    /// Get the group's membership.
     Membership { reply: ReplyTo<Result<Membership, Rejection>> },
-    /// Change who votes in the group, if `version` is the version of its current configuration.
+    /// Change the group's voters, if `version` is its current configuration version.
     ChangeMembership { version: u64, change: MembershipChange, wait_ns: u64, reply: ReplyTo<MembershipOutcome> },
-    /// Introduce a node, perhaps as a witness. The driver handles this.
+    /// Register a node, optionally as a witness. The driver handles this.
     Introduce { member: Member, witness: bool, reply: Callback<IntroduceOutcome> },
-    /// The introductions that the node knows.
+    /// List the registered nodes.
     Introductions { reply: ReplyTo<Vec<Introduction>> },
-    /// Make, drop or place a group.
+    /// Create, drop or migrate a group.
     ChangeGroups { change: GroupChange, wait_ns: u64, reply: ReplyTo<GroupOutcome> },
-    /// The shard's groups that were made at run time: all, or those with numbers above `after`, as many as fit into one reply
-    /// to a client.
+    /// List the shard's dynamic groups: all, or one page with ids above `after`.
     Groups { after: Option<GroupId>, reply: ReplyTo<Vec<MadeGroup>> },
     /// Change which nodes hold a group.
     Place { order: Order, wait_ns: u64, reply: Callback<PlacementOutcome> },
-    /// Where a directory's groups are: at most `count`, from a number on.
+    /// List the placement of up to `count` of a catalog's groups, starting at id `from`.
     Layout { from: GroupId, count: usize, reply: Callback<Layout> },
-    /// The shard's numbers, with or without those of each group.
+    /// Get the shard's metrics, optionally per group.
     Metrics { each_group: bool, reply: Callback<ShardMetrics> },
     /// Take a checkpoint.
     Checkpoint { reply: CheckpointReply },
-    /// Keep the log from an index on for a reader, for this many nanoseconds; `None` ends that.
+    /// Pin the log for a reader: the first index to keep, and for how many nanoseconds. `None` unpins.
     Pin { name: String, index: Option<(u64, u64)>, reply: Callback<Result<(), String>> },
-    /// Take one step in setting a reader's place. The answer is the group's uid.
+    /// Perform one step of setting a reader's cursor. Responds with the group's uid.
     PlaceReader { name: String, step: PlaceStep, reply: Callback<Result<u128, String>> },
-    /// What the shard's logs hold, and which readers they have.
+    /// Inspect the shard's logs and their readers, or run an admin command.
     Log { asked: LogRequest, reply: Callback<Result<LogReply, ReadError>> },
     /// Trim the group's log up to just before an index, within `wait_ns` nanoseconds.
     Trim { before: u64, wait_ns: u64, reply: ReplyTo<Result<u64, String>> },
-    /// Answer after a time: true, or false if the shard cannot wait.
+    /// Respond with true after `wait_ns`, or with false at once if the shard has too many timers.
     Sleep { wait_ns: u64, reply: Callback<bool> },
     /// Pause trimming, or resume it.
     PauseTrimming { paused: bool, reply: Callback<Result<(), String>> },
 }
 
 impl ShardRequest {
-    /// How many bytes it counts for among those that may wait in a mailbox.
+    /// The bytes charged against the mailbox's limit.
     pub(crate) fn weight(&self) -> usize {
         match self {
             Self::Propose { entries, permit: None, .. } if entries.bytes.len() > MAIL_BYTES_UNCOUNTED => {

@@ -1,4 +1,4 @@
-//! Answers what is asked of a shard: see [`ShardRequest`].
+//! Dispatches each [`ShardRequest`] to its handler.
 
 pub(super) mod admin;
 
@@ -17,7 +17,7 @@ impl Shard {
     /// [`Target`](crate::api::shard_map::Target).
     ///
     /// # Panics
-    /// If it is an introduction: the driver handles those.
+    /// On `Introduce`, which the driver handles.
     pub(crate) fn on_request(&mut self, group: GroupId, request: ShardRequest) {
         if matches!(request, ShardRequest::Propose { .. } | ShardRequest::Submit(_)) {
             self.proposals.refill.note_proposal();
@@ -103,7 +103,7 @@ impl Shard {
         }
     }
 
-    /// Sends an answer to the caller.
+    /// Sends a response to the caller.
     pub(super) fn answer<T>(&mut self, to: ReplyTo<T>, answer: T)
     where
         ReplyV1: From<T>,
@@ -114,7 +114,7 @@ impl Shard {
         }
     }
 
-    /// If a proposal was refused, tells its proposer.
+    /// Reports a rejection, if any, to the proposer.
     fn refuse(&mut self, proposed: Result<(), (Run, Rejection)>) {
         if let Err((run, rejection)) = &proposed {
             self.measures.count(run.count, Some((*rejection).into()));

@@ -1,29 +1,30 @@
-//! Whether new entries wait for the round under way: the newest frame with proposals, from its start until they are chosen.
+//! Adaptive batching: decides whether new entries wait for the round in flight. A *round* is the newest WAL frame with
+//! proposals, from its start until they are chosen.
 //!
-//! If they never did, every entry that comes alone would cost a frame on each node, and the nodes would be busy with frames. If
-//! they always did, voters far away would slow everything down. So they wait only while a round takes hardly longer than this
-//! node's own write, and never for longer than two such rounds.
+//! Without waiting, each lone entry would cost a WAL frame on every node. With unconditional waiting, distant voters
+//! would slow everything down. So entries wait only while a round takes at most twice as long as the local write, and
+//! never for longer than two rounds.
 
 use crate::metrics::SlotTimes;
 
-/// With as many bytes of proposals waiting, the next frame is worth its cost.
+/// With this many bytes queued, a WAL frame is worth starting at once.
 const BYTES_MAX: usize = 64 << 10;
-/// Weight of the newest slot in the averages: one of so many.
+/// The newest slot has a weight of one over this in the moving averages.
 const AVERAGE_OVER: u64 = 8;
 
-/// The newest round, and how long rounds take.
+/// The newest round, and the average latency of rounds.
 #[derive(Default, Debug)]
 pub(crate) struct Rounds {
     begun_ns: u64,
-    /// Slots of the newest one that are not applied yet.
+    /// Slots of the newest round that are not applied yet.
     open: usize,
-    /// Averages, from the close of a batch on: until the own log has it, and until it is chosen.
+    /// Average time from closing a batch until it is durable locally, and until it is chosen.
     write_ns: u64,
     chosen_ns: u64,
 }
 
 impl Rounds {
-    /// A slot is proposed.
+    /// Records that a slot was proposed.
     pub(super) fn add(&mut self, now_ns: u64) {
         if self.begun_ns != now_ns {
             (self.begun_ns, self.open) = (now_ns, 0);
@@ -31,24 +32,24 @@ impl Rounds {
         self.open += 1;
     }
 
-    /// A slot that was proposed here is applied.
+    /// Records that a locally proposed slot was applied.
     pub(super) fn end(&mut self, times: &SlotTimes) {
         if times.closed == self.begun_ns {
             self.open = self.open.saturating_sub(1);
         }
         let chosen_ns = times.chosen.saturating_sub(times.closed);
-        // The others can be faster than the own log.
+        // A quorum of other voters may be faster than the local write.
         let write_ns = if times.durable == 0 { chosen_ns } else { times.durable.saturating_sub(times.closed) };
         let average = |old: u64, new: u64| (old * (AVERAGE_OVER - 1) + new) / AVERAGE_OVER;
         (self.write_ns, self.chosen_ns) = (average(self.write_ns, write_ns), average(self.chosen_ns, chosen_ns));
     }
 
-    /// Nothing of the newest one will be chosen here.
+    /// Stops waiting for the newest round, after a loss of leadership.
     pub(super) fn give_up(&mut self) {
         self.open = 0;
     }
 
-    /// Until when proposals of so many bytes wait for the newest round, should it not end before that.
+    /// The time until which `bytes` of queued proposals wait, unless the round ends first.
     pub(super) fn delay(&self, bytes: usize, now_ns: u64) -> Option<u64> {
         let until_ns = self.begun_ns + 2 * self.chosen_ns;
         let waits = self.open > 0 && bytes < BYTES_MAX && self.chosen_ns <= 2 * self.write_ns && now_ns < until_ns;
@@ -60,7 +61,7 @@ impl Rounds {
 mod tests {
     use super::*;
 
-    /// Rounds that take this long, and the own write in them, in microseconds; the last one is still under way.
+    /// A history of rounds with these commit and local write latencies in microseconds, with one round in flight.
     fn rounds(chosen: u64, write: u64) -> Rounds {
         let mut rounds = Rounds::default();
         for closed in (1..=100).map(|round| round * 1_000_000_000) {

@@ -1,4 +1,8 @@
-//! Serving what is committed: to replicas that lag, to readers, to state machines that lack some at the start.
+//! Serves committed entries to lagging replicas, to readers, and to state machines that replay the log.
+//!
+//! Invariants:
+//! - Slots above the log's floor are read from memory, because they may not be on disk yet.
+//! - `reads.waiters` counts the waiting reads of all groups, and is at most `LOG_READS_MAX`.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Body, Slot, Value};
@@ -18,7 +22,7 @@ use crate::marks::{Mark, mark};
 use crate::state::payload::{Payload, Place};
 
 impl Shard {
-    /// Sends about `bytes` of chosen values from `from` on: from memory, or from the log if they have left memory.
+    /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
     pub(super) fn serve_learn(&mut self, at: u32, peer: u16, from: Slot, bytes: usize) {
         if from <= self.groups[at as usize].replica.log().chosen() {
             self.want_cache();
@@ -34,7 +38,7 @@ impl Shard {
                     let mut next = from.0;
                     move |(slot, _)| {
                         next += 1;
-                        // What is in memory may still be on its way to the disk.
+                        // Slots above the floor may not be on disk yet.
                         *slot + 1 == next && *slot <= log.floor().0
                     }
                 })
@@ -67,14 +71,14 @@ impl Shard {
         self.send_records(peer, records);
     }
 
-    /// What a peer's replica keeps of a value: a witness is sent no payload.
+    /// The value to send to a peer: a witness gets no payload.
     fn kept_by(&self, at: u32, peer: u16, value: &Value<Payload>) -> Value<Payload> {
         if self.replica_of(at, peer as usize).is_witness() { value.stub() } else { value.clone() }
     }
 
     fn send_records(&mut self, peer: u16, records: Vec<u8>) {
         let now_us = self.now_ns / 1000;
-        // Nothing is lost when there is no room: the replica asks again.
+        // Safe to drop if the outbox is full: the replica retries.
         self.peers[peer as usize].push_bulk(Part::Owned(records), now_us);
     }
 
@@ -189,8 +193,8 @@ impl Shard {
         self.read_disk(places, Purpose::Entries { group: at, request, firsts });
     }
 
-    /// The slots from position `start` of a group's indexes on, as long as they have left memory and up to about `bytes_max`,
-    /// and where they lie. What is in memory may still be on its way to the disk.
+    /// The evicted slots from position `start` in the group's `indexes`, up to about `bytes_max`, and their WAL
+    /// locations. Stops at a large entry, and at the floor, above which slots may not be on disk yet.
     fn places_from(&self, at: u32, start: usize, bytes_max: usize) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
         let group = &self.groups[at as usize];
         let mut bytes = 0;
@@ -219,14 +223,14 @@ impl Shard {
         }
     }
 
-    /// Takes out the reads that wait for a group's entries.
+    /// Takes the reads that are waiting for a group's new entries.
     pub(super) fn take_waiters(&mut self, at: u32) -> Vec<ReadRequest> {
         let waiters = std::mem::take(&mut self.groups[at as usize].waiters);
         self.reads.waiters -= waiters.len();
         waiters
     }
 
-    /// A group is gone: answers its readers, and drops what is being read for it.
+    /// Fails the readers of a removed group, and cancels its disk reads.
     pub(super) fn forget_reads(&mut self, at: u32, waiters: Vec<ReadRequest>, error: &ReadError) {
         let of = |purpose: &Purpose| match purpose {
             Purpose::Learn { group, .. } | Purpose::Entries { group, .. } | Purpose::Machine { group, .. } => {
@@ -254,7 +258,7 @@ impl Shard {
         over.into_iter().for_each(|request| self.answer(request.reply, Err(error.clone())));
     }
 
-    /// Answers readers whose time is up, and forgets those that are gone. Groups without readers cost nothing.
+    /// Completes waiting reads that have timed out or whose caller is gone. Visits only groups with readers.
     pub(super) fn expire_reads(&mut self) {
         let mut waiting = std::mem::take(&mut self.reads.waiting);
         waiting.sort_unstable();
@@ -272,10 +276,10 @@ impl Shard {
 
     // ---- state machines ----
 
-    /// Feeds a machine what it lacks from the log, until it has everything that the group has applied.
+    /// Replays the log to the state machine until it has caught up with the group's applied index.
     pub(super) fn feed_machine(&mut self, at: u32) {
         let group = &self.groups[at as usize];
-        // With apply threads, a group that stands still has outcomes that wait for its machine.
+        // With apply threads, a frozen group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.still && !self.feeding.has_threads();
         let waits = group.feeding || group.checkpoints.restore.is_some() || group.checkpoints.away || is_paused;
         let has_all = group.machine_next >= group.apply.next_index;
@@ -351,7 +355,7 @@ impl Shard {
         self.feed_machine(at);
     }
 
-    /// What this node knows about one group.
+    /// This node's view of one group.
     pub(crate) fn group_info(&self, at: u32) -> GroupInfoV1 {
         let group = &self.groups[at as usize];
         let (pinned_index, pins, pin_seconds) = self.pinned(at);
@@ -390,8 +394,8 @@ fn value_bytes(body: &Body<Payload>) -> usize {
     }
 }
 
-/// Entries from position `start` of the group's indexes on, with values that are in memory: the first batch, and as many after
-/// it as fit.
+/// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
+/// fit.
 fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> CommittedEntries {
     let mut entries = Entries::new();
     for (slot, first) in group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1) {
@@ -409,7 +413,7 @@ fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> CommittedE
     CommittedEntries { first_index: request.from_index, entries, next_index: group.apply.next_index, parts: 0 }
 }
 
-/// Entries out of records that were read back.
+/// Decodes entries from WAL records.
 fn collect(
     result: Vec<Result<Vec<u8>, DiskError>>,
     firsts: &[u64],

@@ -1,10 +1,13 @@
-//! A shard's part in sessions: what clients ask for goes into the log as commands, and the leader proposes to end sessions that
-//! nobody uses.
+//! Proposes session commands for clients, and expires idle sessions and old request ids.
 //!
-//! The leader notes now and then which slot it has applied. A session was idle for the whole idle time if its last use is not
-//! after the slot noted that long ago; one entry ends all such sessions. A group gets at most one such entry per idle time, and
-//! none when nothing is due, so idle groups stay silent. The clock only decides when the entry is proposed. Request ids are forgotten
-//! in the same way, after a time of their own.
+//! Once per idle timeout, the leader records its applied slot. A session whose last use is no later than the slot
+//! recorded one timeout ago has been idle throughout; a single log entry expires all such sessions. A group gets at
+//! most one such entry per timeout, and none if nothing is due, so idle groups stay quiescent. Request ids expire in
+//! the same way, with their own timeout.
+//!
+//! Invariants:
+//! - Only log entries end sessions. The clock decides only when such an entry is proposed.
+//! - A group has at most one expiry timer of each kind, and that timer is in both `timers` and `due`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -19,36 +22,34 @@ use crate::api::outcome::{Overload, Rejection};
 use crate::config::Config;
 use crate::state::sessions::command::Command;
 
-/// What a client asks for besides appending.
+/// A session or retention command from a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Ask {
-    /// To open a session.
     Open,
-    /// To end a session.
     Close(u64),
-    /// To change how long the group's log keeps its entries.
+    /// Sets the log's retention.
     Keep(Keep),
 }
 
-/// What was applied when a group's sessions were last looked at.
+/// The applied slot when a group's timer started, and when the timer fires.
 #[derive(Clone, Copy, Debug)]
 struct Noted {
     slot: Slot,
     due_ns: u64,
 }
 
-/// When groups' idle sessions end, and when their request ids are forgotten.
+/// Expiry timers for sessions and request ids.
 #[derive(Debug)]
 pub(crate) struct Expiry {
     sessions_max: u64,
     sessions: Periods,
-    /// By the time of `running`.
+    /// Uses the clock in `running`.
     requests: Periods,
     running: RunningTime,
 }
 
-/// The time for which the shard has been seen to run. A request id that is forgotten early may take effect twice, so a clock that
-/// jumps ahead, or a pause with repetitions waiting in the sockets, must not count.
+/// A clock that advances only while the shard is running. A request whose id expires early may be applied twice, so
+/// neither a clock jump nor a process pause (with retries waiting in the sockets) may count.
 #[derive(Debug, Default)]
 struct RunningTime {
     ns: u64,
@@ -56,7 +57,7 @@ struct RunningTime {
 }
 
 impl RunningTime {
-    /// Ticks are much more frequent than this.
+    /// Far longer than the tick interval.
     const STEP_NS_MAX: u64 = 500_000_000;
 
     fn tick(&mut self, now_ns: u64) -> u64 {
@@ -76,17 +77,17 @@ impl Expiry {
         }
     }
 
-    /// A group has applied a command about its sessions in `slot`.
+    /// Called when a group applies a session command in `slot`.
     pub(super) fn note_session(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.sessions.note(at, slot, now_ns);
     }
 
-    /// A group has applied a request with an id in `slot`.
+    /// Called when a group applies a request with an id in `slot`.
     pub(super) fn note_request(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.requests.note(at, slot, self.running.tick(now_ns));
     }
 
-    /// This node has become a group's leader.
+    /// Restarts a group's timers when this node becomes its leader.
     pub(super) fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.sessions.begin(at, slot, now_ns);
         self.requests.begin(at, slot, self.running.tick(now_ns));
@@ -98,12 +99,12 @@ impl Expiry {
     }
 }
 
-/// For each group, the slot that was applied at the beginning of its current idle time.
+/// One expiry timer per group.
 #[derive(Debug)]
 struct Periods {
     idle_ns: u64,
     noted: HashMap<u32, Noted>,
-    /// The groups of `noted`, by the time at which they are due.
+    /// The groups in `timers`, ordered by deadline.
     due: BTreeSet<(u64, u32)>,
 }
 
@@ -112,14 +113,14 @@ impl Periods {
         Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), noted: HashMap::new(), due: BTreeSet::new() }
     }
 
-    /// Begins a group's idle time, unless one runs.
+    /// Starts the group's timer, unless it is running.
     fn note(&mut self, at: u32, slot: Slot, now_ns: u64) {
         if !self.noted.contains_key(&at) {
             self.begin(at, slot, now_ns);
         }
     }
 
-    /// A group's idle time counts from now on.
+    /// Starts or restarts the group's timer.
     fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
         self.set(at, Noted { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
     }
@@ -136,7 +137,7 @@ impl Periods {
         }
     }
 
-    /// The next group that is due, and the slot that was applied an idle time ago.
+    /// The first group whose timer has fired, and its applied slot when that timer started.
     fn first_due(&self, now_ns: u64) -> Option<(u32, Slot)> {
         let (_, at) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
         Some((*at, self.noted[at].slot))
@@ -144,7 +145,7 @@ impl Periods {
 }
 
 impl Shard {
-    /// Opens or closes a session for a client.
+    /// Proposes a session or retention command for a client.
     pub(crate) fn ask(&mut self, at: u32, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
         let group = &self.groups[at as usize];
         // At `sessions_max` a new session replaces another.
@@ -160,7 +161,7 @@ impl Shard {
         self.propose(at, &Entries::one(b"").expect("nothing fits everywhere"), Some(command.header()), run)
     }
 
-    /// Proposes to end idle sessions and to forget old request ids, in the groups that this node leads.
+    /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
     pub(super) fn expire_sessions(&mut self) {
         while let Some((at, unused_since)) = self.expiry.sessions.first_due(self.now_ns) {
             let apply = &self.groups[at as usize].apply;
@@ -186,7 +187,7 @@ impl Shard {
         }
     }
 
-    /// If the command is refused, or lost with the leadership, another follows one idle time later.
+    /// If the command is rejected, or lost in a leader change, it is retried one timeout later.
     fn propose_expiry(&mut self, at: u32, command: Command) {
         if self.epoch_of(at).is_some() {
             let reply = Reply::Callback(Box::new(|_| ()));

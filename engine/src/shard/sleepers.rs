@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::request::Callback;
 use crate::api::limits::POINT_READS_MAX;
 
-/// Callers that wait for a time, by that time and a number.
+/// Callbacks, keyed by deadline and a unique number.
 #[derive(Default)]
 pub(super) struct Sleepers {
     waiting: BTreeMap<(u64, u64), Callback<bool>>,
@@ -17,7 +17,8 @@ impl Sleepers {
         !self.waiting.is_empty()
     }
 
-    /// The reply is true at the first tick from `until_ns` on, and false at once if too many wait.
+    /// Calls `reply` with true on the first tick at or after `until_ns`, or with false at once if there are too many
+    /// timers.
     pub(super) fn add(&mut self, until_ns: u64, reply: Callback<bool>) {
         if self.waiting.len() >= POINT_READS_MAX {
             return reply(false);

@@ -1,4 +1,4 @@
-//! A shard on its own, without a disk or peers that answer.
+//! Tests of a single shard, without a disk or responsive peers.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -27,7 +27,7 @@ use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardPlace, assemble};
 use crate::state::large::Cutting;
 
-/// A directory without a log.
+/// An empty data directory.
 struct Nothing;
 
 impl SegmentSource for Nothing {
@@ -48,7 +48,7 @@ impl SegmentSource for Nothing {
     }
 }
 
-/// The shard of node 1 of three, just started over an empty directory.
+/// The shard of node 1 of three, just started on an empty data directory.
 fn started() -> Shard {
     started_with(1)
 }
@@ -60,7 +60,7 @@ pub(super) fn started_with(groups: u64) -> Shard {
     shard
 }
 
-/// The shard before its start.
+/// The shard before it is started.
 fn assembled(groups: u64) -> Shard {
     let address = |node: u64| format!("127.0.0.1:{node}").parse().unwrap();
     let members = (1..=3).map(|node| Member { node, address: address(node) }).collect();
@@ -86,7 +86,7 @@ fn assembled(groups: u64) -> Shard {
     assemble(&config, &place, &mut Nothing, &mut store, None).unwrap().0
 }
 
-/// Connects a peer that has seen votes rest on this shard's log up to `seen`.
+/// Connects a peer that has seen votes backed by this shard's WAL up to frame `seen`.
 fn meet(shard: &mut Shard, node: u64, seen: u64) {
     shard.peer_connected(
         node,
@@ -102,7 +102,7 @@ fn meet(shard: &mut Shard, node: u64, seen: u64) {
     );
 }
 
-/// How many segments the shard has requested since the last look.
+/// How many segment preallocations the shard has requested since the last call.
 fn prepared(shard: &mut Shard) -> usize {
     shard.disk_ops.drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
@@ -138,7 +138,7 @@ fn votes_wait_until_all_peers_were_met() {
     assert!(!shard.may_vote(), "node 3 may know of votes that were lost");
     meet(&mut shard, 3, 0);
     assert!(shard.may_vote());
-    // What they know was said then: the shard does not wait again when they are gone.
+    // The peers have already reported, so the shard does not wait again when they disconnect.
     shard.disconnected(2);
     shard.disconnected(3);
     assert!(shard.may_vote());
@@ -174,7 +174,7 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
     assert_eq!(*heard.lock().unwrap(), [connected.clone(), lost, connected]);
 }
 
-/// Nobody would ever be elected otherwise: the node is there, and its group is thought to have a leader.
+/// Otherwise no election would start: the node is up, so its group still appears to have a leader.
 #[test]
 fn a_leader_whose_directory_is_replaced_leads_no_longer() {
     let mut shard = started();
@@ -203,7 +203,7 @@ fn a_log_that_ends_before_what_a_peer_has_seen_is_suspect() {
     meet(&mut shard, 3, 8);
     assert!(shard.own_log.suspect);
     let fatal = shard.complete().unwrap_err();
-    assert!(fatal.contains("ends with frame 7, and node 3 has seen votes that rest on frame 8"), "{fatal}");
+    assert!(fatal.contains("ends with frame 7, but node 3 has seen votes that depend on frame 8"), "{fatal}");
 }
 
 #[test]
@@ -214,7 +214,7 @@ fn at_the_first_meeting_only_what_recovery_found_counts() {
     assert_eq!(shard.writer.durable_through(), 0);
     shard.check_own_log(2, 9, true);
     assert!(!shard.own_log.suspect);
-    // Later, what the log has now counts: a peer that has seen more of it is right.
+    // On later connections, the peer's claim is compared with the WAL's current end.
     shard.check_own_log(2, 1, false);
     assert!(shard.own_log.suspect);
 }
@@ -242,13 +242,13 @@ fn a_heartbeat_that_was_overtaken_does_not_say_how_the_disk_is() {
     assert!(!shard.peers[0].disk_full);
     shard.on_heartbeat(0, &heartbeat(30, true), Way::Connection).unwrap();
     assert!(shard.peers[0].disk_full);
-    // At the other end of a new connection there may be a machine whose clock has started over.
+    // A new connection may come from a host whose clock has restarted.
     meet(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
     assert!(!shard.peers[0].disk_full);
 }
 
-/// A shard with a socket for datagrams and a connection to node 2, which has offered a lane.
+/// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
 fn with_lane(own_token: u128) -> Shard {
     let mut shard = started();
     shard.lanes.open(7, Box::new(move || own_token));
@@ -258,7 +258,7 @@ fn with_lane(own_token: u128) -> Shard {
     shard
 }
 
-/// Takes what is queued for the connection to node 2, and returns the kinds of its frames.
+/// Drains the outbox for node 2, and returns the kinds of its wire frames.
 fn sent(shard: &mut Shard) -> Vec<u8> {
     let mut bytes = Vec::new();
     let taken: Result<bool, ()> = shard.peers[0].outbox.flush_with(|slices| {
@@ -295,7 +295,7 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
         assert!(shard.on_datagram(&answer.encode()) && !shard.on_datagram(&answer.encode()));
         assert_eq!(shard.peers[0].answered_ns, shard.now_ns);
     }
-    // The first goes both ways, as nothing is known about the lane yet.
+    // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
     assert_eq!((by_datagram, by_connection), (30, vec![HEARTBEAT; 3]));
     let expected = Datagrams { sent: 30, taken: 30, stale: 30, refused: 0, peers: 1 };
     assert_eq!(shard.datagrams(), expected);
@@ -328,7 +328,7 @@ fn a_shard_without_a_socket_takes_no_notice_of_offers() {
     assert!(shard.on_lane_offer(0, b"no offer").is_err());
 }
 
-/// A leader whose connections hang chooses nothing, however well its datagrams arrive.
+/// A leader whose connections hang cannot commit, even if its datagrams arrive.
 #[test]
 fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
     let mut shard = with_lane(9);
@@ -360,7 +360,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
     let mut shard = started_with(3);
     let preferred = |shard: &Shard| shard.groups[..3].iter().map(|group| group.preferred).collect::<Vec<_>>();
     assert_eq!(preferred(&shard), [2, 3, 1]);
-    // Nodes 1 and 3 are in the config, which is what counts for them.
+    // Nodes 1 and 3 are in the config, which takes precedence.
     let of =
         [introduction(1, 7, true), introduction(0xfff, 8, true), introduction(3, 9, true), introduction(4, 10, false)];
     shard.introduce(of.into());
@@ -374,7 +374,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
         [2, 3, 4],
         "as on a node that is started with all of them, of which one is a witness"
     );
-    // They may change their role, but keep their places.
+    // Nodes may change their role, but keep their position in the peer list.
     let of = [introduction(5, 11, false), introduction(4, 12, true), introduction(0xfff, 8, false)];
     shard.introduce(of.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4, 5]);

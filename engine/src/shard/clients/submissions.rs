@@ -1,4 +1,5 @@
-//! Entries that a client submits: they take the way of [`Handle::submit_batch_once`](crate::Handle::submit_batch_once).
+//! Responses to client submissions, which follow the path of
+//! [`Handle::submit_batch_once`](crate::Handle::submit_batch_once).
 
 use synod_transport::frame::encode_frame;
 use synod_transport::outbox::Chunk;
@@ -12,12 +13,13 @@ use crate::client::protocol::{ReplyV1, rejected};
 use crate::client::submissions::{ANSWERS_BYTES_MAX, Answer, RESPONSE_BYTES_MAX, SubmitResponse};
 use crate::codec::wire::CLIENT_REPLY;
 
-/// Answers may fill an outbox beyond its usual size while all outboxes of the shard together hold less than this.
+/// State machine responses may exceed one outbox's limit while the shard's outboxes total less than this.
 const OUTBOXES_BYTES_MAX: usize = 64 << 20;
-/// The outbox's lane for answers. It never refuses a response for whose answers there is room.
+/// Capacity of an outbox's bulk queue. Large enough for any response that passed the check against
+/// `OUTBOXES_BYTES_MAX`.
 pub(super) const LANE_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX;
 
-/// The response to a submission. Answers that cannot be sent are freed before it waits in a mailbox.
+/// Builds the response to a submission. Drops oversized state machine responses now, before they occupy a mailbox.
 pub(super) fn response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
     Response::Submit(match outcome {
         Ok(ExecutedBatch { committed, answers }) => {
@@ -36,8 +38,8 @@ pub(super) fn response(outcome: Result<ExecutedBatch, SubmitError>) -> Response 
 }
 
 impl Clients {
-    /// Queues a response with the answers that there is room for. Returns it instead if it has none, and so is short: a client
-    /// that has asked for too much still learns its outcomes.
+    /// Queues a response with as many state machine responses as fit. If none remain, returns the now short response
+    /// for the caller to send, so that the client still learns the outcome.
     pub(super) fn queue_answers(
         &mut self,
         connection: u64,

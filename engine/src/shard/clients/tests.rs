@@ -1,4 +1,4 @@
-//! How a single shard answers clients.
+//! Tests of how a single shard responds to clients.
 
 use synod_transport::Decoder;
 
@@ -11,7 +11,7 @@ use crate::shard::points::PointReply;
 use crate::shard::request::ReplyTo;
 use crate::shard::tests::started_with;
 
-/// The connection of the client.
+/// The client's connection id.
 const CLIENT: u64 = 100;
 
 /// A shard with this many groups, and a client.
@@ -21,7 +21,7 @@ fn with_client(groups: u64) -> Shard {
     shard
 }
 
-/// The replies that are queued for the client, with the ids of their requests.
+/// Takes the replies queued for the client, with their request ids.
 fn replies(shard: &mut Shard) -> Vec<(u64, ReplyV1)> {
     let mut bytes = Vec::new();
     let taken: Result<bool, ()> = shard.clients.outbox(CLIENT).unwrap().flush_with(|slices| {
@@ -92,7 +92,7 @@ fn one_group_is_told_of_alone() {
     }
 }
 
-/// Both from the client itself, and as another shard that has the client's connection passes them on.
+/// Starts reads without a timeout, both directly from the client and as if forwarded by another shard.
 fn wait_for_ever(shard: &mut Shard, id: u64) {
     ask(shard, id, &Request::Read { group: 1, from_index: 1, bytes_max: 1, wait_ms: u32::MAX });
     ask(shard, id, &Request::ReadPoint { group: 1, consistency: Consistency::AtLeast(1), wait_ms: u32::MAX });
@@ -130,7 +130,7 @@ fn no_more_reads_wait_than_may() {
     ask(&mut shard, 7, &read);
     let refused = ReplyV1::Failed { text: ReadError::Overloaded.to_string() };
     assert_eq!(replies(&mut shard), [(7, refused)]);
-    // A read that is woken for nothing goes on waiting.
+    // A read keeps waiting after a spurious wake-up.
     shard.wake_readers(0);
     assert!(replies(&mut shard).is_empty());
     assert_eq!(shard.reads.waiters, LOG_READS_MAX);

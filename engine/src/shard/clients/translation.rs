@@ -1,4 +1,4 @@
-//! From a client's request to the [`ShardRequest`] that every caller's request becomes.
+//! Translates client requests into [`ShardRequest`]s.
 
 use super::submissions;
 use crate::api::groups::GroupChange;
@@ -17,11 +17,11 @@ use crate::shard::points::PointReply;
 use crate::shard::request::{Callback, ReplyTo, ShardRequest};
 use crate::shard::sessions::Ask;
 
-/// Where a client's request came from, so that it can be answered.
+/// The return address of a client request.
 pub(crate) struct Caller {
     pub(crate) connection: u64,
     pub(crate) request: u64,
-    /// Takes the reply to the shard that has the connection, if the request has come by mail.
+    /// For a request that arrived through the mailbox: sends the response to the shard that owns the connection.
     pub(crate) back: Option<Callback<Response>>,
 }
 
@@ -61,13 +61,13 @@ impl Caller {
     }
 }
 
-/// Whether the response comes through a callback, which reaches the connection only by mail.
+/// Whether the response is delivered by a callback. A callback can reach a connection only through the mailbox.
 pub(super) fn needs_callback(request: &ClientRequest) -> bool {
     matches!(request, ClientRequest::Log(_) | ClientRequest::Submit(_) | ClientRequest::V1(Request::Introduce { .. }))
 }
 
 impl Shard {
-    /// Where a client's request is answered.
+    /// The group, catalog or shard that handles a client request.
     pub(crate) fn target_of(&self, asked: &ClientRequest) -> Target {
         let named = |number| Target::named(number, self.shard.1);
         match asked {
@@ -88,13 +88,13 @@ impl Shard {
         }
     }
 
-    /// A client's request, in the form that requests from all callers have.
+    /// Translates a client request.
     ///
     /// # Errors
-    /// If there is no room for a large entry.
+    /// If the budget for large entries is exhausted.
     ///
     /// # Panics
-    /// If it is a part of an entry, or asks for the terms: those stay on the shard of their connection.
+    /// On `AppendPart` and `Terms`, which the connection's own shard handles.
     pub(crate) fn request_of(&self, asked: ClientRequest, caller: Caller) -> Result<ShardRequest, Rejection> {
         match asked {
             ClientRequest::V1(asked) => self.translate_v1(asked, caller),

@@ -1,4 +1,4 @@
-//! The work that a state machine does on an apply thread. A job owns the machine, so a group has one job at a time.
+//! A unit of work for an apply thread. A job owns the state machine, so a group has one job at a time.
 
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ use crate::state::apply::ApplyState;
 pub(crate) struct Delivery<B> {
     pub(super) slot: Slot,
     pub(super) first_index: u64,
-    /// The first index that the machine lacks. It lies within the batch if the machine has stored a part of it.
+    /// The first index that the state machine needs. Lies inside the batch if the state machine has persisted a prefix.
     pub(super) needed_index: u64,
-    /// The length of a large entry, whose bytes have no batch around them.
+    /// For a large entry, its length. `bytes` is then the bare entry, not an encoded batch.
     pub(super) large: Option<[u8; 4]>,
     pub(super) bytes: B,
 }
@@ -32,7 +32,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
         }
     }
 
-    /// The batch as the machine sees it.
+    /// The batch to pass to `StateMachine::apply`.
     pub(super) fn batch<'a>(
         &'a self,
         entries: Batch<'a>,
@@ -46,15 +46,15 @@ impl<B: AsRef<[u8]>> Delivery<B> {
     }
 }
 
-/// The reason with which a node stops.
+/// The fatal error for a failed apply.
 pub(super) fn failure(group: GroupId, slot: Slot, error: &MachineError) -> String {
     format!("the state machine of group {group} failed at slot {slot}: {error}")
 }
 
-/// A read of the machine, and the point at which the machine stands.
+/// A read of the state machine, and the read index at which it runs.
 pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtPoint<'_>) + Send>);
 
-/// A frozen view, and the formats that it needs.
+/// A snapshot of the state machine, and the formats needed to read it.
 pub(crate) type View = Result<(Box<dyn Checkpoint>, Vec<Format>), String>;
 
 pub(crate) fn freeze(machine: &mut dyn StateMachine) -> View {
@@ -62,7 +62,7 @@ pub(crate) fn freeze(machine: &mut dyn StateMachine) -> View {
     machine.checkpoint().map(|view| (view, formats)).map_err(|error| error.to_string())
 }
 
-/// Queries, then batches, then perhaps a checkpoint.
+/// Runs queries, then applies batches, then optionally takes a checkpoint.
 pub(crate) struct ApplyJob {
     pub(super) at: u32,
     pub(super) group: GroupId,
@@ -70,11 +70,11 @@ pub(crate) struct ApplyJob {
     pub(super) answers: Arc<Answers>,
     pub(super) queries: Vec<Query>,
     pub(super) batches: Vec<Delivery<Vec<u8>>>,
-    /// The state after the batches, if a checkpoint is to be taken there.
+    /// The apply state after the batches, if a checkpoint is due there.
     pub(super) checkpoint: Option<ApplyState>,
 }
 
-/// A finished job, which returns the machine to its shard.
+/// A finished job, which returns the state machine to its shard.
 pub(crate) struct ApplyDone {
     pub(super) at: u32,
     pub(super) machine: Box<dyn StateMachine>,
@@ -87,7 +87,7 @@ impl ApplyJob {
         self.group
     }
 
-    /// Blocks for as long as the machine does.
+    /// Runs the job. Blocks for as long as the state machine does.
     pub(crate) fn run(mut self) -> ApplyDone {
         for (point, query) in std::mem::take(&mut self.queries) {
             query(Ok((point, Some(&*self.machine))));

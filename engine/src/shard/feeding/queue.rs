@@ -1,4 +1,8 @@
-//! The work that waits for one group's state machine, where machines run on apply threads.
+//! One group's queue of work for apply threads.
+//!
+//! Invariants:
+//! - Batches are queued in index order, and at most one job is in flight.
+//! - `bytes` counts exactly the queued batches, and `backlog_bytes` exactly the backlog.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,10 +16,10 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::state::apply::ApplyState;
 
-/// What a batch or a waiting proposer takes besides the entries, about.
+/// Approximate memory overhead of a queued batch or a waiting proposer.
 pub(super) const OVERHEAD_BYTES: usize = 96;
 
-/// An apply thread has the machine.
+/// The job that currently owns the state machine.
 struct Loan {
     /// The first index in the job, if it has batches.
     needed_index: Option<u64>,
@@ -28,12 +32,12 @@ pub(crate) struct ApplyQueue {
     batches: VecDeque<Delivery<Vec<u8>>>,
     bytes: usize,
     queries: Vec<Query>,
-    /// A checkpoint is taken when the machine has reached this state.
+    /// A checkpoint is taken when the state machine reaches this state.
     checkpoint: Option<ApplyState>,
     loan: Option<Loan>,
-    /// The number of its last job, among those that have ended on the shard.
+    /// When this group's last job finished, as a position among the shard's finished jobs.
     last_job: u64,
-    /// Slots whose proposers wait for the machine: the last index, and the bytes.
+    /// The last index and the bytes of each slot whose proposers wait for the state machine.
     unanswered: VecDeque<(u64, usize)>,
     unanswered_bytes: usize,
 }
@@ -43,18 +47,18 @@ impl ApplyQueue {
         self.loan.is_some()
     }
 
-    /// Whether the machine is at work, or about to be.
+    /// Whether a job is in flight, or batches or queries are queued.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_lent() || !self.batches.is_empty() || !self.queries.is_empty()
     }
 
-    /// The first index that was handed over and is not applied yet.
+    /// The first index that was delivered but is not applied yet.
     pub(crate) fn first_unapplied(&self) -> Option<u64> {
         let lent = self.loan.as_ref().and_then(|loan| loan.needed_index);
         lent.or(self.batches.front().map(|batch| batch.needed_index))
     }
 
-    /// The machine's durable index when it was lent.
+    /// The state machine's durable index when the job in flight started.
     pub(crate) fn durable_index(&self) -> u64 {
         self.loan.as_ref().map_or(0, |loan| loan.durable_index)
     }
@@ -64,7 +68,7 @@ impl ApplyQueue {
         self.bytes
     }
 
-    /// Returns the bytes that the batch counts for.
+    /// Returns the bytes charged for the batch.
     pub(super) fn push(&mut self, batch: Delivery<Vec<u8>>) -> usize {
         let bytes = batch.bytes.len() + OVERHEAD_BYTES;
         self.bytes += bytes;
@@ -84,7 +88,8 @@ impl ApplyQueue {
         self.checkpoint.take()
     }
 
-    /// Lends the machine, if it is at home and there is work. `handed_next` is the index after the queued batches.
+    /// Moves the state machine into a new job, if it is on the shard and has work. `delivered_next` is the index after
+    /// the queued batches.
     pub(super) fn lend(
         &mut self,
         (at, group): (u32, GroupId),
@@ -111,19 +116,19 @@ impl ApplyQueue {
         self.last_job
     }
 
-    /// The machine is back from the job with this number. Returns the bytes that the job counted for.
+    /// Records that the job finished as the shard's `number`th. Returns the bytes charged for the job.
     pub(super) fn end_loan(&mut self, number: u64) -> usize {
         self.last_job = number;
         self.loan.take().expect("a job is done once").bytes
     }
 
-    /// Proposers of so many bytes wait until the machine has applied `index`.
+    /// Charges `bytes` to the backlog until the state machine has applied `index`.
     pub(super) fn note_unanswered(&mut self, index: u64, bytes: usize) {
         self.unanswered.push_back((index, bytes));
         self.unanswered_bytes += bytes;
     }
 
-    /// The machine has applied all entries before `next_index`.
+    /// Releases the backlog below `next_index`.
     pub(super) fn note_answered(&mut self, next_index: u64) {
         while let Some((_, bytes)) = self.unanswered.front().filter(|(index, _)| *index < next_index) {
             self.unanswered_bytes -= bytes;
@@ -131,7 +136,7 @@ impl ApplyQueue {
         }
     }
 
-    /// Whether the machine is so far behind that its leader takes no more proposals.
+    /// Whether the state machine lags so far that the leader must reject proposals.
     pub(crate) fn is_backlogged(&self) -> bool {
         self.unanswered_bytes > GROUP_QUEUE_BYTES_MAX
     }

@@ -1,18 +1,18 @@
-//! Finds state machines that hold up their shard.
+//! Detects state machines that block their shard's thread.
 
 use std::time::Duration;
 
 use crate::api::outcome::GroupId;
 use crate::clock::time_text;
 
-/// An apply of this length delays the other groups noticeably.
+/// An apply that takes this long noticeably delays the other groups.
 const SLOW_NS: u64 = 100_000_000;
 const REPORT_NS: u64 = 60_000_000_000;
 
-/// Counts and logs applies that took long on the shard's own thread.
+/// Counts and logs slow applies on the shard's thread.
 #[derive(Default)]
 pub(crate) struct Stalls {
-    /// A cheap clock, if there is a real one: the shard's own stands still during a turn.
+    /// A cheap real-time clock, if available. The shard's clock does not advance during a turn.
     stopwatch: Option<fn() -> u64>,
     count: u64,
     report_ns: u64,

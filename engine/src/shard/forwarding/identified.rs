@@ -1,7 +1,10 @@
-//! One node's submissions with request ids, to one group. The group's log drops repetitions of these, so each is a batch of its
-//! own that may be attempted at any time, in any order.
+//! One node's submissions with request ids, for one group. The group deduplicates by id, so each submission is its own
+//! batch and may be retried at any time, in any order.
 //!
-//! Invariants: a submission is rejected only if none of its attempts can take effect; every submission is answered once.
+//! Invariants:
+//! - A submission is rejected only if none of its attempts can take effect.
+//! - Every submission completes exactly once.
+//! - `bytes` is the sum over all requests.
 
 use std::collections::VecDeque;
 
@@ -13,7 +16,7 @@ use crate::api::submit::SubmitError;
 use crate::codec::wire::forwarding::{Attempt, Position, Verdict};
 use crate::state::requests::RequestKey;
 
-/// The others wait for their turn.
+/// Further requests wait in the queue.
 const IN_FLIGHT_MAX: usize = 64;
 
 type Answers = Vec<Option<Vec<u8>>>;
@@ -21,25 +24,25 @@ type Answers = Vec<Option<Vec<u8>>>;
 struct Request {
     key: RequestKey,
     submission: Submission,
-    /// The number and epoch of its last attempt; 0 once that has its verdict.
+    /// The number and epoch of the latest attempt; zeros once its verdict has arrived.
     attempt: (u64, u64),
     highest_epoch: u64,
     /// Attempts that may have taken effect, or still may.
     open_attempts: u32,
     due_ns: u64,
-    /// It has taken effect. The answers may be missing.
+    /// Set once the request is committed. The responses may still be missing.
     outcome: Option<(Committed, Option<Answers>)>,
 }
 
 #[derive(Default)]
 pub(super) struct Identified {
-    /// The first ones are in flight.
+    /// The first `IN_FLIGHT_MAX` are in flight.
     requests: VecDeque<Request>,
     bytes: usize,
     route: Option<Route>,
-    /// Why requests wait.
+    /// The error to report if a request times out without having taken effect.
     obstacle: Option<SubmitError>,
-    /// No deadline is earlier.
+    /// A lower bound on all deadlines.
     deadline_ns: u64,
 }
 
@@ -69,7 +72,7 @@ impl Identified {
         self.in_flight().any(|request| request.key == key)
     }
 
-    /// It is on another shard now. Attempts from the old one may still arrive, after those from here.
+    /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
     pub(super) fn note_moved(&mut self) {
         self.route = None;
         for request in self.in_flight().filter(|request| request.open_attempts > 0) {
@@ -100,7 +103,7 @@ impl Identified {
         Some((Attempt { number, epoch: route.epoch, session, sequence }, request.submission.entries.clone()))
     }
 
-    /// Returns whether the attempt is the last of one of these requests.
+    /// Handles a verdict. Returns whether `attempt` is the latest attempt of one of these requests.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
         let is_meant = |request: &mut Request| request.attempt.0 == attempt && request.outcome.is_none();
         let Some(at) = self.in_flight().position(is_meant) else { return false };
@@ -129,7 +132,7 @@ impl Identified {
         request
     }
 
-    /// A replica has applied a request. `answers` is empty if the replica cannot give them.
+    /// Records that a replica has applied a request. `answers` is empty if that replica no longer has the responses.
     pub(super) fn on_answers(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Answers) {
         self.obstacle = None;
         for request in self.in_flight().filter(|request| request.key == key) {
@@ -142,7 +145,7 @@ impl Identified {
         }
     }
 
-    /// Answers the requests that have taken effect, once they are applied here. `recall` gives the answers that this node has.
+    /// Completes committed requests once they are applied locally. `recall` looks up the locally cached responses.
     pub(super) fn finish(
         &mut self,
         is_applied: impl Fn(Committed) -> bool,
@@ -168,7 +171,7 @@ impl Identified {
         }
     }
 
-    /// Answers the submissions that have `ended`, with what is known.
+    /// Fails the submissions that `ended` selects, each with the most specific error known.
     pub(super) fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
         let obstacle = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
         self.fail_where(|request| {
@@ -180,7 +183,7 @@ impl Identified {
         });
     }
 
-    /// Refuses the requests of which no attempt can take effect.
+    /// Rejects the requests that have no attempt that could take effect.
     pub(super) fn fail_unsent(&mut self, error: SubmitError) {
         self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
     }

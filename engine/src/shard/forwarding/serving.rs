@@ -1,5 +1,5 @@
-//! What replicas do for a submitter, on this node or another: the leader proposes its attempts, and each replica that watches
-//! its session reports the answers.
+//! The replica side of forwarding: the leader proposes a submitter's attempts, and each replica that watches the
+//! submitter's session reports the state machine's responses.
 
 use synod_core::{Body, Slot};
 
@@ -17,16 +17,16 @@ use crate::state::payload::BatchHeader;
 use crate::state::requests::Standing;
 use crate::state::sessions::command::is_session;
 
-/// An attempt that this node has taken as leader.
+/// An attempt that this node has accepted as leader.
 pub(crate) struct Forwarded {
     origin: Origin,
     group: GroupId,
     attempt: Attempt,
-    /// The positions of the entries that the state machine refuses.
+    /// The positions of the entries that `before_propose` rejected.
     pub(in crate::shard) refused: Vec<u32>,
 }
 
-/// A batch whose answers a submitter waits for.
+/// A batch whose responses a submitter awaits.
 #[derive(Clone, Copy)]
 pub(crate) struct Watched {
     origin: Origin,
@@ -35,7 +35,7 @@ pub(crate) struct Watched {
 }
 
 impl Shard {
-    /// The epoch at which this shard takes a group's proposals.
+    /// The epoch at which this shard leads the group, if it does.
     pub(super) fn leads_at(&self, group: GroupId) -> Option<u64> {
         Some(self.epoch_of(self.group_at(group)?)?.number())
     }
@@ -72,7 +72,8 @@ impl Shard {
         self.on_request(group, request);
     }
 
-    /// What keeps a group from taking a new request id. A replica of an earlier release would skip the entries.
+    /// Why the group cannot accept a new request id, if it cannot. A replica on an older release would skip the
+    /// entries.
     fn obstacle_to_request(&mut self, at: u32, standing: Standing) -> Option<Obstacle> {
         let apply = &self.groups[at as usize].apply;
         let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
@@ -90,12 +91,12 @@ impl Shard {
         (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
     }
 
-    /// The verdict on an attempt that this leader does not propose.
+    /// The verdict on an attempt that is not proposed: a rejection only if no other attempt can take effect.
     fn rejection(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle) -> Verdict {
         if self.may_take_effect(group, attempt) { Verdict::Retry } else { Verdict::Rejected(obstacle) }
     }
 
-    /// An attempt has its outcome.
+    /// Reports the outcome of an attempt to its submitter.
     pub(in crate::shard) fn judge_attempt(&mut self, forwarded: Forwarded, outcome: Outcome) {
         let Forwarded { origin, group, attempt, refused } = forwarded;
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
@@ -130,7 +131,7 @@ impl Shard {
         self.send_verdict(origin, group, attempt.number, verdict);
     }
 
-    /// Whether this leader knows that an attempt's session is over.
+    /// Whether this leader knows that the attempt's session has ended.
     fn has_expired(&self, group: GroupId, attempt: Attempt) -> bool {
         let at =
             self.group_at(group).filter(|_| is_session(attempt.session) && self.leads_at(group) == Some(attempt.epoch));
@@ -140,8 +141,8 @@ impl Shard {
         })
     }
 
-    /// Whether another attempt of the same batch has taken effect, or still may. An open epoch has applied all that earlier
-    /// leaders got chosen, and voids the rest.
+    /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
+    /// applied everything chosen under earlier leaders, and their remaining proposals are void.
     fn may_take_effect(&self, id: GroupId, attempt: Attempt) -> bool {
         let Some(at) = self.group_at(id).filter(|_| self.leads_at(id) == Some(attempt.epoch)) else { return true };
         let group = &self.groups[at as usize];
@@ -178,7 +179,8 @@ impl Shard {
         }
     }
 
-    /// A batch with a session or a request id has taken effect in a slot. Returns a run for its submitter, if that waits for answers from here.
+    /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
+    /// replica, returns a run that will report them.
     pub(in crate::shard) fn watch_batch(&mut self, at: u32, header: BatchHeader, committed: Committed) -> Option<Run> {
         let group = &self.groups[at as usize];
         let (id, (session, sequence)) =
@@ -190,7 +192,7 @@ impl Shard {
         Some(Run { reply, tag: 0, count: committed.count, submitted_ns: self.now_ns, handle: None })
     }
 
-    /// The state machine has applied a watched batch.
+    /// Reports the responses to a watched batch, once the state machine has applied it.
     pub(in crate::shard) fn report_answers(&mut self, at: u32, watched: &Watched, committed: Committed) {
         let group = &self.groups[at as usize];
         let mut answers = group.answers.take_all(committed);
@@ -213,14 +215,14 @@ impl Shard {
         }
     }
 
-    /// Whether this replica and its machine have come past these entries.
+    /// Whether both the replica and its state machine have applied these entries.
     pub(super) fn has_applied(&self, at: u32, committed: Committed) -> bool {
         let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
         let group = &self.groups[at as usize];
         group.apply.next_index > last_index && !self.awaits_machine(at, last_index) && !group.checkpoints.lacks
     }
 
-    /// The answers that this replica has kept for a request whose outcome is due.
+    /// The cached responses to a request that this replica has applied.
     pub(super) fn recall_answers(&self, at: u32, committed: Committed) -> Option<Vec<Option<Vec<u8>>>> {
         let group = &self.groups[at as usize];
         if !group.has_machine() {
@@ -230,7 +232,7 @@ impl Shard {
         answers.filter(|answers| answers.len() == committed.count as usize)
     }
 
-    /// Whether a group's machine has not applied these entries, although their outcome is due.
+    /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
     fn has_skipped(&self, at: u32, committed: Committed) -> bool {
         let group = &self.groups[at as usize];
         let is_behind = group.has_machine() && group.applied_next() <= committed.first_index;

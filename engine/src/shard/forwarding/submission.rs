@@ -1,4 +1,4 @@
-//! One call to submit entries, and its caller.
+//! The entries and the callback of one submit call.
 
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, Executed, ExecutedBatch};
@@ -6,10 +6,10 @@ use crate::api::submit::{RequestId, SubmitError};
 use crate::shard::request::Callback;
 use crate::state::requests::RequestKey;
 
-/// What a submission takes besides its entries, about.
+/// Approximate memory overhead of a submission.
 const OVERHEAD_BYTES: usize = 192;
 
-/// Who gets the outcome of a submission.
+/// The callback for a submission's outcome.
 pub(crate) enum SubmitReply {
     One(Callback<Result<Executed, SubmitError>>),
     Batch(Callback<Result<ExecutedBatch, SubmitError>>),
@@ -31,14 +31,14 @@ impl SubmitReply {
     }
 }
 
-/// The entries of one call, which take effect together.
+/// The entries of one call, which commit atomically.
 pub(crate) struct Submission {
     pub(super) entries: Entries,
     pub(super) id: Option<RequestKey>,
     pub(super) deadline_ns: u64,
-    /// `None` once the caller has been told that the time is up.
+    /// `None` once the caller has its outcome, such as a timeout.
     pub(super) reply: Option<SubmitReply>,
-    /// It shares no batch, since its batch has grown too large at the leader.
+    /// Must not be merged with other submissions: the leader rejected the merged batch as too large.
     pub(super) is_alone: bool,
 }
 
@@ -47,12 +47,11 @@ impl Submission {
         Self { entries, id: None, deadline_ns, reply: Some(reply), is_alone: false }
     }
 
-    /// With a request id, if there is one.
     pub(crate) fn with_id(self, id: Option<RequestId>) -> Self {
         Self { id: id.map(|id| RequestKey::new(id, &self.entries)), ..self }
     }
 
-    /// The memory that it takes.
+    /// Approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
         self.entries.body_bytes() + OVERHEAD_BYTES
     }

@@ -1,9 +1,13 @@
-//! One node's submissions to one group: batched, numbered in a session, and repeated until their outcome is known.
+//! One node's submissions to one group: batched, sequenced in a session, and retried until their outcome is known.
 //!
-//! It knows no shard: the caller says where the leader is, carries the attempts there, and reports what it hears.
+//! Does no I/O: the caller supplies the route to the leader, sends the attempts, and passes in the replies.
 //!
-//! Invariants: a sequence number gets other entries only after a leader has said that no attempt with it can take effect, at an
-//! epoch no lower than that of any attempt; every submission is answered once.
+//! Invariants:
+//! - A sequence number is reused for other entries only after a leader has confirmed that no attempt with it can take
+//!   effect, at an epoch no lower than that of any attempt.
+//! - Every submission completes exactly once.
+//! - Batches are in flight only within a session, in sequence order, and at most `POSITIONS_MAX` at a time.
+//! - `queued_bytes` and `in_flight_bytes` are exact sums.
 
 use std::collections::VecDeque;
 
@@ -19,14 +23,14 @@ use crate::codec::wire::forwarding::{Attempt, Obstacle, Position, Verdict};
 use crate::marks::{Mark, mark};
 use crate::state::requests::RequestKey;
 
-/// Half of what a slot holds, so that a state machine may make the entries longer when it prepares them.
+/// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Batches in flight, unless they are full. Submissions that come meanwhile share the next one.
+/// Limit on batches in flight until a full batch is queued. Submissions that arrive meanwhile share the next batch.
 const PARTIAL_BATCHES_MAX: usize = 2;
-/// The pause after an attempt that has failed for a passing reason.
+/// Backoff after a transient failure.
 pub(super) const RETRY_NS: u64 = 20_000_000;
 
-/// Where a leader is.
+/// How to reach a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Route {
     /// The peer and the connection to it; `None` for this shard.
@@ -34,17 +38,17 @@ pub(super) struct Route {
     pub(super) epoch: u64,
 }
 
-/// Submissions that have their sequence numbers.
+/// Submissions that were merged and assigned sequence numbers.
 struct Batch {
     sequence: u64,
     count: u32,
     submissions: Vec<Submission>,
     made_ns: u64,
-    /// The number of its last attempt; 0 once that has failed.
+    /// The number of the latest attempt; 0 once that has failed.
     attempt: u64,
     /// Attempts that may have taken effect, or still may.
     open_attempts: u32,
-    /// When to try again.
+    /// When to retry.
     due_ns: u64,
     progress: Progress,
 }
@@ -52,14 +56,14 @@ struct Batch {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Open,
-    /// A leader says that it is committed, since this time.
+    /// A leader reported the batch committed, at this local time.
     Committed(Option<Position>, u64),
-    /// This node's state machine is about to apply it.
+    /// The local state machine is about to apply the batch.
     Applying(Position),
 }
 
 impl Batch {
-    /// Its submissions, each with its own position.
+    /// Each submission with its position in the log, if known.
     fn positions(&mut self) -> impl Iterator<Item = (&mut Submission, Option<Committed>)> {
         let mut position = match self.progress {
             Progress::Open => None,
@@ -74,7 +78,7 @@ impl Batch {
         })
     }
 
-    /// Answers the submissions that have `ended`, with what is known.
+    /// Fails the submissions that `ended` selects: outcome unknown, or committed with the response lost.
     fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
         let is_open = self.progress == Progress::Open;
         for (submission, committed) in self.positions().filter(|(submission, _)| ended(submission)) {
@@ -91,7 +95,7 @@ impl Batch {
 struct Session {
     id: u64,
     next_sequence: u64,
-    /// The highest epoch at which anything was attempted in it.
+    /// The highest epoch of any attempt in this session.
     highest_epoch: u64,
 }
 
@@ -99,7 +103,7 @@ struct Session {
 pub(crate) struct Submitter {
     queue: VecDeque<Submission>,
     flying: VecDeque<Batch>,
-    /// The memory of the submissions in the queue, and of those in flight.
+    /// Memory used by queued and by in-flight submissions.
     queued_bytes: usize,
     flying_bytes: usize,
     session: Option<Session>,
@@ -107,14 +111,14 @@ pub(crate) struct Submitter {
     opening: u64,
     /// The route of the last attempt.
     route: Option<Route>,
-    /// No new batch and no opening is attempted before this time.
+    /// No new batch or session is attempted before this time.
     paused_until_ns: u64,
-    /// Why the queue waits.
+    /// The error to report if a queued submission times out.
     obstacle: Option<SubmitError>,
-    /// No deadline is earlier.
+    /// A lower bound on all deadlines.
     deadline_ns: u64,
     used_ns: u64,
-    /// The leader that has answered when all replicas were asked, and when to ask again.
+    /// The leader and epoch found by the last lookup, and the earliest time for the next lookup.
     pub(super) located: Option<(NodeId, u64)>,
     pub(super) locate_ns: u64,
     /// The connections to replicas that watch the session.
@@ -136,7 +140,8 @@ impl Submitter {
         self.session.map(|session| session.id)
     }
 
-    /// A session that was not used for `idle_ns` may have expired, which would leave a repeated batch unknown.
+    /// Queues a submission. Discards a session unused for `idle_ns`: it may have expired, which would leave the outcome
+    /// of a retried batch unknown.
     pub(super) fn push(&mut self, submission: Submission, now_ns: u64, idle_ns: u64) {
         if let Some(key) = submission.id {
             return self.identified.push(key, submission);
@@ -158,7 +163,7 @@ impl Submitter {
         self.watching.clear();
     }
 
-    /// It is on another shard now. Attempts from the old one may still arrive, after those from here.
+    /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
     pub(super) fn note_moved(&mut self) {
         (self.route, self.opening) = (None, 0);
         self.session.iter_mut().for_each(|session| session.highest_epoch += 1);
@@ -167,13 +172,13 @@ impl Submitter {
         self.identified.note_moved();
     }
 
-    /// No leader can be reached.
+    /// Records that no leader is reachable.
     pub(super) fn note_no_route(&mut self) {
         self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
         self.identified.note_no_route();
     }
 
-    /// The next attempt to send, with its entries. One that gets no response is repeated after `timeout_ns`.
+    /// The next attempt to send, with its entries. An attempt without a verdict is retried after `timeout_ns`.
     pub(super) fn next_attempt(
         &mut self,
         route: Route,
@@ -212,13 +217,13 @@ impl Submitter {
         Some((Attempt { number, epoch: route.epoch, session: id, sequence: batch.sequence }, entries))
     }
 
-    /// The first batch that is to be repeated, or else a new one.
+    /// The position of the first batch due for a retry, or else of a newly formed batch.
     fn due_batch(&mut self, now_ns: u64) -> Option<usize> {
         for (at, batch) in self.flying.iter().enumerate().filter(|(_, batch)| batch.progress == Progress::Open) {
             if batch.due_ns <= now_ns {
                 return Some(at);
             } else if batch.attempt == 0 {
-                // It pauses. Later ones would only leave a gap.
+                // This batch is backing off. Sending later batches would leave a sequence gap.
                 return None;
             }
         }
@@ -246,7 +251,7 @@ impl Submitter {
         Some(self.flying.len() - 1)
     }
 
-    /// A leader has responded. Only the last attempt of a batch counts.
+    /// Handles a leader's verdict. Ignores verdicts on all but a batch's latest attempt.
     pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) {
         if attempt == 0 {
             return;
@@ -290,11 +295,11 @@ impl Submitter {
 
     fn note_progress(&mut self, at: usize, progress: Progress) {
         (self.flying[at].progress, self.obstacle) = (progress, None);
-        // The next one has perhaps failed only because this one was open.
+        // The next batch may have failed only because of the sequence gap, so retry it now.
         self.flying.get_mut(at + 1).into_iter().filter(|next| next.attempt == 0).for_each(|next| next.due_ns = 0);
     }
 
-    /// The batch at `at` has not taken effect and never will, and so neither do those after it.
+    /// Handles a definite rejection: the batch at `at` will never take effect, and so neither will later batches.
     fn on_rejected(&mut self, at: usize, obstacle: &Obstacle, now_ns: u64) {
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.flying[at].submissions;
@@ -325,7 +330,8 @@ impl Submitter {
         }
     }
 
-    /// The session ended before the first batch was judged. If that was its only open attempt, no batch has taken effect.
+    /// The session expired with the first batch undecided. If that batch had only this open attempt, no batch has taken
+    /// effect, and all can be retried in a new session.
     fn on_expired(&mut self) {
         if self.flying[0].open_attempts == 1 {
             self.requeue(0);
@@ -333,7 +339,7 @@ impl Submitter {
         self.abandon_flying();
     }
 
-    /// The batches from `at` on give up their numbers.
+    /// Returns the batches from `at` on to the queue, and releases their sequence numbers.
     fn requeue(&mut self, at: usize) {
         for batch in self.flying.drain(at..).rev() {
             self.flying_bytes -= batch.bytes();
@@ -345,7 +351,7 @@ impl Submitter {
         }
     }
 
-    /// The numbers of open batches cannot be used again, so the session ends with them.
+    /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
     fn abandon_flying(&mut self) {
         self.flying.drain(..).for_each(|mut batch| batch.give_up(|_| true));
         self.flying_bytes = 0;
@@ -356,7 +362,7 @@ impl Submitter {
         self.flying.iter().position(|batch| batch.sequence == sequence).filter(|_| self.session() == Some(session))
     }
 
-    /// A batch has taken effect in this node's log. Returns whether it is one of these, which then waits for its answers.
+    /// Called when a batch takes effect in the local log. Returns whether the batch is this submitter's.
     pub(super) fn on_chosen(&mut self, session: u64, sequence: u64, position: Position) -> bool {
         match RequestKey::of(session, sequence) {
             Some(key) => self.identified.has(key),
@@ -366,8 +372,8 @@ impl Submitter {
         }
     }
 
-    /// A replica has applied a batch. Its answers are missing if they were too large. If the batch is one of these, takes the
-    /// answers, and returns how many submissions it had and when it was made.
+    /// Called when a replica has applied a batch; `answers` is empty if the responses were too large. If the batch is
+    /// in this session, completes it and returns its number of submissions and its creation time.
     pub(super) fn on_answers(
         &mut self,
         (session, sequence): (u64, u64),
@@ -401,7 +407,7 @@ impl Submitter {
         batch
     }
 
-    /// Ends the committed batches whose answers will not come. `is_lost` gets session, sequence and the time of the commit.
+    /// Fails committed batches whose responses will never arrive. `is_lost` takes session, sequence and commit time.
     pub(super) fn end_lost(&mut self, is_lost: impl Fn(u64, u64, u64) -> bool) {
         let Some(session) = self.session() else { return };
         let is_lost = |batch: &Batch| match batch.progress {
@@ -413,7 +419,7 @@ impl Submitter {
         }
     }
 
-    /// Answers the submissions whose time is up.
+    /// Fails the submissions that have timed out.
     pub(super) fn expire(&mut self, now_ns: u64) {
         self.identified.expire(now_ns);
         if now_ns < self.deadline_ns {
@@ -436,14 +442,14 @@ impl Submitter {
         self.flying_bytes = 0;
     }
 
-    /// Refuses the submissions that were not sent.
+    /// Rejects the submissions that were not sent.
     pub(super) fn fail_queue(&mut self, error: SubmitError) {
         self.queue.drain(..).for_each(|mut submission| submission.fail(error));
         self.queued_bytes = 0;
         self.identified.fail_unsent(error);
     }
 
-    /// Answers all submissions: none can go on.
+    /// Fails all submissions, queued and in flight.
     pub(super) fn fail_all(&mut self, error: SubmitError) {
         self.fail_queue(error);
         self.abandon_flying();

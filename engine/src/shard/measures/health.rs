@@ -1,4 +1,4 @@
-//! How one replica is. `/readyz`, the status page, the metrics and `synod status` all start from here.
+//! The health of one replica: the source for `/readyz`, the status page, the metrics and `synod status`.
 
 use synod_core::Voter;
 
@@ -8,12 +8,12 @@ use crate::shard::Shard;
 use crate::shard::elections::QUORUM_LOST_NS;
 use crate::shard::links::Peer;
 
-/// A replica that lacks no more slots than this has caught up: under load it always lacks a few.
+/// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.
 const LAG_MAX: u64 = 64;
-/// The same for entries that a state machine still has to get from the log.
+/// The same threshold, in entries, for a state machine that is replaying the log.
 const REPLAY_MAX: u64 = 1024;
 
-/// Why a group or directory would stop with one more voter.
+/// Why a group or catalog would not survive the loss of another voter.
 pub(super) enum Risk {
     NoLeader,
     Unavailable(ReplicaHealth),
@@ -34,7 +34,7 @@ impl Shard {
             if voter.node == self.node {
                 return self.groups[at as usize].replica.votes() && self.writer.starved().is_none();
             }
-            // A peer whose log is stuck answers no heartbeats.
+            // A peer with a stalled WAL does not acknowledge heartbeats.
             let answers =
                 |peer: &Peer| peer.is_up() && self.now_ns < peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
             let is_fit = |peer: &Peer| !peer.disk_full && !peer.fitness.is_leaving();
@@ -50,7 +50,7 @@ impl Shard {
         }
     }
 
-    /// Only voters judge: the others need no connection to every voter.
+    /// Only voters assess risk: other replicas need not be connected to every voter.
     pub(super) fn risk(&self, at: u32) -> Option<Risk> {
         let group = &self.groups[at as usize];
         if !group.replica.votes() {

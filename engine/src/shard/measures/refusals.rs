@@ -1,5 +1,5 @@
-//! Which leaders refuse proposals for lack of room. Only a leader knows that of its own log, so it says so in its heartbeats:
-//! otherwise its followers would report readiness for writes that all fail.
+//! Tracks which leaders reject proposals for lack of space. Only the leader knows that its WAL is full, so its
+//! heartbeats carry flags. Otherwise followers would report being ready for writes that all fail.
 
 use std::cell::Cell;
 
@@ -8,12 +8,12 @@ use crate::codec::wire::condition::{REFUSES_OTHERS, REFUSES_UNTIL_TRIMMED};
 use crate::shard::Shard;
 use crate::shard::pulse::HEARTBEAT_NS;
 
-/// The last flags, and until when they are used: it takes a pass over all groups to find them.
+/// The cached flags and their expiry time. Computing the flags scans all groups.
 #[derive(Default)]
 pub(super) struct Refusals(Cell<(u8, u64)>);
 
 impl Shard {
-    /// For a heartbeat: the kinds of groups that this shard leads and has no room for.
+    /// The heartbeat flags: the retention classes of the groups that this shard leads and has no space for.
     pub(in crate::shard) fn refusal_flags(&self) -> u8 {
         if self.full_for_ns() == 0 {
             return 0;
@@ -30,7 +30,7 @@ impl Shard {
         cached.get().0
     }
 
-    /// Whether another node leads a group, and has no room for its proposals.
+    /// Whether the group's leader is another node that has no space for its proposals.
     pub(super) fn leader_refuses(&self, at: u32) -> bool {
         let leader = self.leader_of(at).and_then(|node| self.peer_on(at, node));
         leader.is_some_and(|peer| self.peers[peer].fitness.refusals() & self.refusal_flag(at) != 0)

@@ -1,4 +1,4 @@
-//! Reads of a state machine that is away.
+//! Tests of reads while a state machine is being restored.
 
 use std::error::Error;
 use std::sync::{Arc, Mutex};
@@ -19,10 +19,10 @@ impl StateMachine for Nothing {
     }
 }
 
-/// How reads were answered: whether they got a state machine, or an error.
+/// Each read's result: whether it got a state machine, or an error.
 type Answers = Arc<Mutex<Vec<Result<bool, ReadError>>>>;
 
-/// Reads what the only group has applied, waiting until `until_ns`, and gives the shard a turn.
+/// Starts a stale read of the only group with deadline `until_ns`, and serves the reads that are ready.
 fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
     let answers = Arc::clone(answers);
     let reply = move |answer: AtPoint<'_>| {

@@ -1,4 +1,4 @@
-//! Answers the steps of admin commands: see [`AdminRequest`].
+//! Handles the steps of admin commands: see [`AdminRequest`].
 
 use synod_core::Slot;
 
@@ -12,7 +12,7 @@ use crate::shard::group::{Reply, Run};
 use crate::shard::request::{Callback, ReplyTo};
 use crate::shard::sessions::Ask;
 
-/// A response, or the text of a refusal.
+/// A response, or an error message.
 pub(in crate::shard) type Response = Result<AdminReply, String>;
 
 pub(in crate::shard) fn retry(reason: impl ToString) -> AdminReply {
@@ -20,7 +20,7 @@ pub(in crate::shard) fn retry(reason: impl ToString) -> AdminReply {
 }
 
 impl Shard {
-    /// `target` is the group, directory or shard that the request was sent to.
+    /// `target` is the group, catalog or shard that the request was sent to.
     pub(super) fn on_admin(&mut self, target: GroupId, request: AdminRequest, reply: Callback<LogReply>) {
         let respond: Callback<Response> =
             Box::new(|response| reply(response.map_or_else(|text| LogReply::Failed { text }, LogReply::Admin)));
@@ -43,7 +43,7 @@ impl Shard {
         }
     }
 
-    /// The response to a creation that must not be proposed: an earlier one has taken effect, or still may.
+    /// Deduplicates a create request. Returns the response if an earlier request has taken effect, or still may.
     fn earlier_creation(&self, group: GroupId, token: u64) -> Option<AdminReply> {
         let receipts = &self.made.receipts;
         if let Some(slot) = receipts.find(group, token) {
@@ -54,7 +54,8 @@ impl Shard {
         }
         let Some((at, directory)) = self.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
         let replica = &self.groups[at as usize];
-        // A leader has applied all that earlier leaders' proposals can ever do, and its own are pending or applied.
+        // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
+        // that can take effect, and its own are pending or applied.
         if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
             return Some(retry(Rejection::NotLeader { leader: self.leader_of(at) }));
         }
@@ -89,7 +90,7 @@ impl Shard {
             respond(match outcome {
                 Ok(made) => Ok(AdminReply::Created { uid: made.uid, version: 0 }),
                 Err(GroupError::Unknown) => Ok(AdminReply::Unknown),
-                // If it exists, the retry learns whose it is.
+                // If the group exists, the retry finds out which request created it.
                 Err(error @ (GroupError::Rejected(_) | GroupError::Superseded | GroupError::Exists(_))) => {
                     Ok(retry(error))
                 }
