@@ -1,4 +1,4 @@
-//! A node: its directory, its shards' threads and who looks after them, its listener and dialers.
+//! A running node: its data directory, shard threads, watchdog, listener and dialers.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -77,74 +77,76 @@ use introductions::members;
 use pairs::Pair;
 use telling::{Refusals, Teller};
 
-/// How often the node looks after its shards' threads and the machine's clock.
+/// How often the watchdog checks the shard threads and the host's clock.
 const WATCH: Duration = Duration::from_millis(100);
-/// How long a node that has handed its groups over still redirects clients: a request that meets a closing connection has
-/// an unknown outcome.
+/// How long a node keeps redirecting clients after transferring leadership. A request that hits a closing connection
+/// has an unknown outcome.
 const REDIRECT_TIME: Duration = Duration::from_millis(50);
-/// How long the lookup of this node's own address, or of an introduced node's, may take.
+/// The DNS timeout for this node's own address, or that of a node being registered.
 const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Why a node does not start.
+/// Why a node cannot be initialized or started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The config cannot work.
+    /// The config is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The directory cannot be used.
+    /// The data directory is unusable.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The directory has another number of shards, and its logs cannot be copied to match the config.
+    /// The config changes the shard count, and resharding the data directory failed.
     #[error(transparent)]
     Reshard(#[from] RehomeError),
-    /// The port cannot be used.
+    /// The listen address cannot be bound.
     #[error("{error}")]
     Listen {
         /// The address.
         address: std::net::SocketAddr,
-        /// Why.
+        /// The cause.
         error: std::io::Error,
     },
     /// A shard cannot start.
     #[error("shard {shard}: {reason}")]
     Shard {
-        /// Which.
+        /// The shard's number.
         shard: usize,
-        /// Why, and what to do.
+        /// The cause and the remedy.
         reason: String,
     },
 }
 
 impl StartError {
-    /// Makes a [`StartError::Reshard`], which had this name in release bb8ef8d. A pattern needs the new name.
+    /// Constructs a [`StartError::Reshard`] under its name in release bb8ef8d. Patterns must use the new name.
     #[expect(non_snake_case, reason = "it stands in for the variant")]
     pub const fn Rehome(error: RehomeError) -> Self {
         Self::Reshard(error)
     }
 }
 
-/// What happens when a node cannot go on; the argument says why. By default the reason is logged and the process ends at
-/// once, with status 1, or by an abort if the reason is a bug: a node must never limp on with a dead shard.
+/// A handler for fatal errors; the argument is the reason. Without one, the node logs the reason and exits the process
+/// at once with status 1, or aborts if the cause is a bug: a node must never keep running with a dead shard.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + std::marker::Sync>;
 
-/// What a node can be given besides its config.
+/// The embedder's hooks and settings that are not part of the [`Config`].
 #[derive(Clone, Default)]
 pub struct Options {
-    /// Makes the groups' state machines; without it there are none, and the log can only be read.
+    /// Creates the groups' state machines. Without it there are none, and the log can only be read.
+    #[doc(alias = "state_machines")]
     pub machines: Option<MachineFactory>,
-    /// How many threads run the state machines' `apply`, `checkpoint` and queries, each group in order. There they may block,
-    /// while commits and elections go on. A blocked machine occupies a thread, so give as many as groups may block at a time, at
-    /// most 1024. With 0 the machines run on their shards, which is faster for those that never block.
+    /// The number of threads, at most 1024, that run the state machines' `apply`, `checkpoint` and queries, in order
+    /// within each group. There a state machine may block without stalling commits or elections. It occupies a thread
+    /// meanwhile, so allow one per group that may block at the same time. With 0, state machines run on their shards,
+    /// which is faster if they never block.
     pub apply_threads: usize,
-    /// Called when a shard cannot go on, or the node's directory is gone.
+    /// Called when a shard fails or the data directory disappears.
     pub on_fatal: Option<OnFatal>,
-    /// Called with what happens to the groups: who leads, who votes.
+    /// Called for group events, such as leader and membership changes.
     pub events: Option<OnEvent>,
-    /// Where the logs are stored; by default in files in the node's directory, as [`Config::disk`] says. A node keeps the
-    /// same store for life: with another it finds its logs lost, and does not start.
+    /// The WAL storage; by default, files in the data directory, as set by [`Config::disk`]. A node must always use the
+    /// same store: with a different one it finds its WALs missing and refuses to start.
     pub log_store: Option<Arc<dyn LogStore>>,
-    /// Makes the connections; by default they are TCP. All nodes of a cluster must use the same transport. This crate's
-    /// clients, and the tools, connect by TCP only.
+    /// A custom transport; the default is TCP. All nodes of a cluster must use the same transport. This crate's clients
+    /// and the tools connect only by TCP.
     pub transport: Option<Arc<dyn Transport>>,
 }
 
@@ -159,69 +161,70 @@ pub struct Node {
     apply_threads: Option<ApplyThreads>,
     dialers: Arc<Dialers>,
     introducer: Introducer,
-    /// When this is dropped, the directory is no longer watched.
+    /// Dropping this stops the data directory watcher.
     watch: Option<mpsc::Sender<()>>,
     teller: Teller,
     server: Option<Server>,
-    /// Released last: after that another process may use the directory.
+    /// Released last, since another process may then use the data directory.
     _lock: DirectoryLock,
 }
 
-/// What the node's threads share.
+/// The state shared by the node's threads.
 struct Shared {
     config: Config,
     cluster: u128,
     directory: Directory,
     peers: Peers,
     introduced: IntroductionsFile,
-    /// The nodes that are accepted and dialled, including this one: those of the config, and the introduced ones.
+    /// The configured and registered nodes, including this one. Only these are accepted and dialed.
     members: RwLock<Vec<Member>>,
     seen: Arc<Seen>,
     logs: Arc<dyn LogStore>,
     transport: Option<Arc<dyn Transport>>,
     tls: Option<Arc<Tls>>,
     started: AtomicBool,
-    /// The groups are being handed over, or have been; the node still serves.
+    /// Leadership transfer for shutdown has begun; the node still serves requests.
     leaving: AtomicBool,
     stopping: AtomicBool,
     ended: AtomicBool,
-    /// Where the groups are.
+    /// Maps each group to its shard.
     placement: Arc<Placement>,
     pins: Arc<Pins>,
-    /// The peers without a connection: since when, and why.
+    /// The disconnected peers: since when, and why.
     away: Mutex<BTreeMap<NodeId, (u64, String)>>,
-    /// Why others were refused, as far as that was logged.
+    /// The recently logged reasons for rejecting connections.
     refusals: Refusals,
-    /// How many were refused.
+    /// The number of rejected connections.
     refused: AtomicU64,
     overdue: Mutex<monitor::Overdue>,
     metrics_address: Arc<OnceLock<SocketAddr>>,
 }
 
 impl Node {
-    /// Creates the directory of a new node. Only a directory created in this way can be started, and each node of a cluster
-    /// may be created only once: a node that has voted and then lost its directory must not come back empty, see
-    /// [`init_replacement`].
+    /// Creates the data directory of an initial member of a new cluster. A node starts only from an initialized data
+    /// directory. Initialize each node only once: a node that has voted and then lost its data must not come back
+    /// empty, see [`init_replacement`].
     ///
-    /// The groups of a new cluster begin once all its nodes have met.
+    /// The groups of a new cluster start once all its nodes have contacted each other.
     ///
     /// [`init_replacement`]: Self::init_replacement
     ///
     /// # Errors
-    /// When the config cannot work or the directory is not new.
+    /// When the config is invalid or the data directory is not new.
     pub fn init(config: &Config) -> Result<(), StartError> {
         Self::make_directory(config, Origin::Founder)
     }
 
-    /// Creates the directory of a node that joins an existing cluster, under a number that the cluster has never had. It has
-    /// no vote until the groups' configurations name it: see [`Handle::change_membership`]. The running nodes accept it once
-    /// it is introduced to one of them ([`Handle::introduce`]). Nodes that have it among the `members` of their config
-    /// need no introduction, but read that only when they next start.
+    /// Creates the data directory of a node that joins an existing cluster, with a node id that the cluster has never
+    /// used. It does not vote until it is added to the groups: see [`Handle::change_membership`]. The running nodes
+    /// accept it once it is registered with one of them ([`Handle::introduce`]). Nodes that list it in the `members` of
+    /// their config need no registration, but read the config only at startup.
     ///
-    /// Its own config names the nodes through which it finds the cluster; they tell it about other introduced nodes.
+    /// The new node's config lists the seed nodes through which it finds the cluster and learns of other registered
+    /// nodes.
     ///
     /// # Errors
-    /// When the config cannot work or the directory is not new.
+    /// When the config is invalid or the data directory is not new.
     pub fn init_joining(config: &Config) -> Result<(), StartError> {
         if config.members.len() == 1 {
             return Err(ConfigError::Invalid(
@@ -232,16 +235,17 @@ impl Node {
         Self::make_directory(config, Origin::Joiner)
     }
 
-    /// Creates a directory to replace one that a node has lost for good. From their first contact on, the other nodes accept
-    /// it as that node's and never accept the lost one again, so the lost one must never be started again. Its votes are
-    /// gone: the new one has none until the groups' configurations name it.
+    /// Creates a data directory to replace one that a node has lost permanently. From the first contact on, the other
+    /// nodes accept only the replacement, so never start the lost one again. The node's votes are gone: it does not
+    /// vote until the groups' configurations include its new replicas.
     ///
     /// # Errors
-    /// When the config cannot work or the directory is not new.
+    /// When the config is invalid or the data directory is not new.
     pub fn init_replacement(config: &Config) -> Result<(), StartError> {
         if config.members.len() == 1 {
             return Err(ConfigError::Invalid(
-                "the only node of a cluster cannot be replaced, as nobody else has what it had: put its directory back"
+                "the only node of a cluster cannot be replaced, because no other node has its data: put its directory \
+                 back"
                     .into(),
             )
             .into());
@@ -268,11 +272,11 @@ impl Node {
         Ok(Directory::init(&config.dir, &meta, founding)?)
     }
 
-    /// Starts a node: takes its directory, recovers its shards, listens, and connects to its peers. If the config has
-    /// another number of shards than the directory, the logs are copied first, which takes time and as much disk space again.
+    /// Starts a node: locks its data directory, recovers its shards, listens, and connects to its peers. If the config
+    /// changes the shard count, the WALs are first copied, which takes time and doubles the disk usage meanwhile.
     ///
     /// # Errors
-    /// Whatever prevents the start, and what to do about it.
+    /// The reason why the node cannot start, with the remedy.
     pub fn start(mut config: Config, options: Options) -> Result<Self, StartError> {
         config.validate()?;
         if options.apply_threads > APPLY_THREADS_MAX {
@@ -280,19 +284,19 @@ impl Node {
         }
         if config.udp_lane && options.transport.is_some() {
             return Err(ConfigError::Invalid(
-                "`udp_lane` goes with the system's TCP only, and this node has a transport of its own: leave it out"
+                "`udp_lane` requires the default TCP transport, but this node has a custom transport: leave it out"
                     .into(),
             )
             .into());
         }
         let cluster = config.cluster_id().expect("validated");
         if config.tls.is_some() && options.transport.is_some() {
-            let text = "[tls] goes with the system's TCP only, and this node has a transport of its own: leave it out";
+            let text = "[tls] requires the default TCP transport, but this node has a custom transport: leave it out";
             return Err(ConfigError::Invalid(text.into()).into());
         }
         let tls = config.tls.as_ref().map(|tls| tls.load(cluster, Some(config.node)).map(Arc::new)).transpose()?;
         config.io = config.io.resolve(config.shards)?;
-        // The directory's lock comes first: two processes with the same config should fail on that.
+        // Lock the data directory before binding, so that a second process with the same config fails on the lock.
         let (directory, lock) = Directory::open(
             &config.dir,
             cluster,
@@ -303,8 +307,8 @@ impl Node {
         let first = directory.first();
         if let Some(said) = config.first_shards.filter(|said| *said != first.len()) {
             return Err(ConfigError::Invalid(format!(
-                "`first_shards = {said}`, and the directory says that the cluster began with {} shards: correct it, or \
-                 leave it out",
+                "`first_shards = {said}`, but the data directory says that the cluster began with {} shards: correct \
+                 it, or leave it out",
                 first.len()
             ))
             .into());
@@ -323,7 +327,7 @@ impl Node {
         let members = members(&config, &introduced.now());
         let own_logs = options.log_store.clone().map(|store| Arc::new(CheckedStore(store)) as Arc<dyn LogStore>);
         if directory.shards() != config.shards {
-            // No one else waits for this thread.
+            // Blocking I/O is fine: nothing else runs yet.
             let logs = own_logs.as_deref().unwrap_or(&DiskBackend::Blocking);
             reshard::reshard(logs, &config, &directory, &peers)?;
         }
@@ -354,7 +358,8 @@ impl Node {
         });
         let config = &shared.config;
         let mailboxes = (0..config.shards).map(|shard| {
-            mailbox().map_err(|error| StartError::Shard { shard, reason: format!("cannot make its mailbox: {error}") })
+            mailbox()
+                .map_err(|error| StartError::Shard { shard, reason: format!("cannot create its mailbox: {error}") })
         });
         let (posts, mailboxes): (Vec<Post>, Vec<Mailbox>) =
             mailboxes.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
@@ -386,7 +391,7 @@ impl Node {
             _lock: lock,
             shared: Arc::clone(&shared),
         };
-        // A shard may have to be woken before its log is open: see `Post::rescue`.
+        // A shard may need the watchdog before its WAL is open: see `Post::rescue`.
         node.start_watch();
         node.serve_metrics();
         node.watch_certificates();
@@ -478,7 +483,7 @@ impl Node {
         Ok(())
     }
 
-    /// Looks after the shards' threads and the machine's clock.
+    /// Starts the watchdog, which wakes stuck shard threads and detects jumps of the host's clock.
     fn start_watch(&mut self) {
         let (shared, posts) = (Arc::clone(&self.shared), self.posts.clone());
         self.threads.push(spawn("synod-watch", move || {
@@ -487,9 +492,11 @@ impl Node {
             while !shared.ended.load(Ordering::Relaxed) {
                 std::thread::park_timeout(WATCH);
                 if let Some(time) = standstill.look() {
-                    posts.iter().for_each(|post| drop(post.send(Mail::Run(Box::new(|local| local.shard.doubt_leases())))));
+                    posts
+                        .iter()
+                        .for_each(|post| drop(post.send(Mail::Run(Box::new(|local| local.shard.doubt_leases())))));
                     tracing::warn!(
-                        "the time of day was set ahead by {}: if that is because this machine stood still, with its clock, \
+                        "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
                          linearizable reads on this node may have been stale (see `quorum_reads`)",
                         time_text(time)
                     );
@@ -501,7 +508,7 @@ impl Node {
         }));
     }
 
-    /// The cores to pin the shards to; if empty, the system places them.
+    /// The CPUs to pin the shards to; if empty, the OS schedules them.
     fn cpus(&self) -> Vec<usize> {
         let config = &self.shared.config;
         let cpus = crate::platform::allowed_cpus();
@@ -514,22 +521,23 @@ impl Node {
                 config.shards
             );
         }
-        // Several nodes on one machine would pin to the same cores, so only pin when asked, or when all cores are used.
+        // Several nodes on one host would pin to the same CPUs, so pin only if configured, or if the node uses all
+        // CPUs.
         let pin = config.pin.unwrap_or(config.shards > 1 && config.shards == cpus.len() && config.shards <= quota);
         if pin && config.shards <= cpus.len() { cpus } else { Vec::new() }
     }
 
-    /// A handle for any thread.
+    /// Returns a handle for using the node from any thread.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// The first step of [`Node::shutdown`]: transfers the groups that this node leads to other nodes, and waits until no
-    /// proposal in flight needs this node's vote. Call it before you close a server of your own, so that the server can still
-    /// redirect its clients. The node goes on serving, but never campaigns again: shut it down next.
+    /// The first step of [`Node::shutdown`]: transfers leadership of this node's groups to other nodes, and waits until
+    /// no in-flight proposal needs this node's vote. Call it before you close your own server, so that the server can
+    /// still redirect its clients. The node keeps serving, but never campaigns again: shut it down next.
     ///
-    /// A group without a possible successor stays. The call gives up after 2.5 s without progress, and after 10 s in any
-    /// case. It waits for the shards: never call it on one of them.
+    /// A group with no eligible successor keeps its leader. The call gives up after 2.5 s without progress, and after
+    /// 10 s in any case. It blocks on the shards: never call it on a shard's thread.
     pub fn prepare_shutdown(&self) {
         if self.shared.leaving.swap(true, Ordering::Relaxed) || !self.shared.started.load(Ordering::Relaxed) {
             return;
@@ -549,14 +557,14 @@ impl Node {
         }
     }
 
-    /// Stops the node. First it [hands its groups over](Node::prepare_shutdown). Then it refuses proposals, waits at most a
-    /// second for those in flight and for the log to be written, gives up any remaining leadership, and closes everything.
-    /// State machines that are at work on apply threads get 10 s to return.
+    /// Stops the node gracefully. It [transfers leadership](Node::prepare_shutdown), rejects new proposals, waits up to
+    /// a second for in-flight proposals and WAL writes, resigns any remaining leadership, and closes everything. State
+    /// machines running on apply threads get 10 s to return.
     pub fn shutdown(mut self) {
         self.stop();
     }
 
-    /// [`Node::shutdown`] for async callers: the node stops on a thread of its own, also if the future is dropped.
+    /// [`Node::shutdown`] for async callers. The node stops on a separate thread, even if the future is dropped.
     pub fn shutdown_async(self) -> Pending<()> {
         let (completer, pending) = handle::pending::pending(());
         spawn("synod-stop", move || {
@@ -566,7 +574,7 @@ impl Node {
         pending
     }
 
-    /// Ends the node as a failure would: no group is handed over, and no proposal is waited for. Each shard calls `on_fatal`.
+    /// Simulates a crash: no leadership transfer, and no waiting for proposals. Each shard calls `on_fatal`.
     #[cfg(feature = "testing")]
     pub(crate) fn kill(self) {
         self.shared.leaving.store(true, Ordering::Relaxed);
@@ -586,7 +594,7 @@ impl Node {
         self.posts.iter().for_each(|post| post.send_wait(Mail::Stop));
         self.shards.drain(..).for_each(|thread| drop(thread.join()));
         self.apply_threads.take().into_iter().for_each(ApplyThreads::stop);
-        // The shards' threads are looked after until the end.
+        // The watchdog runs until the shards have exited.
         self.shared.ended.store(true, Ordering::Relaxed);
         self.introducer.stop();
         self.teller.stop();
@@ -619,13 +627,13 @@ impl Shared {
         }
     }
 
-    /// This node's end of a contact.
+    /// This node's identity in a handshake for `shard`.
     fn me(&self, shard: usize) -> Me {
         let founder = self.directory.is_founder(shard) && self.peers.founds();
         Me { shard, replica: self.directory.log_id(shard), founder }
     }
 
-    /// What a shard learns about a peer, which has seen votes of one of this node's replicas up to a sequence of its log.
+    /// Converts a peer's handshake for the shard, including how far the peer has seen this node's WAL.
     fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerSaid<'_>) -> PeerHello {
         let PeerSaid { boot, log, rules, seen_log, seen } = said;
         let names = Names::of_shard((peer.shard, peer.shards), log, rules);
@@ -636,11 +644,11 @@ impl Shared {
     }
 
     fn members(&self) -> Vec<Member> {
-        // It is only ever replaced as a whole.
+        // The list is valid even if a writer panicked.
         self.members.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Answers a new connection and hands it to the shard that it is for. Returns whether it is a peer's.
+    /// Responds to a hello and passes the connection to its shard. Returns whether a peer was accepted.
     fn welcome(
         &self,
         hello: &Hello,
@@ -654,7 +662,7 @@ impl Shared {
         let met = match self.judge(hello, target, pair) {
             Ok(met) => met,
             Err(refusal) => {
-                // This is how a dialer finds out the number of shards.
+                // Not worth logging: this is how a dialer discovers the shard count.
                 let is_question = refusal.status == HelloStatus::ShardCountDiffers && target.is_some();
                 if !is_question && !hello.is_inquiry() && self.note_refusal(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
@@ -666,13 +674,13 @@ impl Shared {
         };
         let greet = met.as_ref().is_some_and(|met| met.greet);
         let status = if greet { HelloStatus::Greeted } else { HelloStatus::Ok };
-        let text = if greet { "dial again and name the replica of this node".into() } else { String::new() };
+        let text = if greet { "dial again and include this node's replica id".into() } else { String::new() };
         let founder = met.as_ref().map_or(0, |met| met.founder);
         let answer = self.answer(pair, hello.node, founder, Refusal { status, text });
         let answered = reply(&stream, &answer);
         match met {
             Some(met) => {
-                // The contact is recorded, whatever happens to the answer.
+                // The contact is already persisted, even if the reply failed.
                 self.found(shard, met, posts);
                 if answered.is_ok() && !greet {
                     let said = PeerSaid {
@@ -693,13 +701,13 @@ impl Shared {
         false
     }
 
-    /// Counts a refused connection, and returns whether to log it.
+    /// Counts a rejected connection, and returns whether to log it.
     fn note_refusal(&self, reason: &str) -> bool {
         self.refused.fetch_add(1, Ordering::Relaxed);
         self.refusals.is_news(reason, now_ns())
     }
 
-    /// Judges a hello. A peer that is accepted is remembered; a client or caller is not.
+    /// Validates a hello. Persists the identity of an accepted peer, but not of a client or caller.
     fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Met>, Refusal> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
@@ -714,7 +722,7 @@ impl Shared {
             return Err(Refusal { status: HelloStatus::UnknownNode, text });
         }
         self.refuse_copy(hello)?;
-        // The numbers of shards are judged with the pair.
+        // `Pair::check` validates the shard counts.
         let identity = Identity { shard_count: hello.shard_count, ..identity };
         let judge =
             |known: Option<&_>| judge(hello, &identity, known).and_then(|()| pair.check(target, self.config.shards));
@@ -749,7 +757,7 @@ impl Shared {
         }
     }
 
-    /// Tells a shard its founders, if this contact was with the last of them.
+    /// Sends a shard its initial members, if this contact was with the last of them.
     fn found(&self, shard: usize, met: Met, posts: &[Post]) {
         if let Some(genesis) = met.genesis {
             tracing::info!(shard, "all members have met: the shard's groups begin");
@@ -758,8 +766,7 @@ impl Shared {
     }
 }
 
-/// Binds the address at which this node listens. A name may lead to several addresses: then the first one that this machine
-/// has is used.
+/// Binds this node's listen address. If a host name resolves to several addresses, uses the first that is local.
 fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<Listener> {
     let take = |at| match transport {
         Some(transport) => Listener::over(transport, at),
@@ -775,9 +782,9 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
                 }
                 taken => {
                     if at.ip().is_loopback() && !hosts::is_loopback(address) {
-                        // Many systems have their own name in /etc/hosts.
+                        // Many systems map their own host name to loopback in /etc/hosts.
                         let address = hosts::show(address);
-                        tracing::warn!(address, %at, "this node's name leads to loopback here: for other machines say `listen`");
+                        tracing::warn!(address, %at, "this node's host name resolves to loopback: set `listen` so that other hosts can connect");
                     }
                     return taken;
                 }
@@ -790,26 +797,26 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
         if config.listen.is_some() || !has_name && kind != io::ErrorKind::AddrNotAvailable {
             return error;
         }
-        // The other nodes may still reach this node there.
+        // The address may be valid for the other nodes, for example behind NAT.
         let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), address.port());
         io::Error::new(
             kind,
-            format!("{error}. Where others dial another address than this machine has, say `listen = \"{any}\"`"),
+            format!("{error}. If peers dial an address that is not local to this host, set `listen = \"{any}\"`"),
         )
     })
 }
 
-/// What a peer said about its shard.
+/// The fields of a peer's hello or reply that describe its shard.
 struct PeerSaid<'a> {
     boot: u64,
     log: u128,
     rules: &'a [ReplicaRule],
-    /// The log of this node that `seen` refers to, 0 for none.
+    /// The id of this node's WAL that `seen` refers to, or 0.
     seen_log: u128,
     seen: u64,
 }
 
-/// Runs a shard on this thread to its end.
+/// Runs a shard on this thread until it stops.
 fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>, on_fatal: Option<&OnFatal>) {
     let ended = |reason: String| format!("shard {shard} cannot go on: {reason}");
     let fatal = match catch_unwind(AssertUnwindSafe(|| runtime::run(io, cpu, setup))) {
@@ -820,7 +827,7 @@ fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Handover<Set
     fatal::end(fatal, on_fatal);
 }
 
-/// Recovers a shard's log and builds its groups.
+/// Recovers a shard's WAL and builds its groups.
 fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>) -> Result<Built, String> {
     let Shared { config, directory, peers, introduced, seen, logs, placement, pins, .. } = shared;
     let nodes = shared.members().len();
@@ -832,10 +839,10 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");
     let missing = peers.missing(shard);
     if !missing.is_empty() && shared.me(shard).founder {
-        tracing::info!(shard, nodes = ?missing, "the shard's groups begin when these nodes were met once");
+        tracing::info!(shard, nodes = ?missing, "the shard's groups start once these initial members have connected");
     }
 
-    // What recovery found may only be in the page cache: the store makes it durable before any vote depends on it.
+    // Recovered data may be only in the page cache: opening the store syncs it before any vote depends on it.
     let disk = logs.open(&opening.place(shard), recovery.tail_generation()).map_err(|error| error.to_string())?;
     Ok((assembled, disk, config.spare_segments, store))
 }
@@ -850,7 +857,7 @@ pub(crate) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).into())).unwrap_or_else(|| "a panic".into())
 }
 
-/// Draws the id of a new cluster.
+/// Generates a random id for a new cluster.
 pub fn new_cluster_id() -> u128 {
     random_u128()
 }

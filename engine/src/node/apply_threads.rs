@@ -1,4 +1,4 @@
-//! The threads on which state machines may block. All shards of a node share them.
+//! The thread pool on which state machines may block, shared by all shards of a node.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -12,17 +12,16 @@ use super::mailbox::{Mail, Post};
 use super::panic_text;
 use crate::shard::feeding::job::ApplyJob;
 
-/// The most threads that a node starts for this.
 pub(super) const APPLY_THREADS_MAX: usize = 1024;
-/// How long a node that stops waits for machines that are at work.
+/// How long a stopping node waits for running state machines.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Takes jobs, each with the number of its shard. Unbounded, since a group has one job at a time.
+/// The job queue; each job carries its shard's number. Unbounded, since a group has at most one job at a time.
 pub(crate) type JobSender = Sender<(usize, ApplyJob)>;
 
 pub(super) struct ApplyThreads {
     jobs: JobSender,
-    /// Each with the group that it works for, or 0.
+    /// Each thread, with the group whose job it is running, or 0.
     threads: Vec<(JoinHandle<()>, Arc<AtomicU64>)>,
 }
 
@@ -41,7 +40,7 @@ impl ApplyThreads {
         self.jobs.clone()
     }
 
-    /// Waits for the jobs that have begun, so that their machines are dropped. The shards must have ended.
+    /// Waits for running jobs, so that their state machines are dropped. The shards must have stopped.
     pub(super) fn stop(self) {
         drop(self.jobs);
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -51,7 +50,10 @@ impl ApplyThreads {
             }
             if !thread.is_finished() {
                 let group = group.load(Ordering::Relaxed);
-                tracing::error!(group, "a state machine does not return: the node stops, and leaves its thread behind");
+                tracing::error!(
+                    group,
+                    "a state machine has not returned: the node stops without waiting for its thread"
+                );
             }
         }
     }
@@ -61,7 +63,7 @@ fn work(jobs: &Receiver<(usize, ApplyJob)>, posts: &[Post], shown: &AtomicU64) {
     for (shard, job) in jobs.iter().filter(|(shard, _)| !posts[*shard].is_closed()) {
         let group = job.group();
         shown.store(group, Ordering::Relaxed);
-        // After a panic the machine is dropped, and the shard ends.
+        // After a panic the state machine is dropped, and the shard stops.
         posts[shard].send_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
             Ok(done) => Mail::Applied(Box::new(done)),
             Err(panic) => Mail::Failed(format!("the state machine of group {group} panicked: {}", panic_text(&*panic))),

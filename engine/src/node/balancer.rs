@@ -1,6 +1,6 @@
-//! The running balancer: `balance_seconds`.
+//! The background replica balancer, enabled by `balance_seconds`.
 //!
-//! Nodes that know the same layout make the same plan, and each orders the moves of the directories that it leads.
+//! Nodes with the same layout compute the same plan, and each starts the replica moves of the catalogs that it leads.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::api::groups::directory_group;
 use crate::api::outcome::Rejection;
 use crate::api::placement::{Order, PlacementError, plan};
 
-/// No move is begun while this many are under way.
+/// The most concurrent replica moves.
 const MOVES_MAX: usize = 4;
 const ORDER_TIME: Duration = Duration::from_secs(5);
 
@@ -28,7 +28,7 @@ impl Node {
             while !shared.stopping.load(Ordering::Relaxed) {
                 std::thread::park_timeout(pause);
                 if let Err(error) = balance(&handle, shared.config.first_shards() as u64) {
-                    tracing::debug!(%error, "no balancing this time");
+                    tracing::debug!(%error, "skipping this balancing round");
                 }
             }
         }));
@@ -42,9 +42,9 @@ fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
         return Ok(());
     }
     let mut layout = handle.layout()?;
-    // Only a person places a group for the first time.
+    // Skip groups that an operator has never placed.
     layout.groups.retain(|of| of.policy.is_some());
-    // A move that waits for a node must not keep the others waiting.
+    // A move that is blocked on a down node does not count against the limit.
     let is_up = |node: &_| layout.node(*node).is_some_and(|of| of.up);
     let moving = layout.groups.iter().filter(|of| of.moving && of.nodes.iter().all(is_up)).count();
     let moves = plan(&layout, &BTreeMap::new(), None).moves.into_iter();

@@ -1,4 +1,5 @@
-//! Creates the right data directory on an empty volume, by asking the peers. `data_dir::bootstrap` has the rules.
+//! Initializes a data directory on an empty volume, based on what the peers know. The rules are in
+//! `data_dir::bootstrap`.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,9 +20,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Prepares a node's data directory without an operator: call [`run`](Self::run) before each [`Node::start`].
 ///
-/// On an empty volume it asks the other `members` over TCP, and then does the work of [`Node::init`] if none has ever known
-/// this node, of [`Node::init_replacement`] if one has and a majority is running, or of [`Node::init_joining`] if the cluster
-/// was founded without this node.
+/// On an empty volume it queries the other `members` over TCP. It then acts like [`Node::init`] if no member has ever
+/// known this node, like [`Node::init_replacement`] if one has and a majority is running, or like
+/// [`Node::init_joining`] if the cluster was created without this node.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), synod::StartError> {
@@ -39,21 +40,22 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Accepts an empty `dir` on the root file system. By default that counts as a volume that is not mounted.
+    /// Accepts an empty `dir` on the root file system. By default that is treated as an unmounted volume.
     pub fn allow_root_disk(self, allow_root_disk: bool) -> Self {
         Self { allow_root_disk, ..self }
     }
 
-    /// Never founds a cluster. Without this, members whose volumes are *all* empty found a new one.
+    /// Never creates a cluster. Without this, members whose volumes are *all* empty create a new one.
     pub fn existing_cluster(self, existing_cluster: bool) -> Self {
         Self { existing_cluster, ..self }
     }
 
-    /// Returns `None` at once if `dir` holds a node. Otherwise blocks until the peers' answers decide, and calls `on_wait` with
-    /// the reason after each round of inquiries that did not. The process may be killed at any point.
+    /// Returns `None` at once if `dir` is already initialized. Otherwise blocks until the peers' responses are
+    /// conclusive, and calls `on_wait` with the reason after each inconclusive round. It is safe to kill the process at
+    /// any point.
     ///
     /// # Errors
-    /// When the config cannot work, the port is taken, or `dir` is missing, read-only, or holds other files.
+    /// When the config is invalid, the port is in use, or `dir` is missing, read-only, or holds other files.
     pub fn run(self, config: &Config, mut on_wait: impl FnMut(&str)) -> Result<Option<Origin>, StartError> {
         config.validate()?;
         let Some(_volume) = EmptyVolume::claim(&config.dir, self.allow_root_disk)? else { return Ok(None) };
@@ -82,7 +84,7 @@ impl Bootstrap {
     }
 }
 
-/// A node that waits is alive and not ready: a liveness probe must not restart it.
+/// Reports a waiting node as live but not ready, so that a liveness probe does not restart it.
 fn serve_health(config: &Config, reason: Arc<Mutex<String>>) -> Option<Server> {
     let listen = config.metrics.as_ref().filter(|metrics| metrics.enabled)?.listen;
     let starting =
@@ -94,7 +96,7 @@ fn serve_health(config: &Config, reason: Arc<Mutex<String>>) -> Option<Server> {
     Server::start(listen, Arc::default(), measure).ok()
 }
 
-/// Asks the members, and answers their inquiries meanwhile.
+/// Queries the other members, and responds to their queries meanwhile.
 struct Survey<'a> {
     config: &'a Config,
     inquirer: Inquirer,
@@ -131,9 +133,10 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// The decision, and the number of shards that a running cluster began with; or the reason to wait.
+    /// Queries all members once. Returns the decision and a running cluster's original shard count, or the reason to
+    /// wait.
     fn round(&self) -> Result<(Origin, Option<usize>), String> {
-        // A wait may outlast a certificate.
+        // The certificate may be renewed during a long wait.
         self.tls.as_deref().map(Tls::reload);
         let Config { node, members, .. } = self.config;
         let replies: Vec<_> = std::thread::scope(|scope| {
@@ -146,7 +149,7 @@ impl<'a> Survey<'a> {
             if member.node == *node {
                 // A replacement would evict the running node.
                 if reply.is_ok_and(|reply| reply.status == HelloStatus::Duplicate && reply.incarnation != 0) {
-                    return Err(format!("{name} is running already: stop it, or give this node another number"));
+                    return Err(format!("{name} is running already: stop it, or give this node another id"));
                 }
                 continue;
             }
@@ -162,7 +165,8 @@ impl<'a> Survey<'a> {
         decide(&answers).map(|origin| (origin, first_shards)).map_err(|undecided| match undecided {
             Undecided::Unanswered => {
                 format!(
-                    "the volume is empty, and only all members can tell whether this node is new: waiting for {}",
+                    "the volume is empty, and all members must respond to tell whether this node is new: waiting for \
+                     {}",
                     silent.join(", ")
                 )
             }
@@ -171,7 +175,7 @@ impl<'a> Survey<'a> {
                     silent.iter().chain(&empty).map(|member| format!("; waiting for {member}")).collect();
                 format!(
                     "this node's volume is lost, and replacing it takes a majority of running members{missing}. If no \
-                     majority is left, put a lost volume back, or see `synod help repair`"
+                     majority is left, restore a lost volume, or see `synod help repair`"
                 )
             }
         })

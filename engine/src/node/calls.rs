@@ -1,10 +1,10 @@
-//! Calls between the programs that embed a cluster's nodes: see [`Handle::call`](crate::Handle::call).
+//! RPC between the programs that embed a cluster's nodes: see [`Handle::call`](crate::Handle::call).
 //!
-//! A caller dials the callee's port, and the connection carries only that caller's requests and their responses. Each end has
-//! a thread that sends and one that receives, so no shard takes part. A node that makes no calls has none of these threads.
+//! A caller dials the callee's port, and the connection carries only that caller's requests and their responses. Each
+//! end has a sender thread and a receiver thread, so no shard is involved. The threads start with the first call.
 //!
-//! Invariants: a request is sent at most once, and requests arrive in the order of their calls. A connection ends when it is
-//! silent for [`SILENCE_MAX`], and within a second when the other node is no longer [admitted](Network::admits).
+//! Invariants: requests are sent at most once, and arrive in call order. A connection closes after [`SILENCE_MAX`]
+//! without traffic, and within a second once the other node is no longer [admitted](Network::admits).
 
 mod in_flight;
 mod outbox;
@@ -31,17 +31,17 @@ const KIND_RESPONSE: u8 = KIND_PART + 3;
 const KIND_NO_RESPONSE: u8 = KIND_PART + 4;
 const KIND_NO_HANDLER: u8 = KIND_PART + 5;
 
-/// An end that has sent nothing for so long sends a ping.
+/// An end that has been idle this long sends a ping.
 const PING_PERIOD: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// For how long after a failed dial further calls get the same error.
+/// After a failed dial, calls fail with the same error for this long.
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(crate) type Handler = Arc<dyn Fn(Call) + Send + Sync>;
 
-/// What calls need from their node.
+/// The node's services that calls depend on.
 pub(crate) trait Network: Send + Sync {
-    /// Connects and says hello. Blocks.
+    /// Connects and performs the handshake. Blocks.
     fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError>;
     /// Whether a node is a member, and its certificate is not revoked.
     fn admits(&self, node: NodeId, proof: Option<&Proof>) -> bool;
@@ -68,14 +68,16 @@ struct Links {
 }
 
 enum Outgoing {
-    /// Connected, or being dialled.
+    /// Connected or connecting.
     Open(Arc<Outbox>),
     Failed(CallError),
 }
 
 fn spawn(run: impl FnOnce() + Send + 'static) -> Result<(), CallError> {
     let spawned = thread::Builder::new().name("synod-calls".into()).spawn(run);
-    spawned.map(drop).map_err(|error| CallError::Unreachable(format!("no thread for the connection: {error}")))
+    spawned
+        .map(drop)
+        .map_err(|error| CallError::Unreachable(format!("cannot start a thread for the connection: {error}")))
 }
 
 fn stopping() -> CallError {
@@ -95,7 +97,7 @@ impl Calls {
         self.network.get_or_init(|| network);
     }
 
-    /// Ends all calls and connections. Their threads end soon after.
+    /// Fails all calls and closes all connections. Their threads exit soon after.
     pub(crate) fn stop(&self) {
         let links = std::mem::replace(&mut *self.links(), Links { is_stopped: true, ..Links::default() });
         links.incoming.values().for_each(|outbox| outbox.close());
@@ -119,7 +121,7 @@ impl Calls {
         deadline_ns: u64,
         caller: Completer<CallOutcome>,
     ) {
-        // Under the lock, so that a link that ends finds all of its calls.
+        // Register under the lock, so that a closing link sees all of its calls.
         let mut links = self.links();
         let outbox = match self.link_to(node, &mut links) {
             Ok(outbox) => outbox,
@@ -178,7 +180,7 @@ impl Calls {
         self.links().outgoing.remove(&node);
     }
 
-    /// Takes over a caller's connection. It replaces that node's previous one.
+    /// Serves a caller's connection, replacing that node's previous one.
     pub(crate) fn accept(self: &Arc<Self>, node: NodeId, socket: Socket) {
         let (outbox, mut links) = (Arc::new(Outbox::default()), self.links());
         if links.is_stopped {
@@ -187,7 +189,7 @@ impl Calls {
         links.incoming.insert(node, Arc::clone(&outbox)).into_iter().for_each(|previous| previous.close());
         let calls = Arc::clone(self);
         let serve = move || calls.converse(node, socket, &outbox, |message| calls.handle(node, message, &outbox));
-        // The caller sees the connection close, and dials again.
+        // If the thread cannot start, the caller sees the connection close and redials.
         let _ = spawn(serve);
     }
 
@@ -209,12 +211,12 @@ impl Calls {
         handler(Call::new(from, body, Box::new(respond)));
     }
 
-    /// Sends the outbox's messages and receives the other end's, until the connection ends.
+    /// Sends and receives messages until the connection closes.
     fn converse(&self, node: NodeId, socket: Socket, outbox: &Outbox, on_message: impl Fn(Message) + Send) {
         let (stream, reader) = MessageStream::new(socket, SILENCE_MAX);
         let is_admitted = || self.network().is_some_and(|network| network.admits(node, stream.proof()));
         let receive = move |mut reader: MessageReader| {
-            // A handler that panics ends the connection too.
+            // A panic in the handler also closes the connection.
             let _closes = Closes(outbox);
             std::iter::from_fn(|| reader.receive().ok()).for_each(on_message);
         };

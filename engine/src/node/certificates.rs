@@ -1,4 +1,4 @@
-//! Follows the files of `[tls]` while the node runs, and says what is wrong with them.
+//! Reloads the `[tls]` files while the node runs, and reports problems with them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,9 @@ impl Node {
     pub(super) fn watch_certificates(&mut self) {
         let Some(tls) = self.shared.tls.clone() else { return };
         if tls.settings().accept_plaintext {
-            tracing::warn!("`accept_plaintext` lets anybody in: take it out once all nodes and clients have TLS");
+            tracing::warn!(
+                "`accept_plaintext` admits unauthenticated connections: remove it once all nodes and clients have TLS"
+            );
         }
         let (shared, posts, told) = (Arc::clone(&self.shared), self.posts.clone(), Refusals::default());
         self.threads.push(spawn("synod-certs", move || {
@@ -37,8 +39,11 @@ impl Node {
 }
 
 fn problems(tls: &Tls) -> Vec<String> {
-    let told =
-        |error| format!("{error}. The node goes on with what it read before, and would not start again: mend the file");
+    let told = |error| {
+        format!(
+            "{error}. The node is still using the TLS files it loaded earlier, but would fail to restart. Fix the file"
+        )
+    };
     tls.errors().into_iter().map(told).chain(tls.warning()).collect()
 }
 

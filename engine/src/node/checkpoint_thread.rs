@@ -1,7 +1,7 @@
-//! The thread on which a shard's store may block. Each checkpoint is written, and each large one restored, on a further thread
-//! of its own, so that none waits for another.
+//! The thread for a shard's blocking checkpoint I/O. Each checkpoint write and each large restore gets a further
+//! thread, so that none waits for another.
 //!
-//! A panic on any of them, perhaps in a user's state machine, ends the shard: there would be no more checkpoints, and the log
+//! A panic on any of these threads, perhaps in a user's state machine, stops the shard: without checkpoints, the WAL
 //! would grow until it is full.
 
 use std::cell::RefCell;
@@ -19,7 +19,7 @@ use crate::node::panic_text;
 /// `None` ends the thread.
 type Sender = mpsc::Sender<Option<StoreOp>>;
 
-/// The way to a shard's store.
+/// A handle to a shard's checkpoint thread.
 #[derive(Debug)]
 pub(crate) struct Helper {
     running: RefCell<Option<(Sender, JoinHandle<()>)>>,
@@ -27,7 +27,7 @@ pub(crate) struct Helper {
 }
 
 impl Helper {
-    /// Starts the thread; answers arrive as mail.
+    /// Starts the thread. Completions go to the shard's mailbox.
     pub(crate) fn start(shard: usize, mut store: Store, post: Post) -> Self {
         let (send, receive) = mpsc::channel();
         let (stopping, results, name) = (store.stopping(), send.clone(), format!("synod-ckpt-{shard}"));
@@ -38,7 +38,7 @@ impl Helper {
         Self { running: RefCell::new(Some((send, thread))), stopping }
     }
 
-    /// Hands over an operation. The shard limits how many there are.
+    /// Queues an operation. The shard bounds the number in flight.
     pub(crate) fn submit(&self, op: StoreOp) {
         if let Some((send, _)) = &*self.running.borrow() {
             // The thread is gone only after a panic, which ends the shard.
@@ -46,7 +46,7 @@ impl Helper {
         }
     }
 
-    /// Ends the threads: whatever they are writing is abandoned. After that another process may use the files.
+    /// Stops the threads, abandoning any writes in progress. Afterwards another process may use the files.
     pub(crate) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         if let Some((send, thread)) = self.running.borrow_mut().take() {

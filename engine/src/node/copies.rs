@@ -1,7 +1,7 @@
-//! Tells a restarted node from a copy of its directory that runs alongside the original.
+//! Distinguishes a restarted peer from a clone of its data directory that runs alongside the original.
 //!
-//! Both arrive with a higher boot count than the known one. A node that accepted the copy would from then on refuse the
-//! original, although the original is the one that holds all the votes.
+//! Both have a higher boot count than the known one. A node that accepted the clone would reject the original from then
+//! on, although the original holds all the votes.
 
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ use super::Shared;
 use crate::client::client_hello;
 use crate::config::hosts;
 
-/// Shorter than a dialer waits for its answer, so that the peer is accepted in time if no one can be reached at its old
-/// address.
+/// Shorter than the dialer's handshake timeout, so that a peer whose old address is unreachable is still accepted in
+/// time.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Shared {
-    /// Refuses a peer while another process answers at that node's address with the same directory and an earlier boot.
+    /// Rejects a peer while another process with the same data directory and an earlier boot responds at the peer's
+    /// address.
     ///
-    /// A restarted node answers there itself, and one that has moved leaves no one there.
+    /// A restarted node responds there itself, and after an address change nothing responds there.
     pub(super) fn refuse_copy(&self, hello: &Hello) -> Result<(), Refusal> {
         let node = hello.node;
         let is_newer = |incarnation, boot| incarnation == hello.incarnation && boot < hello.boot;
@@ -32,7 +33,8 @@ impl Shared {
             Ok(Ok((answer, _))) if is_newer(answer.incarnation, answer.boot) => Err(Refusal {
                 status: HelloStatus::Duplicate,
                 text: format!(
-                    "node {node} runs at {} already, and your directory is a copy of its own: stop one of the two for good",
+                    "node {node} runs at {} already, and your directory is a copy of its own: stop one of the two \
+                     permanently",
                     hosts::show(member.address)
                 ),
             }),

@@ -8,17 +8,17 @@ use std::thread::JoinHandle;
 use crate::api::outcome::NodeId;
 use crate::node::pairs::Pair;
 
-/// What a dialer learns about the connections to its peer.
+/// An event for a peer's dialer.
 pub(crate) enum News {
-    /// These shards have a connection, no matter who dialled.
+    /// This pair of shards is connected, whichever side dialed.
     Connected(Pair),
-    /// They have lost their connection, for this reason.
+    /// This pair lost its connection, for this reason.
     Broken(Pair, String),
-    /// Whether this shard has a use for a connection. At first it has.
+    /// Whether this shard needs a connection. Initially every shard does.
     Needed(usize, bool),
-    /// The peer has dialled, and said at which address it can be dialled itself.
+    /// The peer has dialed in, and advertised this address.
     Says(String),
-    /// The node is stopping, or the peer is forgotten.
+    /// The node is stopping, or the peer is unregistered.
     Stop,
 }
 
@@ -32,14 +32,13 @@ pub(crate) struct Dialers {
 struct Running {
     /// No more dialers are started.
     stopped: bool,
-    /// What shards have said of a node before it had a dialer: whether they need it.
+    /// The `Needed` events for nodes that have no dialer yet, by shard.
     early: HashMap<NodeId, HashMap<usize, bool>>,
     by_node: HashMap<NodeId, (Sender<News>, JoinHandle<()>)>,
 }
 
 impl Dialers {
-    /// Starts the dialer of a peer, unless it has one or the node is stopping. `spawn` gets the channel on which the dialer
-    /// receives its news.
+    /// Starts a peer's dialer, unless it has one or the node is stopping. `spawn` gets the dialer's event channel.
     pub(crate) fn start(&self, node: NodeId, spawn: impl FnOnce(Receiver<News>) -> JoinHandle<()>) {
         let mut running = self.running();
         if running.stopped || running.by_node.contains_key(&node) {
@@ -53,7 +52,7 @@ impl Dialers {
         running.by_node.insert(node, (send, thread));
     }
 
-    /// Tells the dialer of a peer something, if there is one.
+    /// Sends an event to a peer's dialer, if there is one.
     pub(crate) fn tell(&self, node: NodeId, news: News) {
         let mut running = self.running();
         if let Some((dialer, _)) = running.by_node.get(&node) {
@@ -63,14 +62,14 @@ impl Dialers {
         }
     }
 
-    /// Tells all of them to stop.
+    /// Signals all dialers to stop.
     pub(crate) fn stop(&self) {
         let mut running = self.running();
         running.stopped = true;
         running.by_node.values().for_each(|(dialer, _)| drop(dialer.send(News::Stop)));
     }
 
-    /// Waits until they have stopped.
+    /// Waits for all dialers to exit.
     pub(crate) fn join(&self) {
         let ended: Vec<_> = self.running().by_node.drain().collect();
         ended.into_iter().for_each(|(_, (_, thread))| drop(thread.join()));

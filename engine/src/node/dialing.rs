@@ -1,9 +1,7 @@
-//! Keeps a node connected to its peers. Each peer has a thread that dials it, and logs when the peer is away, why, and when
-//! it is back.
+//! Keeps a node connected to its peers. Each peer has a dialer thread, which also logs outages and reconnections.
 //!
-//! Of two nodes, the one with the higher number dials. The other waits a while for that, and then dials too, because it may
-//! be the only one that knows the other's address. A connection serves both directions, and a newer one replaces the previous
-//! one.
+//! Of two nodes, the one with the higher id dials. The other waits a while and then dials too, because it may be the
+//! only one that knows the other's address. A connection is bidirectional, and a newer one replaces the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,22 +35,21 @@ use crate::node::pairs::Pair;
 use crate::node::peer_watch::{Line, Watch};
 use crate::shard::links::PeerHello;
 
-/// The first dial introduces the two to each other, and the second confirms it; one more in case the peer restarted in
-/// between.
+/// The first dial exchanges identities and the second confirms them. The third allows for a peer restart in between.
 const GREETINGS_MAX: usize = 3;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node waits for a peer with a higher number to dial, before it dials itself.
+/// How long a node waits for a peer with a higher id to dial before it dials itself.
 const YIELD_NS: u64 = 3_000_000_000;
 
 /// The connections of all shards to one peer.
 struct Links {
-    /// How many shards the peer has, as far as is known.
+    /// The peer's shard count, as last known.
     shards: usize,
-    /// The connections, each with since when it is up.
+    /// The live connections, and since when each is up.
     up_ns: BTreeMap<Pair, u64>,
-    /// For each shard, whether it has a use for one.
+    /// For each local shard, whether it needs a connection.
     needed: Vec<bool>,
-    /// When to dial for the first shard without one.
+    /// When to dial the first missing connection.
     dial_ns: u64,
     backoff: Backoff,
     /// The peer is expected to dial.
@@ -69,13 +66,13 @@ impl Links {
         let waits = self.down().is_some();
         let Some(since_ns) = self.up_ns.remove(&pair) else { return };
         if !waits {
-            // A peer that accepts us and drops us at once must not be dialled in a tight loop.
+            // Back off from a peer that accepts connections and drops them at once.
             self.backoff.lived((now_ns - since_ns) / 1000);
             self.pause(now_ns + if self.yields { YIELD_NS } else { 0 });
         }
     }
 
-    /// Sets the next dial to a little later than this instant.
+    /// Schedules the next dial one backoff interval after `from_ns`.
     fn pause(&mut self, from_ns: u64) {
         self.dial_ns = from_ns + 1000 * self.backoff.next_pause_us();
     }
@@ -87,7 +84,7 @@ impl Links {
 }
 
 impl Shared {
-    /// Keeps every shard connected to one peer, until the node stops or the peer is forgotten.
+    /// Keeps every shard connected to one peer, until the node stops or the peer is unregistered.
     pub(super) fn keep_connected(&self, node: NodeId, news: &Receiver<News>, posts: &[Post]) {
         let mut watch = Watch::new(now_ns());
         let yields = self.config.node < node;
@@ -107,13 +104,13 @@ impl Shared {
                 Some(due_ns) => news.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
                 None => news.recv().map_err(RecvTimeoutError::from),
             };
-            // The peer may have moved.
+            // The peer's address may have changed.
             let Some(address) = self.address_of(node) else { return };
             match heard {
                 Ok(News::Connected(pair)) => {
                     links.connected(pair, now_ns());
                     if self.config.udp_lane {
-                        // Datagrams will need the address, and no shard may wait for a lookup.
+                        // Resolve the address now for UDP heartbeats: shards must not block on DNS.
                         let _ = hosts::resolve(address, DIAL_TIMEOUT);
                     }
                 }
@@ -142,7 +139,7 @@ impl Shared {
                         match self.connect(node, address, pair, posts) {
                             Ok(()) => links.connected(pair, now_ns()),
                             Err(DialFailure::OtherShards(shards)) => {
-                                // One that names another number each time must not be dialled in a tight loop.
+                                // Avoid a tight loop if the peer reports a different count each time.
                                 links.backoff.reset();
                                 links.pause(now_ns());
                                 links.shards = shards;
@@ -165,7 +162,7 @@ impl Shared {
         }
     }
 
-    /// Records whether a peer is away, for those who ask.
+    /// Publishes a peer's connection state for status requests.
     fn note_away(&self, node: NodeId, watch: &Watch) {
         let mut away = self.away.lock().expect("no holder panics");
         match watch.away() {
@@ -174,7 +171,7 @@ impl Shared {
         }
     }
 
-    /// The other nodes, as this one sees them.
+    /// The state of the other nodes, as seen from this one.
     pub(super) fn peer_infos(&self) -> Vec<PeerInfo> {
         let missing: BTreeSet<NodeId> = (0..self.config.first_shards())
             .filter(|shard| self.directory.is_founder(*shard))
@@ -186,7 +183,7 @@ impl Shared {
             .collect()
     }
 
-    /// The same without `waited_for`, for which one may have to wait for the disk.
+    /// Like `peer_infos`, but without `waited_for`, which may block on the disk.
     pub(super) fn peers_away(&self) -> Vec<PeerInfo> {
         let away = self.away.lock().expect("no holder panics");
         let info = |Member { node, address }: Member| {
@@ -198,16 +195,16 @@ impl Shared {
         infos
     }
 
-    /// Checks the address at which a peer says it can be dialled. If this node has another address for it, and cannot reach
-    /// it there, its config is out of date: everything still works, but only while the peer is the one that dials.
+    /// Checks the address that a peer advertises. If this node has a different, unreachable address for the peer, its
+    /// config is stale: the cluster still works, but only as long as the peer does the dialing.
     fn check_address(&self, node: NodeId, address: SocketAddr, says: &str) {
         let Ok(now) = hosts::parse(says) else { return };
-        // An address that means "this machine" over there is useless from another machine.
+        // The peer's loopback address is useless from another host.
         let is_elsewhere = hosts::is_loopback(now) && !hosts::is_loopback(address);
         if canonical(now) == canonical(address) || is_elsewhere {
             return;
         }
-        // A node may have several addresses, and each node may know it by another one.
+        // A node may have several addresses, and each peer may use a different one.
         let hello = client_hello(self.cluster, node, 0, self.config.shards);
         let reason = match self.dial(address, &hello, None, DIAL_TIMEOUT) {
             Ok(Ok(_)) => return,
@@ -228,12 +225,12 @@ impl Shared {
                 node,
                 address,
                 reason,
-                "an introduced node has moved: introduce it again, with the address {now}"
+                "a registered node has changed its address: introduce it again with the address {now}"
             );
         }
     }
 
-    /// Where this node can be dialled, as far as it knows; otherwise empty.
+    /// The address that this node advertises; empty if unknown.
     fn own_address(&self) -> String {
         let address = self.config.address();
         if address.ip().is_unspecified() || address.port() == 0 { String::new() } else { hosts::show(address) }
@@ -257,14 +254,15 @@ impl Shared {
         }
     }
 
-    /// Connects a shard to one of a peer's.
+    /// Connects a local shard to a peer's shard.
     fn connect(&self, node: NodeId, address: SocketAddr, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
         let (peer, stream) = self.dial_shard(node, address, pair, posts)?;
-        let full = |_| DialFailure::NotNow("this node has too much to do to take the connection".into());
+        let full = |_| DialFailure::NotNow("this node is too busy to accept the connection".into());
         posts[pair.own].send(Mail::Peer { node, stream, peer: Box::new(peer) }).map_err(full)
     }
 
-    /// Dials a node, and as a peer one of its shards. The outer error means that its name leads nowhere.
+    /// Dials a node, or its `target` shard. The outer error means that the host name does not resolve to a usable
+    /// address.
     pub(super) fn dial(
         &self,
         address: SocketAddr,
@@ -281,7 +279,7 @@ impl Shared {
         hosts::dial_each(address, timeout, |at| self.config.allows(at), dial)
     }
 
-    /// Shakes hands with a peer. At their first contact the two introduce themselves first.
+    /// Performs the handshake with a peer. On first contact, an extra round exchanges identities.
     fn dial_shard(
         &self,
         node: NodeId,
@@ -302,7 +300,7 @@ impl Shared {
                     return Err(DialFailure::OtherShards(reply.shard_count as usize));
                 }
                 Err(error) => {
-                    // If two directories do not belong together, this node knows which one is out of place.
+                    // If the two data directories do not belong together, this node can tell which one is wrong.
                     if let DialError::Refused { reply, .. } = &error
                         && reply.status == HelloStatus::OtherIncarnation
                     {
@@ -311,7 +309,7 @@ impl Shared {
                     return Err(error.into());
                 }
             };
-            // The first release ignores which shard is asked for.
+            // The first release ignores the requested shard.
             if answer.shard_count as usize != pair.peer.shards {
                 return Err(DialFailure::OtherShards(posts.len()));
             }
@@ -338,7 +336,7 @@ impl Shared {
                 return Ok((self.peer_hello(pair, said), stream));
             }
         }
-        Err(DialFailure::NotNow(format!("node {node} greets this node again and again")))
+        Err(DialFailure::NotNow(format!("node {node} keeps restarting the handshake")))
     }
 
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
@@ -375,12 +373,12 @@ impl Network for Shared {
     fn dial_for_calls(&self, node: NodeId) -> Result<Socket, CallError> {
         let unreachable = |why: &dyn std::fmt::Display| CallError::Unreachable(why.to_string());
         let address = self.address_of(node).filter(|_| node != self.config.node);
-        let address = address.ok_or_else(|| unreachable(&"it is no other member of the cluster"))?;
+        let address = address.ok_or_else(|| unreachable(&"it is this node, or not a member of the cluster"))?;
         let as_client = client_hello(self.cluster, node, 0, 1);
         let hello = Hello { role: Role::Caller, node: self.config.node, ..as_client.clone() };
         match self.dial(address, &hello, None, DIAL_TIMEOUT).map_err(|error| unreachable(&error))? {
             Ok((_, socket)) => Ok(socket),
-            // An earlier release hangs up on a role that it does not know. So does a node that stops, but that takes no client.
+            // An earlier release hangs up on an unknown role. So does a stopping node, but that rejects clients too.
             Err(DialError::Handshake { source: HandshakeError::Io(error), .. })
                 if error.kind() == io::ErrorKind::UnexpectedEof
                     && matches!(self.dial(address, &as_client, None, DIAL_TIMEOUT), Ok(Ok(_))) =>
@@ -404,10 +402,10 @@ fn ago(ns: u64) -> String {
 /// Why there is no connection to a peer.
 #[derive(Debug, thiserror::Error)]
 enum DialFailure {
-    /// One of the two nodes refuses the other, and waiting will not change that.
+    /// One node rejects the other, and retrying will not help.
     #[error("{0}")]
     Refused(String),
-    /// It may work later.
+    /// A transient failure.
     #[error("{0}")]
     NotNow(String),
     /// The peer has this many shards.

@@ -1,5 +1,5 @@
-//! Checks that a node's directory is still in place and unchanged by others. If a directory is removed or moved away, open
-//! files keep accepting writes that no one will find again. A machine that was restored from a snapshot is back at its old
+//! Stops the node if its data directory is removed or replaced, or its host is restored from a VM snapshot. In the
+//! first case, open files keep accepting writes that can never be found again. In the second, the node has forgotten
 //! votes, both on disk and in memory.
 
 use std::os::unix::fs::MetadataExt;
@@ -12,15 +12,14 @@ use super::{OnFatal, spawn};
 use crate::node::mailbox::{Mail, Post};
 use crate::platform::machine_restored;
 
-/// How often to check.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long shards have to hand over their groups before the process ends.
+/// How long the shards get to stop before the process exits.
 const STOP: Duration = Duration::from_secs(3);
 
-const RESTORED: &str = "this machine was restored from a snapshot, or copied from another one, while the node ran: it may have \
-    forgotten votes. Start it again: the others know what it has voted. Of a copy and its original only one may run";
+const RESTORED: &str = "this host was restored from a snapshot, or cloned, while the node ran, so the node may have forgotten votes. \
+     Start it again: its peers know how far it has voted. Never run both a clone and its original";
 
-/// A file or directory, and its identity at the start.
+/// A watched file or directory, and its inode at startup.
 struct Place {
     path: PathBuf,
     inode: (u64, u64),
@@ -32,7 +31,7 @@ impl Place {
         Some(Self { path, inode: (found.dev(), found.ino()) })
     }
 
-    /// Whether there is something else now, or nothing. If the disk does not answer, we cannot tell, and assume neither.
+    /// Whether the path is missing or has a different inode. Other I/O errors prove neither.
     fn is_gone(&self) -> bool {
         match std::fs::metadata(&self.path) {
             Ok(found) => (found.dev(), found.ino()) != self.inode,
@@ -45,7 +44,7 @@ impl Place {
 pub(super) fn start(paths: Vec<PathBuf>, posts: Vec<Post>, on_fatal: Option<OnFatal>) -> Sender<()> {
     let (stop, stopped) = channel();
     let places: Vec<_> = paths.into_iter().filter_map(Place::now).collect();
-    // No one joins this thread: if a disk hangs, that would block them.
+    // The thread is never joined, because it blocks if the disk hangs.
     drop(spawn("synod-directory", move || watch(&places, &posts, on_fatal.as_ref(), &stopped)));
     stop
 }
@@ -57,8 +56,8 @@ fn watch(places: &[Place], posts: &[Post], on_fatal: Option<&OnFatal>, stopped: 
             RESTORED.into()
         } else if let Some(gone) = places.iter().find(|place| place.is_gone()) {
             format!(
-                "{} was removed or replaced while the node ran, and with it what the node has written: put the directory back \
-                 as it was and start again; if it is lost, see `synod init --replace`",
+                "{} was removed or replaced while the node ran, along with the node's data: put the directory back as \
+                 it was and start again; if it is lost, see `synod init --replace`",
                 gone.path.display()
             )
         } else {

@@ -1,28 +1,28 @@
-//! The end of a node that cannot go on.
+//! Fatal error handling.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::OnFatal;
 
-/// The exit status of a process whose node cannot go on.
+/// The exit status after a fatal error.
 const STATUS: i32 = 1;
 
-/// Why a node cannot go on.
+/// Why a node cannot continue.
 pub(super) enum Fatal {
-    /// The cause is the machine or its operator: the reason helps, and a core dump would not.
+    /// A problem with the host or its operation: the message helps, and a core dump would not.
     Reason(String),
-    /// A bug of ours: the contents of memory may help to find it.
+    /// A bug in Synod: a core dump may help to find it.
     Bug(String),
 }
 
-/// Calls the owner's handler, or ends the process: a node must never limp on with a dead part.
+/// Calls the embedder's handler, or exits the process: a partly failed node must never keep running.
 pub(super) fn end(fatal: Fatal, on_fatal: Option<&OnFatal>) {
     let (Fatal::Reason(reason) | Fatal::Bug(reason)) = &fatal;
     if let Some(on_fatal) = on_fatal {
         return on_fatal(reason);
     }
-    // Neither may prevent the end: whoever reads them can be gone.
+    // A failure to log must not prevent the exit: the reader of the output may be gone.
     let _ = catch_unwind(AssertUnwindSafe(|| tracing::error!("{reason}")));
     let _ = writeln!(std::io::stderr(), "synod: {reason}");
     match fatal {
@@ -31,9 +31,9 @@ pub(super) fn end(fatal: Fatal, on_fatal: Option<&OnFatal>) {
     }
 }
 
-/// Ends the process at once. Exit handlers must not run while other threads go on.
+/// Exits at once, without exit handlers: they must not run while other threads do.
 #[allow(unsafe_code)]
 fn leave() -> ! {
-    // SAFETY: it takes a number and does not return.
+    // SAFETY: `_exit` takes a plain integer and does not return.
     unsafe { libc::_exit(STATUS) }
 }

@@ -1,4 +1,4 @@
-//! Using a node from any thread: proposing, reading, asking.
+//! [`Handle`], the API for using a node from any thread. Its methods are grouped by topic in the submodules.
 
 mod calls;
 mod groups;
@@ -37,10 +37,10 @@ pub use propose::Proposer;
 pub use session::Session;
 pub use subscription::Subscription;
 
-/// How long a caller waits before it asks again: for a leader, or for a group that is being moved to another shard.
+/// The polling interval while waiting for a leader, or for a group that is migrating to another shard.
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
-/// A node, for use from any thread or async task. Cheap to clone.
+/// A handle to a running node, for use from any thread or async task. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     posts: Arc<[Post]>,
@@ -52,12 +52,12 @@ pub struct Handle {
     pub(super) calls: Arc<Calls>,
 }
 
-/// A duration in nanoseconds; one too long to count means for ever.
+/// A duration in nanoseconds, saturating at `u64::MAX`, which means forever.
 fn nanoseconds(of: Duration) -> u64 {
     u64::try_from(of.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The read error for a request that was not taken.
+/// The read error for a rejected request.
 fn unread(rejection: Rejection) -> ReadError {
     match rejection {
         Rejection::Stopping => ReadError::Stopping,
@@ -76,13 +76,13 @@ impl Handle {
         Self { posts: posts.into(), node, placement, large, pins, reports: Arc::default(), calls: Arc::default() }
     }
 
-    /// Shows the problems and gauges of a part of the embedding program with the node's own, in place of the last report of
-    /// this `source`. They do not change whether the node is ready.
+    /// Publishes the embedding program's problems and gauges alongside the node's own, replacing the last report from
+    /// this `source`. They do not affect the node's readiness.
     pub fn report(&self, source: &'static str, report: Report) {
         self.reports.set(source, report);
     }
 
-    /// This node's number.
+    /// This node's id.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -96,7 +96,7 @@ impl Handle {
         &self.posts[self.placement.shard(group)]
     }
 
-    /// Asks a shard. If the shard drops the request without an answer, as it does when it stops, the answer is `lost`.
+    /// Posts a request to a shard. If the shard drops the request, as it does when it stops, the response is `lost`.
     fn ask<T: Send + 'static>(
         &self,
         target: Target,
@@ -119,7 +119,7 @@ impl Handle {
         Ok(pending.answered_by(post.shard()))
     }
 
-    /// Like [`Self::ask`], but a request that the shard does not take is answered with the rejection.
+    /// Like [`Self::ask`], but returns a rejection as the response's error.
     fn ask_told<T: Send + 'static, E: From<Rejection> + Send + 'static>(
         &self,
         target: Target,
@@ -129,7 +129,7 @@ impl Handle {
         self.ask(target, Err(lost), request).unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
-    /// Like [`Self::ask`], but a request that the shard does not take gets the same answer as one that it drops.
+    /// Like [`Self::ask`], but a rejected request also gets the response `lost`.
     fn ask_or<T: Clone + Send + 'static>(
         &self,
         group: GroupId,
@@ -139,7 +139,8 @@ impl Handle {
         self.ask(Target::Group(group), lost.clone(), request).unwrap_or_else(|_| answered(lost))
     }
 
-    /// Waits a moment on the clock of a group's shard. Gives false if the shard cannot.
+    /// Sleeps for one polling interval on the timer of a group's shard. Resolves to false if the shard rejects the
+    /// request.
     fn pause(&self, group: GroupId) -> Pending<bool> {
         self.ask_or(group, false, |reply| ShardRequest::Sleep { wait_ns: nanoseconds(POLL_PAUSE), reply })
     }
@@ -159,11 +160,11 @@ impl Handle {
         pending.answered_by(post.shard()).wait().ok_or(Rejection::Stopping)
     }
 
-    /// Serves a connection of your own on a shard's thread. `shard` counts modulo [`Handle::shards`], so a counter spreads
-    /// connections over all of them. Requests for that shard's groups then wake no other thread.
+    /// Serves your own connection on a shard's thread. `shard` is taken modulo [`Handle::shards`], so a counter spreads
+    /// connections over all shards. Requests for that shard's groups then wake no other thread.
     ///
-    /// The task may await anything, such as a [`Pending`]. It must not block: to wait for the node by [`Pending::wait`], or by
-    /// a call such as [`Handle::info`], panics. It is dropped when the node stops; a panic ends only the task.
+    /// The task may await anything, such as a [`Pending`], but must not block: [`Pending::wait`] and blocking calls
+    /// such as [`Handle::info`] panic. The task is dropped when the node stops; a panic ends only the task.
     ///
     /// # Errors
     /// When the shard's mailbox is full or the node is stopping. The connection is closed then.
@@ -187,7 +188,7 @@ fn callback<T: Send + 'static>(completer: Completer<T>) -> Callback<T> {
     Box::new(|answer| completer.complete(answer))
 }
 
-/// For a request whose answer is `None` if it is lost.
+/// Adapts a callback that takes `None` for a lost request.
 fn some<T: 'static>(reply: Callback<Option<T>>) -> Callback<T> {
     Box::new(|answer| reply(Some(answer)))
 }

@@ -1,9 +1,8 @@
-//! Starts a thread whose executor may sleep before it runs anything.
+//! Starts a shard's thread, and retries if its executor hangs on startup.
 //!
-//! glommio 0.9 goes to sleep for good if its timer for switching tasks has fired before the first task runs, and nothing
-//! outside can wake it then. That takes a thread that is kept from its core for some milliseconds, which happens on a busy
-//! machine. So what the thread is to do is handed over only once its executor runs; if that takes too long, another thread gets
-//! it.
+//! glommio 0.9 sleeps forever if its preemption timer fires before the first task runs, and nothing can wake it. This
+//! happens when the thread is descheduled for a few milliseconds, as on a busy host. So the thread claims its work only
+//! once its executor runs. If that takes too long, another thread is started.
 
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
@@ -12,10 +11,10 @@ use std::time::Duration;
 
 use super::spawn;
 
-/// How long a thread has to begin.
+/// How long a thread has to claim its work.
 pub(super) const BEGIN_MAX: Duration = Duration::from_secs(1);
 
-/// What a thread takes over, unless another one was faster.
+/// Work that the first running thread claims.
 pub(crate) struct Handover<T> {
     load: Arc<Mutex<Option<T>>>,
     taken: Sender<usize>,
@@ -30,8 +29,8 @@ impl<T> Handover<T> {
     }
 }
 
-/// Starts a thread, and returns once it has taken over its load. One that has not done so `within` this time is left alone, and
-/// another one is started.
+/// Starts a thread, and returns once it has claimed `load`. If it has not done so `within` this time, it is abandoned
+/// and another is started.
 pub(super) fn start<T: Send + 'static>(
     name: &str,
     load: T,
@@ -47,9 +46,9 @@ pub(super) fn start<T: Send + 'static>(
         threads.push(spawn(name, move || run(handover)));
         match takes.recv_timeout(within) {
             Ok(attempt) => return threads.swap_remove(attempt),
-            // It has failed before it began: whoever waits for its answer learns that.
+            // The thread failed before claiming the work. The caller finds out when it waits for the thread's result.
             Err(_) if threads.last().is_some_and(JoinHandle::is_finished) => return threads.remove(threads.len() - 1),
-            Err(_) => tracing::warn!(thread = name, "a thread does not begin: another one is started"),
+            Err(_) => tracing::warn!(thread = name, "a thread hangs on startup: starting another one"),
         }
     }
 }
@@ -63,7 +62,7 @@ mod tests {
         let (tell, told) = mpsc::channel();
         let thread = start("test", 7, Duration::from_millis(10), move |handover| {
             if handover.attempt < 2 {
-                // As an executor that sleeps before its first task.
+                // Like an executor that sleeps before its first task.
                 loop {
                     std::thread::park();
                 }

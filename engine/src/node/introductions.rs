@@ -1,5 +1,5 @@
-//! How a node acts on introductions, and whom it dials. The shards pass them on to a thread that makes them durable first, and
-//! also questions about other nodes: no shard waits for the files with the answers.
+//! Node registration ("introductions" in the public API). A dedicated thread persists registrations before they take
+//! effect, and also serves node-level status queries, so that no shard blocks on these files.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -14,45 +14,44 @@ use crate::config::{Config, Member, hosts};
 use crate::node::dialers::{Dialers, News};
 use crate::node::mailbox::{Mail, Post};
 
-/// Takes the answer for the caller that introduces a node.
+/// The callback for a registration's outcome.
 pub(crate) type IntroduceReply = Box<dyn FnOnce(IntroduceOutcome) + Send>;
 
-/// Introductions that wait to be stored.
+/// The capacity of the registration thread's queue.
 const INTRODUCING_MAX: usize = 64;
 
-/// An introduction that comes in.
+/// A message to the registration thread.
 pub(crate) enum Introducing {
-    /// A caller introduces a node, which may be a witness.
+    /// A caller registers a node, which may be a witness.
     Asked { member: Member, witness: bool, reply: IntroduceReply },
-    /// Another node sends everything it knows.
+    /// A peer gossips all registrations that it knows.
     Heard(Vec<Introduction>),
-    /// A caller asks about this node.
+    /// A status query about this node.
     Question(Question, Box<dyn FnOnce(LogReply) + Send>),
     /// The node is stopping.
     Stop,
 }
 
-/// What callers ask of a node as a whole.
+/// A status query about the whole node.
 pub(crate) enum Question {
-    /// Which other nodes it is connected to.
+    /// The state of its peer connections.
     Peers,
-    /// How it is. The shard that was asked adds how it writes.
+    /// Its health. The shard that received the query adds its `lone_write` mode.
     Health { lone_write: &'static str },
 }
 
-/// The sending end.
+/// The sender for the registration thread.
 #[derive(Clone)]
 pub(crate) struct Introducer(SyncSender<Introducing>);
 
 impl Introducer {
-    /// The two ends.
     pub(crate) fn new() -> (Self, Receiver<Introducing>) {
         let (send, receive) = mpsc::sync_channel(INTRODUCING_MAX);
         (Self(send), receive)
     }
 
-    /// Passes an introduction on, if there is room. One that came from another node may be dropped, since it is sent again
-    /// with the next connection.
+    /// Queues a message without blocking. If the queue is full, gossip is dropped: the peer resends it on its next
+    /// connection.
     pub(crate) fn take(&self, introducing: Introducing) {
         match self.0.try_send(introducing) {
             Ok(()) | Err(TrySendError::Disconnected(_)) => {}
@@ -63,19 +62,21 @@ impl Introducer {
                 reply(LogReply::Failed { text: Overload::Shard.rejection().to_string() });
             }
             Err(TrySendError::Full(_)) => {
-                tracing::warn!("too many introductions at once: what another node knows is not taken over yet");
+                tracing::warn!(
+                    "the node registration queue is full: ignoring a peer's registrations until it reconnects"
+                );
             }
         }
     }
 
-    /// Ends the receiver, once it has done what is waiting.
+    /// Stops the thread once it has drained the queue.
     pub(crate) fn stop(&self) {
         let _ = self.0.send(Introducing::Stop);
     }
 }
 
 impl Node {
-    /// Starts the thread that handles introductions.
+    /// Starts the registration thread.
     pub(super) fn start_introducer(&mut self, introducing: Receiver<Introducing>) {
         let (shared, posts) = (Arc::clone(&self.shared), self.posts.clone());
         let (dialers, reports) = (Arc::clone(&self.dialers), Arc::clone(&self.handle.reports));
@@ -103,12 +104,12 @@ impl Node {
 }
 
 impl Shared {
-    /// Where a member currently listens; `None` once it is forgotten.
+    /// A member's current address; `None` once it is unregistered.
     pub(super) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
         self.members().into_iter().find(|member| member.node == node).map(|member| member.address)
     }
 
-    /// Stops dialing and accepting the forgotten nodes, and revokes their certificates. Returns those that were members.
+    /// Stops dialing and accepting unregistered nodes, and revokes their certificates. Returns those that were members.
     fn shut_out(&self, known: &Introductions, dialers: &Dialers) -> Vec<NodeId> {
         let is_gone = |node| node != self.config.node && known.is_forgotten(node);
         for node in known.list().iter().map(|of| of.node).filter(|node| is_gone(*node)) {
@@ -130,7 +131,7 @@ impl Shared {
         }
     }
 
-    /// A caller introduces a node. The introduction is durable before the node acts on it.
+    /// Registers a node for a caller. The registration is durable before it takes effect.
     fn introduce(
         self: &Arc<Self>,
         member: Member,
@@ -151,23 +152,23 @@ impl Shared {
         outcome
     }
 
-    /// Another node says which nodes it knows.
+    /// Merges the registrations gossiped by a peer.
     fn hear(self: &Arc<Self>, list: &[Introduction], posts: &[Post], dialers: &Dialers) {
         match self.introduced.change(|known| known.merge(list)) {
             Ok(((), true)) => self.follow_introductions(posts, dialers),
             Ok(((), false)) => {}
-            Err(error) => tracing::error!(%error, "what another node knows of introduced nodes cannot be kept"),
+            Err(error) => tracing::error!(%error, "cannot persist the node registrations received from a peer"),
         }
     }
 
-    /// Makes all introduced nodes members, and ends the membership of the forgotten ones.
+    /// Updates the members: adds the registered nodes, and removes the unregistered ones.
     fn follow_introductions(self: &Arc<Self>, posts: &[Post], dialers: &Dialers) {
         let known = self.introduced.now();
         known.warn_of_conflicts(&self.config);
         let forgotten = self.shut_out(&known, dialers);
         if forgotten.is_empty() {
             let introduced: Vec<_> = known.list().iter().filter(|of| !of.is_tombstone()).collect();
-            tracing::info!(?introduced, "nodes were introduced");
+            tracing::info!(?introduced, "nodes were registered");
         } else {
             tracing::info!(nodes = ?forgotten, "nodes are forgotten");
         }
@@ -179,7 +180,7 @@ impl Shared {
     }
 }
 
-/// The members of a node with this config.
+/// The configured and registered members.
 pub(super) fn members(config: &Config, introduced: &Introductions) -> Vec<Member> {
     introduced.members(config).collect()
 }

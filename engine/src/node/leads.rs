@@ -1,7 +1,7 @@
-//! Logs when groups change leaders: one line for all that changed at about the same time. Pure, with the time passed in.
+//! Coalesces leader changes into log lines. Pure: the caller passes the time.
 //!
-//! Many groups hold elections at the same time, and each is without a leader for a moment. So a line waits until things have
-//! settled, and gives counts if there is more than one group.
+//! Many groups hold elections at the same time, and each is briefly leaderless. So a line is delayed, and gives only
+//! counts if several groups changed.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +11,15 @@ use crate::api::outcome::{GroupId, NodeId};
 
 /// How long to wait for other groups after the first one has changed its leader.
 const SETTLE_NS: u64 = 2_000_000_000;
-/// The least time between two lines.
+/// The minimum interval between two lines.
 const LINE_EVERY_NS: u64 = 5_000_000_000;
 
 /// What to log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Line {
-    /// One group has changed its leader; `None` means that it had, or has, none.
+    /// One group's leader changed; `None` means no leader.
     One { group: GroupId, before: Option<NodeId>, leader: Option<NodeId> },
-    /// Many groups have: how many of them each node now leads, and how many have no leader.
+    /// Several groups' leaders changed: how many of these groups each node now leads, and how many are leaderless.
     Many { groups: usize, leaders: BTreeMap<Option<NodeId>, usize> },
 }
 
@@ -28,20 +28,19 @@ pub(crate) enum Line {
 pub(crate) struct Leads {
     told: FxHashMap<GroupId, NodeId>,
     moved: BTreeMap<GroupId, Option<NodeId>>,
-    /// When the next line is due.
     due_ns: Option<u64>,
     last_ns: Option<u64>,
 }
 
 impl Leads {
-    /// A group has a new leader, or none any more.
+    /// Records that a group has a new leader, or none.
     pub(crate) fn moved(&mut self, now_ns: u64, group: GroupId, leader: Option<NodeId>) {
         self.moved.insert(group, leader);
         let earliest_ns = self.last_ns.map_or(0, |last_ns| last_ns + LINE_EVERY_NS);
         self.due_ns.get_or_insert((now_ns + SETTLE_NS).max(earliest_ns));
     }
 
-    /// A group no longer exists.
+    /// Forgets a group that is no longer on this node.
     pub(crate) fn forget(&mut self, group: GroupId) {
         self.moved.remove(&group);
         self.told.remove(&group);
@@ -52,7 +51,7 @@ impl Leads {
         self.due_ns
     }
 
-    /// What to log now.
+    /// The line to log now, if any.
     pub(crate) fn line(&mut self, now_ns: u64) -> Option<Line> {
         self.due_ns.take_if(|due_ns| *due_ns <= now_ns)?;
         let (mut leaders, mut one) = (BTreeMap::new(), None);
@@ -74,7 +73,7 @@ impl Leads {
     }
 }
 
-/// How many groups each node leads, for people.
+/// Formats how many groups each node leads.
 pub(crate) fn listed(leaders: &BTreeMap<Option<NodeId>, usize>) -> String {
     let of = |(leader, groups): (&Option<NodeId>, &usize)| match leader {
         Some(node) => format!("node {node} leads {groups}"),

@@ -1,9 +1,10 @@
-//! Messages to a shard from other threads: a bounded lock-free channel, and a signal for a sleeping shard.
+//! A shard's mailbox: a bounded lock-free channel from other threads, and a signal that wakes the sleeping shard.
 //!
-//! A user thread never touches a shard's data; it posts mail. A full mailbox refuses mail: nothing blocks or spins.
+//! Other threads never touch a shard's data; they post messages. A full mailbox rejects them, so nothing blocks or
+//! spins.
 //!
-//! Invariant: a thread that posts while the shard sleeps, or is about to, raises the signal; no other post costs a system call.
-//! The executor's wakers are not used, except for a shard that seems stuck: see [`Post::rescue`].
+//! Invariant: a sender raises the signal if the shard is asleep or about to be; no other send costs a system call. The
+//! executor's wakers are used only for a shard that seems stuck: see [`Post::rescue`].
 
 use std::cell::Cell;
 use std::net::TcpStream;
@@ -35,48 +36,60 @@ use crate::shard::moving::Pass;
 use crate::shard::producers::LocalShard;
 use crate::shard::request::ShardRequest;
 
-/// What can be posted to a shard.
+/// A message to a shard.
 pub(crate) enum Mail {
-    /// A request to the shard.
     Ask(Target, ShardRequest),
-    /// These introductions are durable: they are everything the node knows.
+    /// The complete list of the node's durable registrations.
     Introduced(Vec<Introduction>),
-    /// The store of the shard's checkpoints has answered.
+    /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
     /// An apply thread has finished a job.
     Applied(Box<ApplyDone>),
-    /// A thread that works for the shard has panicked: the shard must stop for this reason.
+    /// A helper thread has panicked: the shard must stop with this reason.
     Failed(String),
-    /// Run on the shard's thread.
+    /// A closure to run on the shard's thread.
     Run(Box<dyn FnOnce(&mut LocalShard<'_>) + Send>),
-    /// A handshake has ended: a peer's connection.
-    Peer { node: u64, stream: Socket, peer: Box<PeerHello> },
-    /// A handshake has ended: a client's connection.
-    Client { stream: Socket },
+    /// A peer's connection, after the handshake.
+    Peer {
+        node: u64,
+        stream: Socket,
+        peer: Box<PeerHello>,
+    },
+    /// A client's connection, after the handshake.
+    Client {
+        stream: Socket,
+    },
     /// A connection that the embedder serves on the shard's thread.
-    Serve { stream: TcpStream, serve: Serve },
-    /// A response for a client of this shard, to a request that went by mail.
-    Reply { connection: u64, request: u64, response: Response },
-    /// The last of the shard's founders has been met.
+    Serve {
+        stream: TcpStream,
+        serve: Serve,
+    },
+    /// The response to a request that this shard forwarded for one of its clients.
+    Reply {
+        connection: u64,
+        request: u64,
+        response: Response,
+    },
+    /// All of the shard's initial members have been contacted.
     Genesis(usize, Genesis),
-    /// Another shard of the node sends something about a group that is moving.
+    /// A migration message from another shard of this node.
     Pass(Box<Pass>),
-    /// Certificates may have been revoked: their connections are to be closed.
+    /// Certificates may have been revoked: close their connections.
     Revoked,
     /// Let the producers propose.
     Wake,
-    /// Refuse proposals, answer whatever is waiting, then stop.
+    /// Reject new proposals, complete the pending requests, then stop.
     Stop,
 }
 
 /// The element of the channel.
 enum Posted {
     Mail(Mail),
-    /// It becomes mail on the shard's thread, so no buffer is allocated on one core and freed on another.
+    /// Converted to `Mail` on the shard's thread, so that no buffer is allocated on one core and freed on another.
     Inline(InlineProposal),
 }
 
-// Each proposal moves this many bytes between two cores, so whatever is larger than a proposal is boxed.
+// Each proposal moves this many bytes between cores, so larger messages are boxed.
 const _: () = assert!(size_of::<Posted>() <= 192);
 
 /// The largest entry that fits into an element of the channel.
@@ -120,57 +133,57 @@ impl Posted {
 }
 
 impl Mail {
-    /// How much it counts towards the bytes that may wait in a mailbox.
+    /// The bytes that this message counts against the mailbox's limit.
     fn weight(&self) -> usize {
         if let Self::Ask(_, request) = self { request.weight() } else { 0 }
     }
 
-    /// The lightest sleep that it ends.
+    /// The lowest sleep state from which this message wakes the shard.
     fn wakes_from(&self) -> u8 {
         match self {
             Self::Ask(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
-            // It may be for another node's round.
+            // It may have to be forwarded at once, for another node's round.
             Self::Ask(_, ShardRequest::Submit(_)) => DELAYS,
             _ => COUNTS,
         }
     }
 }
 
-/// When proposals end a shard's sleep.
+/// When proposals wake a sleeping shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ProposalsWake {
     AtOnce,
-    /// When so many have come.
+    /// Once this many have arrived.
     After(NonZeroU32),
-    /// They would only wait for a round.
+    /// Proposals would only wait for the replication round in flight.
     Never,
 }
 
-/// What both ends of a mailbox share.
+/// The state shared by both ends of a mailbox.
 struct Shared {
-    /// Read by the shard; once it has ended, by whoever finds mail left.
+    /// Drained by the shard or, after it has stopped, by any sender.
     mail: Receiver<Posted>,
     signal: Signal,
-    /// What the signal must be raised for.
+    /// The shard's sleep state, which decides which messages raise the signal.
     sleep: AtomicU8,
-    /// While the shard [counts](COUNTS): the proposals that have yet to come.
+    /// In the state [`COUNTS`]: how many more proposals wake the shard.
     awaited: AtomicU32,
     /// Wakes the shard's task in the executor, without the signal.
     waker: Mutex<Option<Waker>>,
     closed: AtomicBool,
     /// Bytes of proposals that wait in the mailbox.
     bytes: AtomicUsize,
-    /// How often the thread was lent to the executor's other tasks and taken back; odd: they have it.
+    /// Incremented when the thread yields to the executor's other tasks, and when it resumes. Odd while they run.
     lent: AtomicU64,
 }
 
-/// The shard looks for mail by itself.
+/// The shard is polling its mailbox.
 const AWAKE: u8 = 0;
-/// It sleeps, or is about to, until a number of proposals and submissions has come.
+/// The shard is asleep, or about to be, until a given number of proposals and submissions has arrived.
 const COUNTS: u8 = 1;
-/// It sleeps, or is about to, and has better things to wait for than proposals.
+/// The shard is asleep, or about to be, and proposals do not wake it.
 const DELAYS: u8 = 2;
-/// It sleeps, or is about to.
+/// The shard is asleep, or about to be, and any message wakes it.
 const ASLEEP: u8 = 3;
 
 impl Shared {
@@ -183,7 +196,8 @@ impl Shared {
         Some(mail)
     }
 
-    /// The shard has ended. Proposals that it has not taken are refused; the senders of other mail learn that it is lost.
+    /// Drains a stopped shard's mailbox. Proposals are rejected; other messages are dropped, which their senders
+    /// notice.
     fn refuse_all(&self) {
         while let Some(mail) = self.take() {
             match mail {
@@ -196,7 +210,7 @@ impl Shared {
         }
     }
 
-    /// Something was posted that wakes a shard from this sleep, and from any deeper one.
+    /// Wakes the shard if its sleep state is `from` or higher, or if this is the last proposal that it awaits.
     fn wake(&self, from: u8) {
         // Pairs with the fence in `Mailbox::may_sleep`: at least one of the two sees what the other has written.
         fence(Ordering::SeqCst);
@@ -208,7 +222,7 @@ impl Shared {
     }
 }
 
-/// Tells a shard from all others in the process, also from those of other nodes.
+/// Identifies a shard among all shards of all nodes in the process.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShardId(usize);
 
@@ -232,7 +246,7 @@ impl ShardId {
     }
 }
 
-/// The sending end.
+/// The sending end of a mailbox.
 #[derive(Clone)]
 pub(crate) struct Post {
     mail: Sender<Posted>,
@@ -244,7 +258,7 @@ impl Post {
         ShardId(Arc::as_ptr(&self.shared).addr())
     }
 
-    /// Posts mail; if the mailbox is full or gone, the mail is returned.
+    /// Posts a message, or returns it if the mailbox is full or closed.
     pub(crate) fn send(&self, mail: Mail) -> Result<(), Box<Mail>> {
         let (weight, wakes_from) = (mail.weight(), mail.wakes_from());
         let has_room =
@@ -269,13 +283,13 @@ impl Post {
         let sent = self.mail.try_send(posted).map_err(|refused| Box::new(refused.into_inner().into_mail()));
         self.shared.wake(wakes_from);
         if self.is_closed() {
-            // The shard may have looked for the last time before this mail came.
+            // The shard may have drained the mailbox for the last time before this message arrived.
             self.shared.refuse_all();
         }
         sent
     }
 
-    /// Like [`Post::send`], for callers that do not need the mail back.
+    /// Like [`Post::send`], for callers that do not need the message back.
     ///
     /// # Errors
     /// Those of [`Post::refusal`].
@@ -283,22 +297,22 @@ impl Post {
         self.send(mail).map_err(|_| self.refusal())
     }
 
-    /// Why mail was returned: the shard has ended, or its mailbox is full.
+    /// Why a message was returned: the shard has stopped, or its mailbox is full.
     pub(crate) fn refusal(&self) -> Rejection {
         if self.is_closed() { Rejection::Stopping } else { Overload::Shard.rejection() }
     }
 
-    /// Wakes the shard's thread if it sleeps: one of its tasks is ready.
+    /// Wakes the shard's thread, if it sleeps, because one of its tasks is ready.
     pub(crate) fn rouse(&self) {
         self.shared.wake(COUNTS);
     }
 
-    /// Wakes the shard's task if other tasks of its thread had their turn at the last call already. Returns the turn's number,
-    /// for the next call.
+    /// Watchdog: wakes the shard's task if it has not resumed from a yield to the executor since the previous call.
+    /// Returns the value to pass to the next call.
     ///
-    /// An executor can go to sleep although tasks are ready (glommio 0.9: `run_task_queues` reports "preempted before I ran
-    /// anything" as "nothing to run"), and no signal reaches it if the shard's task is one of them. So that task is woken
-    /// through its waker. Nothing else may use it: waking while the executor goes to sleep is what causes the problem.
+    /// glommio 0.9 can sleep although tasks are ready (`run_task_queues` reports "preempted before I ran anything" as
+    /// "nothing to run"), and the signal cannot reach the shard's task then. So this uses the task's waker. Nothing
+    /// else may use that waker: waking the executor while it goes to sleep is what triggers the bug.
     pub(crate) fn rescue(&self, last: u64) -> u64 {
         let shared = &self.shared;
         let lent = shared.lent.load(Ordering::SeqCst);
@@ -311,12 +325,12 @@ impl Post {
         lent
     }
 
-    /// Whether the shard has ended.
+    /// Whether the shard has stopped.
     pub(crate) fn is_closed(&self) -> bool {
         self.shared.closed.load(Ordering::SeqCst)
     }
 
-    /// Posts mail, waiting for room: for the few messages that must arrive. Gives up if the shard is gone.
+    /// Posts a message that must arrive, blocking until there is room. Gives up if the shard has stopped.
     pub(crate) fn send_wait(&self, mut mail: Mail) {
         while let Err(refused) = self.send(mail) {
             if self.is_closed() {
@@ -334,7 +348,6 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Takes one message, if there is any.
     pub(crate) fn take(&self) -> Option<Mail> {
         self.shared.take()
     }
@@ -343,7 +356,7 @@ impl Mailbox {
         self.shared.mail.is_empty()
     }
 
-    /// Takes no more mail, and refuses or drops all waiting requests.
+    /// Closes the mailbox, and rejects or drops all queued requests.
     pub(crate) fn close(&self) {
         self.shared.closed.store(true, Ordering::SeqCst);
         // A waker of this executor's task must be dropped on the executor's thread.
@@ -353,8 +366,8 @@ impl Mailbox {
         self.shared.refuse_all();
     }
 
-    /// Whether there is no mail; if so, [`Mailbox::signal`] will be raised when some comes. Only one task of the shard may call
-    /// this.
+    /// Whether the mailbox is empty. If so, [`Mailbox::signal`] is raised when a message arrives. Only one task of the
+    /// shard may call this.
     pub(crate) fn may_sleep(&self, proposals: ProposalsWake) -> bool {
         let (sleep, awaited) = match proposals {
             ProposalsWake::AtOnce => (ASLEEP, 0),
@@ -363,7 +376,7 @@ impl Mailbox {
         };
         self.shared.awaited.store(awaited, Ordering::Relaxed);
         self.shared.sleep.store(sleep, Ordering::SeqCst);
-        // Mail may have come before senders could see that no one is looking.
+        // A message may have arrived before senders could see the new sleep state.
         fence(Ordering::SeqCst);
         let empty = self.shared.mail.is_empty();
         if !empty {
@@ -372,12 +385,12 @@ impl Mailbox {
         empty
     }
 
-    /// The shard looks for mail by itself until it next asks whether it may sleep.
+    /// Turns the signal off until the next [`Mailbox::may_sleep`].
     pub(crate) fn stay_awake(&self) {
         self.shared.sleep.store(AWAKE, Ordering::Relaxed);
     }
 
-    /// Notes that other tasks of the executor get the thread, or that they gave it back.
+    /// Records that the thread yields to the executor's other tasks, or resumes.
     pub(crate) fn lend(&self, is_lent: bool) {
         debug_assert_eq!(self.shared.lent.load(Ordering::Relaxed) % 2, u64::from(!is_lent));
         self.shared.lent.fetch_add(1, Ordering::SeqCst);
@@ -388,14 +401,14 @@ impl Mailbox {
         self.shared.signal.as_fd()
     }
 
-    /// Provides the waker of the shard's task in the executor, for a shard that seems stuck.
+    /// Sets the waker that [`Post::rescue`] uses.
     pub(crate) fn set_waker(&self, waker: Waker) {
         *self.shared.waker.lock().expect("no holder panics") = Some(waker);
     }
 }
 
 impl Drop for Mailbox {
-    /// A shard that never got to run takes no mail either.
+    /// Also closes the mailbox of a shard that never ran.
     fn drop(&mut self) {
         self.close();
     }

@@ -1,4 +1,4 @@
-//! Gathers a node's [`Metrics`] from its shards, in time even if one of them is stuck.
+//! Collects a node's [`Metrics`] from its shards, with a timeout in case one is stuck.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
@@ -13,24 +13,25 @@ use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
 use crate::node::mailbox::{Mail, Post};
 use crate::shard::request::ShardRequest;
 
-/// Less than the second that Kubernetes gives a probe by default.
+/// Below the one-second default timeout of a Kubernetes probe.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The shards that owe an answer. They are not asked again until it has come, or their mailboxes would fill.
+/// The shards with an outstanding metrics request. They get no new request until they respond, or their mailboxes would
+/// fill.
 pub(super) type Overdue = Vec<(usize, Receiver<ShardMetrics>)>;
 
 impl Node {
-    /// The node's numbers now. This waits for the shards, for at most half a second: never call it on one of them.
+    /// The node's current metrics. Blocks for up to half a second on the shards: never call it on a shard's thread.
     pub fn metrics(&self) -> Metrics {
         self.shared.metrics(&self.posts, false).with(&self.handle.reports)
     }
 
-    /// Like [`Node::metrics`], with the numbers of each group.
+    /// Like [`Node::metrics`], with per-group metrics.
     pub fn group_metrics(&self) -> Metrics {
         self.shared.metrics(&self.posts, true).with(&self.handle.reports)
     }
 
-    /// A node that cannot be watched still runs.
+    /// Starts the metrics server. If that fails, the node runs without it.
     pub(super) fn serve_metrics(&mut self) {
         let Some(config) = self.shared.config.metrics.as_ref().filter(|config| config.enabled) else { return };
         let (shared, posts, bound) =
@@ -38,7 +39,7 @@ impl Node {
         let reports = Arc::clone(&self.handle.reports);
         let server =
             Server::start(config.listen, bound, move |each_group| shared.metrics(&posts, each_group).with(&reports));
-        self.server = server.inspect_err(|error| tracing::warn!(%error, "the server of metrics cannot start")).ok();
+        self.server = server.inspect_err(|error| tracing::warn!(%error, "the metrics server cannot start")).ok();
     }
 }
 
@@ -56,13 +57,13 @@ impl Shared {
         let (shards, mut stuck_shards) = self.ask_shards(asked, each_group);
         let stage = self.stage();
         if stage == Stage::Stopping {
-            // Its shards have ended in the meantime.
+            // The shards have stopped in the meantime.
             stuck_shards.clear();
         }
         let peer = |PeerInfo { node, address, away, .. }| {
             let times: Option<Vec<Duration>> =
                 shards.iter().map(|shard| shard.round_trips.get(&node).copied()).collect();
-            let why = away.map_or("no heartbeat is answered".into(), |(_, why)| why);
+            let why = away.map_or("no response to heartbeats".into(), |(_, why)| why);
             PeerMetrics { node, address, round_trip: times.and_then(|times| times.into_iter().max()).ok_or(why) }
         };
         let disk = rustix::fs::statvfs(&self.config.dir).ok();
@@ -84,7 +85,7 @@ impl Shared {
         }
     }
 
-    /// The answers, and the shards that gave none.
+    /// Returns the shards' metrics, and the shards that did not respond.
     fn ask_shards(&self, posts: &[Post], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
         let (deadline, overdue) =
             (Instant::now() + PATIENCE, || self.overdue.lock().unwrap_or_else(PoisonError::into_inner));

@@ -1,11 +1,11 @@
-//! Which shards of two nodes are connected: those that have a home in common.
+//! Which shards of two nodes need a connection: those that can have groups in common.
 
 use synod_transport::hello::{Hello, HelloStatus, Refusal};
 
 use crate::api::shard_map::ShardOf;
 use crate::config::SHARDS_MAX;
 
-/// The most connections between two nodes. They need the least common multiple of their numbers of shards.
+/// The most connections between two nodes. They need the least common multiple of their shard counts.
 const PAIRS_MAX: usize = SHARDS_MAX;
 
 /// The two ends of a connection.
@@ -21,31 +21,31 @@ fn refusal(text: String) -> Refusal {
 }
 
 impl Pair {
-    /// All of a node with `shards` and a peer with `theirs`.
+    /// All pairs between a node with `shards` shards and a peer with `theirs`.
     pub(super) fn all(shards: usize, theirs: usize) -> impl Iterator<Item = Self> {
         (0..shards).flat_map(move |own| {
             ShardOf { shard: own, shards }.counterparts(theirs).map(move |peer| Self { own, peer })
         })
     }
 
-    /// Fails if there would be too many.
+    /// Fails if the two shard counts need too many connections.
     pub(super) fn check_counts(shards: usize, theirs: usize) -> Result<(), Refusal> {
         if (1..=PAIRS_MAX).contains(&(shards * ShardOf { shard: 0, shards }.counterparts(theirs).len())) {
             return Ok(());
         }
         Err(refusal(format!(
-            "nodes with {shards} and {theirs} shards would need more than {PAIRS_MAX} connections: choose numbers that \
-             divide each other"
+            "nodes with {shards} and {theirs} shards would need more than {PAIRS_MAX} connections: choose shard \
+             counts of which one divides the other"
         )))
     }
 
-    /// The one that a hello asks of a node with `shards`. For a client only this node's end counts.
+    /// The pair that a hello requests from a node with `shards` shards. For a client, only `own` matters.
     pub(super) fn asked(hello: &Hello, target: Option<(u32, u32)>, shards: usize) -> Self {
         let peer = ShardOf { shard: hello.shard as usize, shards: hello.shard_count as usize };
         Self { own: target.map_or(peer.shard, |(shard, _)| shard as usize) % shards, peer }
     }
 
-    /// Fails unless the dialer knows how many shards this node has, and asks for one of its counterparts.
+    /// Fails unless the dialer has this node's shard count right, and requests one of its own shard's counterparts.
     pub(super) fn check(self, target: Option<(u32, u32)>, shards: usize) -> Result<(), Refusal> {
         let theirs = self.peer.shards;
         Self::check_counts(shards, theirs)?;

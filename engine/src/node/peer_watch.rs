@@ -1,18 +1,17 @@
-//! Logs when a peer is lost, cannot be reached, or is back: enough to act on, but never a flood. Pure, with the time passed
-//! in.
+//! Decides when to log that a peer is lost, unreachable or back, with rate limiting. Pure: the caller passes the time.
 //!
 //! Invariants:
-//! - A peer that stays away is logged once, again when the reason changes, and once an hour; then once more when it is back.
-//! - A peer that was away only for a moment is not logged, unless that happens again and again.
-//! - There are never more than [`LINES_AT_ONCE`] lines about one peer in a row, and beyond that one per [`LINE_EVERY_NS`].
-//!   Lines that were held back are replaced by one about the state at that time.
+//! - A disconnected peer is logged once, again when the reason changes, then hourly, and once more when it reconnects.
+//! - Brief disconnections are logged only if they recur.
+//! - Each peer gets a burst of [`LINES_AT_ONCE`] lines, then one per [`LINE_EVERY_NS`]. Suppressed lines are replaced
+//!   by one that gives the current state.
 
 const SECOND_NS: u64 = 1_000_000_000;
-/// How long a peer that was dialled in vain must be away before that is logged: a restart takes less.
+/// How long a peer must be down after a failed dial before it is logged. A restart takes less.
 const AWAY_NS: u64 = SECOND_NS;
-/// The same if no one has dialled it yet.
+/// The same delay if the peer has not been dialed yet.
 const AWAY_UNKNOWN_NS: u64 = 6 * SECOND_NS;
-/// How often it is logged again that a peer is away.
+/// How often to repeat that a peer is down.
 const AGAIN_NS: u64 = 3600 * SECOND_NS;
 const LINES_AT_ONCE: u64 = 6;
 const LINE_EVERY_NS: u64 = 600 * SECOND_NS;
@@ -22,48 +21,48 @@ const BREAKS: u32 = 5;
 /// What to log about a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Line {
-    /// It is away: whether it was connected since the start, why it is away, and for how long.
+    /// The peer is down. `met`: it was connected at some time since this node started.
     Away { met: bool, reason: String, for_ns: u64 },
-    /// It is connected again, after this time.
+    /// The peer has reconnected after this time.
     Back { after_ns: u64 },
-    /// It is connected, but was lost this often meanwhile, the last time for this reason.
+    /// The peer is connected but flapping: the number of disconnections, and the last reason.
     Unsteady { times: u32, reason: String },
 }
 
-/// What is known about one peer, and what was logged about it.
+/// One peer's connection state, and what was last logged about it.
 #[derive(Debug)]
 pub(crate) struct Watch {
-    /// Since when it is away; `None`: it is connected.
+    /// Since when the peer is down; `None` while it is connected.
     away_ns: Option<u64>,
-    /// Whether it has been connected since this node started.
+    /// Whether the peer has been connected since this node started.
     met: bool,
-    /// Why it is away, or last was.
+    /// The reason for the current or last disconnection.
     reason: String,
-    /// How long it must be away before that is logged: longer while no one has dialled it in vain.
+    /// How long the peer must be down before it is logged. Longer until a dial has failed.
     patience_ns: u64,
-    /// Set if the last line said that it is away: the reason, when that was logged, and since when it was away.
+    /// If the last line reported the peer as down: the reason, the time of the line, and the start of the outage.
     told: Option<(String, u64, u64)>,
-    /// How often it was lost since the last line about it, and when last.
+    /// The number of disconnections since the last line, and the time of the latest.
     breaks: (u32, u64),
-    /// The rate limit: lines have used up the time to here.
+    /// Rate limiter state: the lines so far have used up the budget until this time.
     paid_ns: u64,
 }
 
 impl Watch {
     /// For a peer that is not connected yet.
     pub(crate) fn new(now_ns: u64) -> Self {
-        let reason = "it was not heard of yet".into();
+        let reason = "no contact yet".into();
         let (told, breaks) = (None, (0, 0));
         let patience_ns = AWAY_UNKNOWN_NS;
         Self { away_ns: Some(now_ns), met: false, reason, patience_ns, told, breaks, paid_ns: 0 }
     }
 
-    /// Since when the peer is away, and why.
+    /// Since when the peer is down, and why.
     pub(crate) fn away(&self) -> Option<(u64, &str)> {
         self.away_ns.map(|since_ns| (since_ns, &*self.reason))
     }
 
-    /// Its connection broke, or one of several.
+    /// One of the peer's connections broke.
     pub(crate) fn lost(&mut self, now_ns: u64, reason: String) {
         if self.away_ns.is_none() {
             let recent = now_ns < self.breaks.1 + LINE_EVERY_NS;
@@ -73,22 +72,22 @@ impl Watch {
         }
     }
 
-    /// It was dialled in vain. `stays`: waiting will not change that.
+    /// A dial failed. `permanent`: retrying will not help.
     pub(crate) fn failed(&mut self, reason: String, stays: bool) {
         (self.reason, self.patience_ns) = (reason, if stays { 0 } else { AWAY_NS });
     }
 
-    /// It has no connection, and there was no use for one until now.
+    /// The peer has no connection, and none was needed until now.
     pub(crate) fn needed(&mut self, now_ns: u64) {
         *self = Self { paid_ns: self.paid_ns, ..Self::new(now_ns) };
     }
 
-    /// All connections to it are up.
+    /// All connections to the peer are up.
     pub(crate) fn found(&mut self) {
         (self.away_ns, self.met) = (None, true);
     }
 
-    /// What to log now.
+    /// The line to log now, if any.
     pub(crate) fn line(&mut self, now_ns: u64) -> Option<Line> {
         if self.due_ns()? > now_ns {
             return None;
@@ -105,7 +104,7 @@ impl Watch {
         })
     }
 
-    /// When the next line is due if nothing else happens; `None`: only when something does.
+    /// When the next line is due if the state does not change.
     pub(crate) fn due_ns(&self) -> Option<u64> {
         let due_ns = match (self.away_ns, &self.told) {
             (Some(since_ns), None) => since_ns + self.patience_ns,
@@ -124,7 +123,7 @@ impl Watch {
 mod tests {
     use super::*;
 
-    /// All lines up to an instant, if the watch is checked whenever it asks for it.
+    /// All lines up to `to_ns`, polling the watch whenever it is due.
     fn until(watch: &mut Watch, from_ns: u64, to_ns: u64) -> Vec<(u64, Line)> {
         let mut lines = Vec::new();
         while let Some(due_ns) = watch.due_ns().map(|due_ns| due_ns.max(from_ns)).filter(|due_ns| *due_ns < to_ns) {

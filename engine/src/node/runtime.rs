@@ -1,8 +1,10 @@
-//! The thin driver of a shard: a thread that moves bytes between sockets, disk, mailbox and the shard.
+//! The I/O driver of a sans-IO [`Shard`]: a thread that moves bytes between the shard and its sockets, disk and
+//! mailbox.
 //!
-//! Socket and disk tasks only feed the shard and request a turn. The turn task, woken locally, runs after all ready tasks and
-//! flushes once. No borrow of the shard is held across an await. [`tasks`] has the loop that runs them. With io_uring,
-//! glommio hosts that loop; with the portable driver it has the thread to itself.
+//! Socket and disk tasks only feed events to the shard and request a *turn*, one iteration of its event loop. The turn
+//! task runs after all ready tasks, so it flushes once for all of them. No borrow of the shard is held across an await.
+//! [`tasks`] has the scheduler, which runs inside glommio with io_uring, and directly on the thread with the portable
+//! driver.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::VecDeque;
@@ -52,47 +54,47 @@ use lane::LaneSocket;
 use tasks::{Guests, Signal, Spawner, Tasks};
 use ticks::Ticks;
 
-/// A shard, its disk, how many segments are zeroed in advance, and the store of its checkpoints.
+/// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
 pub(crate) type Built = (Shard, Box<dyn Disk>, usize, Store);
 
-/// Durably records that a shard's log must not be voted with again, and why.
+/// Persists that a shard's WAL must never vote again, with the reason.
 pub(crate) type NoteSuspect = Box<dyn Fn(&str) -> std::io::Result<()> + Send>;
-/// Durably records that a shard's log was opened.
+/// Persists that a shard's WAL was opened.
 pub(crate) type NoteOpened = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 
-/// What a shard's thread needs.
+/// The inputs of a shard's thread.
 pub(crate) struct Setup {
     /// Builds the shard and its disk, on the shard's thread.
     pub(crate) build: Box<dyn FnOnce() -> Result<Built, String> + Send>,
-    /// Durably records that the shard's log is open. Called before the first frame is written, and so before any vote.
+    /// Called before the first WAL frame is written, and so before any vote.
     pub(crate) opened: NoteOpened,
-    /// Called when the log turns out to have lost votes.
+    /// Called when the WAL turns out to have lost votes.
     pub(crate) suspect: NoteSuspect,
     pub(crate) mailbox: Mailbox,
-    /// How long to look for work before a sleep.
+    /// How long to busy-poll before sleeping.
     pub(crate) spin: Duration,
     /// The mailboxes of all shards of the node, by shard.
     pub(crate) posts: Vec<Post>,
-    /// Where the node listens, if it takes datagrams there too.
+    /// The node's listen address, if UDP heartbeats are enabled.
     pub(crate) lane: Option<SocketAddr>,
-    /// Says which certificates are revoked.
+    /// Used to check certificate revocation.
     pub(crate) tls: Option<Arc<Tls>>,
-    /// Called for every peer that connects, and for every one whose connection breaks.
+    /// Notifies a peer's dialer of changes to its connections.
     pub(crate) peers: Box<dyn Fn(NodeId, News) + Send>,
-    /// Receives all introductions of nodes.
+    /// Receives node registrations.
     pub(crate) introducer: Introducer,
-    /// Receives the places of readers.
+    /// Persists reader cursors.
     pub(crate) pins: Arc<Pins>,
-    /// Takes the jobs of state machines, if the node has apply threads.
+    /// The job queue of the apply threads, if the node has any.
     pub(crate) jobs: Option<JobSender>,
-    /// Receives a message once the shard's log is open, or the reason why it cannot be.
+    /// Signals that the shard's WAL is open, or why it cannot be opened.
     pub(crate) ready: mpsc::Sender<Result<(), String>>,
 }
 
-/// Runs a shard until it is stopped, on this core if one is given. An error says why it cannot go on.
+/// Runs a shard until it is stopped, pinned to `cpu` if one is given. An error is fatal.
 pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), String> {
     if let Some(Err(error)) = cpu.map(pin_thread) {
-        tracing::warn!(cpu, %error, "a shard cannot be kept on its core: the system places it");
+        tracing::warn!(cpu, %error, "cannot pin the shard to its CPU: it runs unpinned");
     }
     if io == IoDriver::Portable {
         return serve(setup, Reactor::install_portable, None).now_or_never().expect("the loop yields only to guests");
@@ -198,7 +200,7 @@ async fn serve(
         }
     }
     drop(mail);
-    // No other thread may wake a task of an executor that is gone.
+    // Close the mailbox first: no other thread may wake a task once its executor is gone.
     mailbox.close();
     driver.close();
     driver.helper.stop();
@@ -213,40 +215,40 @@ async fn serve(
 
 struct Driver {
     shard: RefCell<Shard>,
-    /// `None` once the shard is closed: the owner may then start the next node on the same files.
+    /// `None` once the shard is closed, after which another node may be started on the same files.
     disk: RefCell<Option<Box<dyn Disk>>>,
     helper: Helper,
-    /// `None` without apply threads, and once the shard is closed: the threads end with their last sender.
+    /// `None` without apply threads, and once the shard is closed: the threads exit when their last sender is dropped.
     jobs: RefCell<Option<JobSender>>,
     opened: Cell<Option<NoteOpened>>,
     suspect: NoteSuspect,
     turn: Signal,
     spawner: Spawner,
     ticks: RefCell<Ticks>,
-    /// New proposals that would only wait need not wake the shard.
+    /// Whether new proposals wake the shard. They need not if they would only wait in a batch.
     proposals_wake: Cell<ProposalsWake>,
-    /// An embedder's code has run on this thread, and may have left tasks with its executor.
+    /// Embedder code has run on this thread, and may have spawned glommio tasks.
     may_have_guests: Cell<bool>,
-    /// How many connections an embedder serves on this thread.
+    /// The number of embedder connections served on this thread.
     streams: Cell<usize>,
     end: RefCell<Option<Result<(), String>>>,
     links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
     stop_by_ns: Cell<u64>,
     posts: Vec<Post>,
-    /// The socket for datagrams, until the shard is closed.
+    /// The UDP heartbeat socket, until the shard is closed.
     lane: RefCell<Option<Rc<LaneSocket>>>,
     peers: Box<dyn Fn(NodeId, News) + Send>,
     tls: Option<Arc<Tls>>,
     introducer: Introducer,
     pins: Arc<Pins>,
     ready: Cell<Option<mpsc::Sender<Result<(), String>>>>,
-    /// Messages to other shards about groups that are moving, each with its destination.
+    /// Queued migration messages, each with its destination shard.
     passes: RefCell<VecDeque<(usize, Pass)>>,
 }
 
 impl Driver {
-    /// Feeds the shard and requests a turn.
+    /// Feeds an event to the shard and requests a turn.
     fn event<R>(&self, event: impl FnOnce(&mut Shard) -> R) -> R {
         let mut shard = self.shard.borrow_mut();
         shard.now_ns = now_ns();
@@ -255,14 +257,13 @@ impl Driver {
         result
     }
 
-    /// The disk of a shard that is not closed.
     fn disk(&self) -> RefMut<'_, Box<dyn Disk>> {
         RefMut::map(self.disk.borrow_mut(), |disk| disk.as_mut().expect("tasks leave a closed shard alone"))
     }
 
     fn finish(&self, end: Result<(), String>) {
         let end = match (self.ready.take(), end) {
-            // The reason goes to the caller that is starting the node.
+            // During startup, the error goes to the caller of `Node::start`.
             (Some(ready), Err(reason)) => {
                 let _ = ready.send(Err(reason));
                 Ok(())
@@ -281,7 +282,8 @@ impl Driver {
         while disk.in_flight() > 0 {
             disk.wait(&mut done);
         }
-        // Drop it here and not with the last task: its thread must not delete files that the next node reads.
+        // Drop the disk now rather than with the last task: its thread must not delete files that a restarted node
+        // reads.
         drop(disk);
     }
 }

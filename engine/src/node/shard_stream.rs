@@ -12,36 +12,38 @@ use synod_transport::net::connection::Connection;
 
 use super::yielding::yield_now;
 
-/// Makes the task that serves a connection. It is called on the shard's thread.
+/// Creates the task that serves a connection. Called on the shard's thread.
 pub(crate) type Serve = Box<dyn FnOnce(ShardStream) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// A TCP connection that waits on a shard's reactor, together with the shard's disk and peers: see
-/// [`Handle::serve_on_shard`](crate::Handle::serve_on_shard). Small writes are sent at once. Dropping it ends the connection.
+/// A TCP connection driven by a shard's reactor, alongside the shard's disk and peer I/O: see
+/// [`Handle::serve_on_shard`](crate::Handle::serve_on_shard). Small writes are sent at once. Dropping it closes the
+/// connection.
 pub struct ShardStream {
     connection: Rc<Connection>,
-    /// The last read found its bytes waiting.
+    /// The last read completed without waiting.
     is_busy: bool,
 }
 
 impl ShardStream {
-    /// Reads some bytes; 0 at the end of the stream, or if `buf` is empty. A client that always has more to say does not hold up
-    /// the shard: between such reads, everything else gets a turn. Dropping the future loses no bytes.
+    /// Reads some bytes; 0 at the end of the stream, or if `buf` is empty. It yields between reads that complete at
+    /// once, so a busy client cannot starve the shard. Cancel safe: dropping the future loses no bytes.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, after which the connection is unusable.
     pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         self.split().0.read(buf).await
     }
 
-    /// Both directions, for waiting on them at the same time: a client may send many requests before it reads a response.
+    /// Splits the stream, to read and write concurrently: a client may pipeline many requests before it reads a
+    /// response.
     pub fn split(&mut self) -> (ShardReader<'_>, ShardWriter<'_>) {
         (ShardReader { connection: &self.connection, is_busy: &mut self.is_busy }, ShardWriter(&self.connection))
     }
 
-    /// Sends what the socket takes without waiting, and returns how much that is: 0 if it is full.
+    /// Writes without blocking, and returns the number of bytes written: 0 if the send buffer is full.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, after which the connection is unusable.
     pub fn try_write(&mut self, buf: &[u8]) -> io::Result<usize> {
         self.connection.try_send(&[IoSlice::new(buf)])
     }
@@ -49,7 +51,7 @@ impl ShardStream {
     /// Sends all of `buf`. If the future is dropped, a part of it may have been sent.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, after which the connection is unusable.
     pub async fn write_all(&mut self, mut buf: &[u8]) -> io::Result<()> {
         while !buf.is_empty() {
             buf = &buf[self.connection.write_some(buf).await?..];
@@ -68,7 +70,7 @@ impl ShardReader<'_> {
     /// As [`ShardStream::read`].
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, after which the connection is unusable.
     pub async fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         if buf.is_empty() {
             return Ok(0);
@@ -93,13 +95,13 @@ impl ShardWriter<'_> {
     /// Sends some bytes, and returns how many: at least one, unless `buf` is empty. Dropping the future sends nothing.
     ///
     /// # Errors
-    /// Those of the socket: the connection is over.
+    /// On a socket error, after which the connection is unusable.
     pub async fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
         if buf.is_empty() { Ok(0) } else { self.0.write_some(buf).await }
     }
 }
 
-/// Serves a connection to its end. The task shares nothing with the shard, so the shard outlives its panic.
+/// Runs a connection's task to completion. The task shares no state with the shard, so the shard survives its panic.
 pub(super) async fn run(stream: TcpStream, serve: Serve) {
     let stream = match Connection::from_socket(stream) {
         Ok(connection) => ShardStream { connection, is_busy: false },

@@ -1,4 +1,4 @@
-//! Logs changes of leaders, and connections from strangers.
+//! Rate-limited logging of leader changes and rejected connections.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -12,14 +12,14 @@ use crate::clock::now_ns;
 use crate::node::leads::{Leads, Line, listed};
 use crate::shard::events::{Event, OnEvent};
 
-/// What the shards report about their groups.
+/// A group event that a shard reports.
 enum Heard {
     Leads(GroupId, Option<NodeId>),
     Dropped(GroupId),
     Stop,
 }
 
-/// The thread that logs changes of leaders, so that no shard waits for whoever reads the log.
+/// The thread that logs leader changes, so that no shard blocks on log output.
 pub(super) struct Teller {
     heard: Sender<Heard>,
     thread: Option<JoinHandle<()>>,
@@ -31,7 +31,7 @@ impl Teller {
         Self { heard, thread: Some(spawn("synod-teller", move || tell(&hears))) }
     }
 
-    /// A listener for a shard, which passes everything on to the one of the node's owner.
+    /// An event listener for a shard. It also forwards every event to the embedder's listener.
     pub(super) fn listener(&self, owner: Option<OnEvent>) -> OnEvent {
         let tell = self.heard.clone();
         Arc::new(move |event| {
@@ -40,7 +40,7 @@ impl Teller {
                 Event::GroupDropped { group } | Event::GroupLeft { group } => Some(Heard::Dropped(*group)),
                 _ => None,
             };
-            // When the node stops, no one is listening.
+            // The send fails only while the node stops.
             heard.into_iter().for_each(|heard| drop(tell.send(heard)));
             if let Some(owner) = &owner {
                 owner(event);
@@ -82,17 +82,17 @@ fn tell(hears: &Receiver<Heard>) {
     }
 }
 
-/// How often the same refusal is logged again.
+/// How often the same rejection is logged again.
 const REFUSED_AGAIN_NS: u64 = 3600 * 1_000_000_000;
-/// How many different refusals are logged in that time: anyone who can reach the port must not be able to fill the disk.
+/// The most distinct rejections logged in that time, so that nobody who can reach the port can fill the disk.
 const REFUSALS_MAX: usize = 64;
 
-/// Why connections were refused, and when that was logged: a refused peer dials again and again.
+/// Deduplicates log lines by reason, because a rejected peer keeps redialing.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<BTreeMap<String, u64>>);
 
 impl Refusals {
-    /// Whether a refused connection should be logged.
+    /// Whether a rejected connection should be logged.
     pub(super) fn is_news(&self, reason: &str, now_ns: u64) -> bool {
         let mut told = self.0.lock().expect("no holder panics");
         told.retain(|_, told_ns| now_ns < *told_ns + REFUSED_AGAIN_NS);

@@ -1,4 +1,4 @@
-//! How a task of a shard's thread gives way to the others.
+//! Cooperative yielding for the tasks on a shard's thread.
 
 use std::future::poll_fn;
 use std::task::Poll;

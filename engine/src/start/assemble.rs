@@ -179,8 +179,8 @@ pub(crate) fn assemble(
         let may_lack_it = moved.is_some_and(|moved| moved.anew) && recovered.arrival == 0;
         if recovered.arrival != number && !may_lack_it && stay == 0 {
             return Err(AssembleError::Damaged(format!(
-                "group {id} came from another shard with move {number}, and the log holds move {}: the end of the log is \
-                 damaged, or it is an older copy",
+                "group {id} arrived from another shard in migration {number}, but the WAL holds migration {}: the end \
+                 of the WAL is damaged, or it is an older copy",
                 recovered.arrival
             )));
         }

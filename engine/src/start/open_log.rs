@@ -69,10 +69,11 @@ impl Opening<'_> {
             Err(AssembleError::Damaged(reason)) if self.others_are_a_quorum() => {
                 if let Some(group) = self.needs_this_vote(shard) {
                     return Err(format!(
-                        "{reason}. In {} the other voters are no quorum without this one, as far as this log can be \
-                         read, so nobody could give it a new vote: put back a sound copy of these very files, or go on \
-                         from what is intact (`synod repair --damaged-too`). If the group has more voters by now, \
-                         replace this node by a new one (`synod init --replace` in an empty directory). Nothing was changed",
+                        "{reason}. In {} the other voters have no quorum without this replica, according to the \
+                         readable part of the WAL, so they could not add a new one. Restore an undamaged copy of \
+                         these same files, or continue from the intact data (`synod repair --damaged-too`). If the \
+                         group has more voters by now, replace this node by a new one (`synod init --replace` in an \
+                         empty directory). Nothing was changed",
                         name_of(group)
                     ));
                 }
@@ -83,14 +84,14 @@ impl Opening<'_> {
                     old = format!("{old:032x}"),
                     new = format!("{new:032x}"),
                     reason,
-                    "this log must not be voted with again: it is set aside, beside the others, and an empty one takes \
-                     its place. The new replica learns what was chosen from the others, and they give it a vote"
+                    "this log must not be voted with again: it is set aside in the data directory and replaced by an \
+                     empty WAL. The new replica catches up from the other nodes, which then make it a voter"
                 );
                 self.recover(shard).map_err(|error| error.to_string())
             }
             Err(AssembleError::Damaged(reason)) => Err(format!(
-                "{reason}. The other members are no quorum without this one, so nobody could give it a new vote: put back \
-                 a sound copy of these very files; nothing was changed"
+                "{reason}. The other members have no quorum without this node, so they could not add a new replica. \
+                 Restore an undamaged copy of these same files; nothing was changed"
             )),
             recovered => recovered.map_err(|error| error.to_string()),
         }
@@ -202,9 +203,9 @@ impl Opening<'_> {
         (0..shard_machine.groups.len() as u32).for_each(|group| shard_machine.require_formats_of_state(group));
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
-                "the log in {} is lost, and with it this node's votes: put its files back (is its disk mounted, and is \
-                 it the log store that this node was made with?), or, when they are gone for good, replace this node by \
-                 a new one (`synod init --replace` in an empty directory)",
+                "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \
+                 it the log store that this node was made with?) or, if they are permanently lost, replace this node \
+                 by a new one (`synod init --replace` in an empty directory)",
                 log.display()
             )));
         }

@@ -1,4 +1,4 @@
-//! The calls of this node that have no outcome yet.
+//! This node's in-flight calls and their timeouts.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ struct State {
     /// By tag: the node, the deadline, and the caller.
     calls: HashMap<u64, (NodeId, u64, Completer<CallOutcome>)>,
     deadlines: BTreeSet<(u64, u64)>,
-    /// When the timer wakes by itself.
+    /// The timer thread's next deadline.
     timer_ns: u64,
     is_stopped: bool,
 }
@@ -47,7 +47,7 @@ impl InFlight {
         tag
     }
 
-    /// Does nothing if the call has ended already.
+    /// Completes a call, unless it is already complete.
     pub(super) fn end(&self, tag: u64, outcome: CallOutcome) {
         let mut state = self.state();
         let Some((_, deadline_ns, caller)) = state.calls.remove(&tag) else { return };
@@ -60,7 +60,7 @@ impl InFlight {
         self.state().calls.iter().filter(|(_, call)| call.0 == node).map(|(tag, _)| *tag).collect()
     }
 
-    /// Ends calls at their deadlines, until [`stop`](Self::stop).
+    /// Times calls out at their deadlines, until [`stop`](Self::stop).
     pub(super) fn run_timer(&self) {
         let mut state = self.state();
         while !state.is_stopped {

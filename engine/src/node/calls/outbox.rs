@@ -1,4 +1,4 @@
-//! Messages that wait for a connection's sending thread.
+//! The bounded queue of a connection's sender thread.
 
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use synod_transport::net::messages::{MESSAGE_BYTES_MAX, Message};
 
 const BYTES_MAX: usize = 64 << 20;
-/// The memory of a message beside its body.
+/// The memory overhead per message.
 const MESSAGE_BYTES: usize = 64;
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl Outbox {
         self.queue.lock().expect("no holder panics")
     }
 
-    /// Returns whether the message was taken.
+    /// Returns whether the message was queued.
     pub(super) fn push(&self, message: Message) -> bool {
         let mut queue = self.queue();
         if queue.is_closed || queue.bytes >= BYTES_MAX || message.body.len() > MESSAGE_BYTES_MAX {

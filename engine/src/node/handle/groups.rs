@@ -9,37 +9,42 @@ use crate::api::shard_map::Target;
 use crate::shard::request::ShardRequest;
 
 impl Handle {
-    /// Creates a group with this number, which must be above those of the config, with a replica on every node. Ask
-    /// the leader of the shard's directory: any other node names that leader in its refusal.
+    /// Creates a dynamic group with a replica on every node. Its id must be above those of the static groups in the
+    /// config. Call this on the leader of the shard's catalog ([`directory_group`](crate::directory_group)): any other
+    /// node rejects the request and names that leader.
     pub fn create_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.create_group_with_quorum(group, 0, timeout)
     }
 
-    /// Like [`Handle::create_group`], for a group in which `phase_2` voters choose a value from the start; 0 means a
-    /// majority. [`MembershipChange::Quorum`] explains what that implies.
+    /// Like [`Handle::create_group`], with an initial phase-2 quorum of `phase_2` voters; 0 means a majority.
+    /// [`MembershipChange::Quorum`](crate::MembershipChange::Quorum) explains the trade-off.
     pub fn create_group_with_quorum(&self, group: GroupId, phase_2: u16, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Create(group, phase_2), timeout)
     }
 
-    /// Drops a group that was created at run time or [placed](crate::placement). Once this is ordered the group takes no more proposals; its last slot is
-    /// chosen, and then every node deletes what it has of the group. Its number is free again when this gives `Ok`. Ask the
-    /// same node as for [`Handle::create_group`].
+    /// Drops a dynamic or [placed](crate::placement) group. The group stops accepting proposals, its last slot is
+    /// chosen, and then every node deletes its replica. The id can be reused once this resolves to `Ok`. Call it on the
+    /// same node as [`Handle::create_group`].
     pub fn drop_group(&self, group: GroupId, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Drop(group, None), timeout)
     }
 
-    /// Moves a group to another shard on every node, so that another core does its work. Shards are counted from 0. By
-    /// default a group is on the shard whose number is its own modulo the number of shards; one created at run time is on the
-    /// shard of its directory. When this gives `Ok`, the order is durable and the same for all nodes. Each node then moves
-    /// the group by itself, with all its data. Meanwhile the group is unavailable on that node, for as long as it takes to
-    /// copy its part of the log. See [`Handle::shard_of`] and [`Event::GroupMoved`](crate::Event::GroupMoved). Ask the same
-    /// node as for [`Handle::create_group`]. A group that is [placed on nodes](crate::placement) stays on its default shard,
-    /// and gives [`GroupError::Busy`]. So does every group while nodes have different numbers of shards.
+    /// Migrates a group to another shard on every node, so that another CPU does its work. Shards are numbered from 0.
+    /// By default, a static group is on the shard given by its id modulo the shard count, and a dynamic group is on its
+    /// catalog's shard. Call this on the same node as [`Handle::create_group`].
+    ///
+    /// `Ok` means that the command is committed. Each node then migrates the group and its data independently; the
+    /// group is unavailable on that node while its part of the WAL is copied. See [`Handle::shard_of`] and
+    /// [`Event::GroupMoved`](crate::Event::GroupMoved).
+    ///
+    /// Fails with [`GroupError::Busy`] for a group that is [placed on nodes](crate::placement), which stays on its
+    /// default shard, and for any group while nodes have different shard counts.
+    #[doc(alias = "migrate_group")]
     pub fn place_group(&self, group: GroupId, shard: usize, timeout: Duration) -> Pending<GroupOutcome> {
         self.change_groups(GroupChange::Place(group, shard), timeout)
     }
 
-    /// The shard of this node that a group is on now, counted from 0.
+    /// The group's current shard on this node, numbered from 0.
     pub fn shard_of(&self, group: GroupId) -> usize {
         self.placement.shard(group)
     }
@@ -53,10 +58,11 @@ impl Handle {
         })
     }
 
-    /// The groups that were created at run time, as this node knows them, by number.
+    /// The dynamic groups (those created at run time) known to this node, sorted by id.
     ///
     /// # Errors
-    /// When the node has too many requests waiting, or is stopping.
+    /// When the node is overloaded or stopping.
+    #[doc(alias = "dynamic_groups")]
     pub fn made_groups(&self) -> Result<Vec<MadeGroup>, Rejection> {
         let mut groups = Vec::new();
         for shard in 0..self.posts.len() {

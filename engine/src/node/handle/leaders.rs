@@ -9,7 +9,7 @@ use crate::client::protocol::{GroupInfoV1, ReplyV1};
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {
-    /// The node that leads a group, as this node knows it.
+    /// The group's leader, as far as this node knows.
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         self.info(group).and_then(leader_in)
     }
@@ -19,7 +19,7 @@ impl Handle {
         self.info_async(group).await.and_then(leader_in)
     }
 
-    /// Waits until this node leads the group and takes proposals for it, or knows that another node leads it. Returns the
+    /// Waits until this node leads the group and accepts proposals, or knows that another node leads it. Returns the
     /// leader.
     pub fn wait_leader(&self, group: GroupId, timeout: Duration) -> Option<NodeId> {
         let begin = Instant::now();
@@ -44,13 +44,13 @@ impl Handle {
         }
     }
 
-    /// An elected leader takes proposals only after the first slot of its own is chosen.
+    /// A new leader accepts proposals only once its first slot is chosen.
     fn ready_leader(&self, info: Option<GroupInfoV1>) -> Option<NodeId> {
         info.filter(|info| info.leader != self.node || info.epoch > 0).and_then(leader_in)
     }
 
-    /// What this node knows of a group, or of a directory ([`directory_group`](crate::directory_group)); `None` when it has no
-    /// such group or is stopping.
+    /// This node's view of a group or a catalog ([`directory_group`](crate::directory_group)); `None` if the node has
+    /// no such group or is stopping.
     pub fn info(&self, group: GroupId) -> Option<GroupInfoV1> {
         self.info_async(group).wait()
     }
@@ -66,9 +66,11 @@ impl Handle {
         asked.unwrap_or_else(|_| answered(None))
     }
 
-    /// Hands a group that this node leads over to another node. Once that node has nearly caught up, proposals wait, for at
-    /// most 5 s; when it has taken over, they are refused with [`Rejection::NotLeader`]. The new leader keeps the group until
-    /// another node takes the lead, or until the group's preferred node restarts: that one then gets it back.
+    /// Transfers leadership of a group from this node to another. Once the target has nearly caught up, proposals are
+    /// held for at most 5 s; when it has taken over, they are rejected with
+    /// [`Rejection::NotLeader`](crate::Rejection::NotLeader). The target leads until another node is elected, or until
+    /// the group's preferred leader restarts and takes the group back.
+    #[doc(alias = "transfer_leadership")]
     pub fn transfer(&self, group: GroupId, to: NodeId, timeout: Duration) -> Pending<Result<(), TransferError>> {
         let timeout_ns = nanoseconds(timeout);
         self.ask_or(group, Err(TransferError::Stopping), |reply| ShardRequest::Transfer {
@@ -78,8 +80,9 @@ impl Handle {
         })
     }
 
-    /// Gives up a group's leadership; the voters elect a leader, which may be this node again. Gives false if this node does
-    /// not lead.
+    /// Steps down as a group's leader. The voters elect a new one, which may be this node again. Resolves to false if
+    /// this node is not the leader.
+    #[doc(alias = "step_down")]
     pub fn resign(&self, group: GroupId) -> Pending<bool> {
         self.ask_or(group, false, |reply| ShardRequest::Resign { reply })
     }

@@ -11,16 +11,16 @@ use crate::config::introductions::{IntroduceError, IntroduceOutcome, Introductio
 use crate::shard::request::ShardRequest;
 
 impl Handle {
-    /// Who votes in a group, or in a directory ([`directory_group`](crate::directory_group)), as this node knows it; `None`
-    /// when it has no such group or is stopping.
+    /// The voters of a group or a catalog ([`directory_group`](crate::directory_group)), as far as this node knows;
+    /// `None` if the node has no such group or is stopping.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
         let lost = Err(Rejection::Stopping);
         self.ask_or(group, lost, |reply| ShardRequest::Membership { reply: reply.into() }).wait().ok()
     }
 
-    /// Changes who votes in a group, or in a directory ([`directory_group`](crate::directory_group)), that this node leads,
-    /// provided its voters are still those of `version`. A node that is added must catch up first; `timeout` covers that and
-    /// the change together.
+    /// Changes the voters of a group or a catalog ([`directory_group`](crate::directory_group)) that this node leads,
+    /// if its configuration is still at `version`. An added node must catch up first; `timeout` covers both the
+    /// catch-up and the change.
     pub fn change_membership(
         &self,
         group: GroupId,
@@ -37,19 +37,21 @@ impl Handle {
         })
     }
 
-    /// Introduces a node to this one, and so to the whole cluster: from now on the nodes accept or dial it as if their
-    /// configs named it, even after a restart. It has no vote until it is given one: see
-    /// [`Handle::change_membership`]. The outcome is reported once this node has stored the introduction durably; the others
-    /// learn of it as soon as they are connected to a node that knows it.
+    /// Registers a node with this one, and so with the whole cluster: from now on, even after restarts, all nodes
+    /// accept and dial it as if their configs listed it. It does not vote until [`Handle::change_membership`] adds it.
+    /// The future resolves once this node has persisted the registration, which then spreads to the other nodes as they
+    /// connect.
     ///
-    /// Introducing a node again does no harm, on any node. A new address means that the node has moved there: introduce it at
-    /// a node that knows the earlier introduction ([`Handle::introductions`]), or at all nodes. Otherwise both introductions
+    /// Registering a node again, on any node, is harmless. To change a node's address, register the new one on a node
+    /// that knows the earlier registration ([`Handle::introductions`]), or on all nodes. Otherwise both registrations
     /// may get the same version, and then the greater address wins.
+    #[doc(alias = "register_node")]
     pub fn introduce(&self, member: Member) -> Pending<IntroduceOutcome> {
         self.introduce_as(member, false)
     }
 
-    /// Like [`Handle::introduce`], for a node that is a witness by its own config.
+    /// Like [`Handle::introduce`], for a node that is configured as a witness.
+    #[doc(alias = "register_witness")]
     pub fn introduce_witness(&self, member: Member) -> Pending<IntroduceOutcome> {
         self.introduce_as(member, true)
     }
@@ -59,8 +61,9 @@ impl Handle {
         self.ask_told(Target::Shard(0), IntroduceError::Unknown, request)
     }
 
-    /// The nodes that were introduced, by number, as this node knows them; `None` when it is stopping. If the config
-    /// names a node as well, it takes precedence over this list.
+    /// The registered nodes known to this node, sorted by id; `None` if it is stopping. A node's entry in the config
+    /// takes precedence over its entry in this list.
+    #[doc(alias = "registered_nodes")]
     pub fn introductions(&self) -> Option<Vec<Introduction>> {
         self.ask(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() }).ok()?.wait()
     }

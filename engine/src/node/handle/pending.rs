@@ -1,4 +1,4 @@
-//! An answer that comes from another thread.
+//! A response that arrives from another thread.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use crate::api::oneshot::{Completer, Receiver, oneshot};
 use crate::node::mailbox::ShardId;
 
-/// An answer for an async caller, as a future or by a blocking wait.
+/// The pending response to a request. Await it, or block on it with [`Pending::wait`].
 pub struct Pending<T> {
     answer: Receiver<T>,
-    /// The shard that answers, if one does.
+    /// The shard that responds, if any.
     shard: Option<ShardId>,
 }
 
-/// If the completer is dropped without an answer, the answer is `lost`.
+/// If the completer is dropped without a response, the response is `lost`.
 pub(in crate::node) fn pending<T>(lost: T) -> (Completer<T>, Pending<T>) {
     let (completer, answer) = oneshot(lost);
     (completer, Pending { answer, shard: None })
@@ -45,10 +45,10 @@ impl<T> Pending<T> {
         Self { shard: Some(shard), ..self }
     }
 
-    /// Blocks this thread until the answer is there.
+    /// Blocks this thread until the response arrives.
     ///
     /// # Panics
-    /// On the thread of the shard that is to answer, which would wait for ever. So do all blocking calls of a
+    /// On the thread of the shard that must respond, where it would deadlock. So do all blocking calls of a
     /// [`Handle`](super::Handle).
     pub fn wait(mut self) -> T {
         let waker = unparks_this_thread();
@@ -63,10 +63,10 @@ impl<T> Pending<T> {
         }
     }
 
-    /// Blocks this thread for at most `timeout`. A timeout cancels nothing: it says nothing about the outcome of a proposal.
+    /// Blocks this thread for at most `timeout`. A timeout does not cancel the request: a proposal may still commit.
     ///
     /// # Errors
-    /// The future itself, when there is no answer yet: you can wait for it again.
+    /// On timeout, returns the future, so that you can wait again.
     pub fn wait_timeout(mut self, timeout: Duration) -> Result<T, Self> {
         let waker = unparks_this_thread();
         let begin = Instant::now();

@@ -1,4 +1,4 @@
-//! The calls of a [`Handle`] about which nodes hold a group.
+//! Replica placement: which nodes hold a group.
 
 use std::time::Duration;
 
@@ -9,22 +9,24 @@ use crate::api::shard_map::Target;
 use crate::shard::request::ShardRequest;
 
 impl Handle {
-    /// Creates a group on some of the nodes, moves one, or drains a node: see [`placement`](crate::placement). When this gives
-    /// `Ok`, the order is durable, and the cluster carries it out. Ask the same node as for [`Handle::create_group`].
+    /// Runs a placement command: creates a group on a subset of the nodes, moves its replicas, or drains a node. See
+    /// [`placement`](crate::placement). `Ok` means that the command is committed; the cluster then carries it out. Call
+    /// it on the same node as [`Handle::create_group`].
+    #[doc(alias = "place_replicas")]
     pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Directory(order.key()), nanoseconds(timeout));
         self.ask_told(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
     }
 
-    /// Where all groups are, as this node knows it.
+    /// The replica placement of all groups, as far as this node knows.
     ///
     /// # Errors
-    /// When the node has too many requests waiting, or is stopping.
+    /// When the node is overloaded or stopping.
     pub fn layout(&self) -> Result<Layout, Rejection> {
         Layout::gather(|directory, from| self.layout_from(directory, from, usize::MAX))
     }
 
-    /// Where one group is, as this node knows it; `None` if there is no such group.
+    /// The replica placement of one group, as far as this node knows; `None` if there is no such group.
     ///
     /// # Errors
     /// As for [`Handle::layout`].

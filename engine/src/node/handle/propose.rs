@@ -15,7 +15,7 @@ use crate::shard::request::ShardRequest;
 static NEXT_PROPOSER: AtomicU64 = AtomicU64::new(1);
 
 impl Handle {
-    /// Proposes one entry, of at most 64 MiB. When the future gives `Ok`, the entry is committed, and applied on this node.
+    /// Proposes one entry of at most 64 MiB. `Ok` means that the entry is committed, and applied on this node.
     pub fn propose(&self, group: GroupId, entry: &[u8]) -> Pending<Outcome> {
         if !InlineProposal::fits(entry) {
             return match Entries::one(entry) {
@@ -29,16 +29,15 @@ impl Handle {
         posted.map_or_else(refused, |()| pending.answered_by(post.shard()))
     }
 
-    /// Proposes entries that take effect together, in order, at consecutive indexes.
+    /// Proposes entries that take effect atomically, in order, at consecutive indexes.
     pub fn propose_batch(&self, group: GroupId, entries: Entries) -> Pending<Outcome> {
         self.propose_with(group, entries, None, None, Reply::Awaited).unwrap_or_else(refused)
     }
 
-    /// Proposes entries in a session opened earlier ([`Handle::open_session`], [`Session::id`]), for callers who number their
-    /// entries themselves: `sequence` is the number of the first entry, counted from 1. A batch that the session has already
-    /// committed is answered with its position, however often it is repeated; so it is safe to repeat a proposal whose
-    /// outcome is unknown. A number that is no session's id gives [`ProposeError::SessionExpired`], and the sequence 0
-    /// [`ProposeError::OutOfSession`].
+    /// Proposes entries in an open session ([`Handle::open_session`], [`Session::id`](crate::Session::id)), for callers
+    /// that assign sequence numbers themselves: `sequence` is that of the first entry, starting at 1. A retry of a
+    /// committed batch gets the original position, so it is safe to retry after an unknown outcome. An invalid session
+    /// id fails with [`ProposeError::SessionExpired`], and sequence 0 with [`ProposeError::OutOfSession`].
     pub fn propose_in_session(
         &self,
         group: GroupId,
@@ -74,10 +73,10 @@ impl Handle {
         })
     }
 
-    /// Proposes one entry, of at most 64 MiB, and returns what the group's state machine on this node answered to it
-    /// ([`CommittedBatch::answer`](crate::CommittedBatch::answer)), as soon as it is committed and applied here.
+    /// Proposes one entry of at most 64 MiB. Once it is committed and applied on this node, resolves to the local state
+    /// machine's response ([`CommittedBatch::answer`](crate::CommittedBatch::answer)).
     ///
-    /// The outcome may be unknown if the leader changes; [`Handle::submit`] finds it out.
+    /// The outcome may be unknown if the leader changes; [`Handle::submit`] retries safely in that case.
     pub fn execute(&self, group: GroupId, entry: &[u8]) -> Pending<Result<Executed, ProposeError>> {
         let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge);
         let sent = entries
@@ -85,15 +84,15 @@ impl Handle {
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
-    /// Like [`Handle::execute`], for entries that take effect together, in order, at consecutive indexes. Many small entries cost
-    /// much less this way than one by one.
+    /// Like [`Handle::execute`], for entries that take effect atomically, in order, at consecutive indexes. Batching
+    /// many small entries is much cheaper than proposing them one by one.
     pub fn execute_batch(&self, group: GroupId, entries: Entries) -> Pending<Result<ExecutedBatch, ProposeError>> {
         let sent = self.propose_with(group, entries, None, None, |to| Reply::ExecutedBatch(callback(to)));
         sent.unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
-    /// A proposer whose proposals are committed in order or not at all. It is tied to the current epoch of this node's
-    /// leadership: after a refusal, or when the epoch ends, it refuses everything, and you need a new one.
+    /// Creates a proposer whose proposals commit in order or not at all. It is tied to this node's current leadership
+    /// epoch: after any rejection, or when the epoch ends, it rejects all further proposals and you need a new one.
     ///
     /// # Errors
     /// When this node does not lead the group.
@@ -105,23 +104,23 @@ impl Handle {
     }
 }
 
-/// Proposes in order or not at all; see [`Handle::proposer`].
+/// Pipelines proposals that commit in order or not at all; see [`Handle::proposer`].
 pub struct Proposer {
     handle: Handle,
     group: GroupId,
     epoch: Epoch,
     number: u64,
-    /// A proposal was refused before it reached the shard, which does not know of it.
+    /// A proposal was rejected before it reached the shard, so the shard cannot detect the gap.
     closed: bool,
 }
 
 impl Proposer {
-    /// The epoch that it is tied to.
+    /// The leadership epoch that the proposer is tied to.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// Proposes entries, to be committed after everything that this proposer has proposed before.
+    /// Proposes entries, to be committed after this proposer's earlier ones.
     pub fn propose(&mut self, entries: Entries) -> Pending<Outcome> {
         if self.closed {
             return refused(Rejection::HandleClosed);
@@ -134,7 +133,7 @@ impl Proposer {
 }
 
 impl Committed {
-    /// The index of the last of the entries.
+    /// The index of the last entry.
     pub fn last_index(&self) -> u64 {
         self.first_index + u64::from(self.count) - 1
     }

@@ -13,8 +13,8 @@ use crate::shard::reads::Asker;
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {
-    /// Reads committed entries from `from_index` on, as this node has applied them: about a mebibyte at most, except that a
-    /// larger entry comes alone. If there are none yet, it waits for up to `wait`, then returns none.
+    /// Reads the entries that this node has applied, from `from_index` on: up to about 1 MiB, or a single larger entry.
+    /// If there are none yet, it long-polls for up to `wait`, then returns an empty result.
     pub fn read(
         &self,
         group: GroupId,
@@ -32,8 +32,8 @@ impl Handle {
         asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
     }
 
-    /// Waits until this node, whether leader or not, has applied everything that the consistency requires. A linearizable
-    /// read of data that the state machine keeps elsewhere starts with this.
+    /// ReadIndex: waits until this node, leader or not, has applied all entries that `consistency` requires. Call it
+    /// before a linearizable read of data that the state machine stores externally.
     pub fn read_index(
         &self,
         group: GroupId,
@@ -43,9 +43,9 @@ impl Handle {
         self.read_point(group, consistency, timeout, PointReply::Callback)
     }
 
-    /// Runs a closure on the group's state machine on this node, as soon as everything that the consistency requires is
-    /// applied. It runs where `apply` does, between two applies: on the shard's thread it must not block, on an
-    /// [apply thread](crate::Options::apply_threads) it may.
+    /// Runs a closure on this node's state machine of the group, once all entries that `consistency` requires are
+    /// applied. It runs on the same thread as `apply`, between two calls of it: on the shard's thread it must not
+    /// block, on an [apply thread](crate::Options::apply_threads) it may.
     pub fn query<M: StateMachine, T: Send + 'static>(
         &self,
         group: GroupId,

@@ -1,7 +1,7 @@
-//! A client session from the user's side: it numbers what it proposes, and repeats it safely at any node.
+//! The client side of a session: assigns sequence numbers, so that proposals can be retried safely on any node.
 //!
-//! Proposed batches stay here until they are known to be committed, so that they can be repeated. At most [`POSITIONS_MAX`]
-//! are kept, because that is how many positions a group remembers for answering repeated batches.
+//! Batches are buffered for retries until they are known to be committed. The limit is [`POSITIONS_MAX`], the number of
+//! positions that a group caches for responding to retries.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,17 +18,16 @@ use crate::shard::sessions::Ask;
 use crate::state::sessions::NUMBER_MAX;
 use crate::state::sessions::command::is_session;
 
-/// A session of a group, in which each batch takes effect once, however often it is proposed; see
+/// A client session with a group, in which each batch takes effect once, however often it is proposed; see
 /// [`Handle::open_session`].
 ///
-/// Batches are committed in the order in which they are proposed, or not at all. Several may be in flight. When one is not
-/// committed, neither are those after it, and [`Session::retry`] proposes all of them again, through another node's handle if
-/// need be ([`Session::attach`]).
+/// Batches commit in proposal order or not at all. Several may be in flight. If one fails, so do the later ones, and
+/// [`Session::retry`] proposes them all again, through another node's handle if necessary ([`Session::attach`]).
 ///
-/// A batch that is refused for good ([`Rejection::Refused`], [`Rejection::TooLarge`]) would be refused again, and everything
-/// after it too. If it is the newest batch and no attempt of it may have taken effect, it leaves the session, and its numbers
-/// go to what is proposed next. If others were proposed after it, [`Session::take_back`] returns all of them. If an attempt
-/// may have taken effect, close the session, look into the log, and open another session.
+/// A permanently rejected batch ([`Rejection::Refused`], [`Rejection::TooLarge`]) would fail again, and block all later
+/// ones. If it is the newest batch and no attempt can have taken effect, the session discards it and reuses its
+/// sequence numbers. If later batches were proposed, [`Session::take_back`] returns them all. If an attempt may have
+/// taken effect, close the session, check the log, and open a new session.
 pub struct Session {
     handle: Handle,
     group: GroupId,
@@ -40,22 +39,22 @@ pub struct Session {
 #[derive(Debug)]
 struct Unsettled {
     next: u64,
-    /// Someone else may have proposed under the same numbers.
+    /// The session was resumed, so its sequence numbers may already have been used.
     resumed: bool,
     batches: VecDeque<Kept>,
 }
 
 #[derive(Debug)]
 struct Kept {
-    /// The number of its first entry.
+    /// The sequence number of the first entry.
     sequence: u64,
     entries: Entries,
-    /// Attempts that may have taken effect, or still may: those in flight, and those whose outcome is unknown.
+    /// The number of attempts that are in flight or had an unknown outcome.
     open: usize,
 }
 
 impl Unsettled {
-    /// An attempt to propose a batch has ended.
+    /// Records the outcome of an attempt to propose a batch.
     fn note(&mut self, sequence: u64, outcome: &Outcome) {
         let Some(at) = self.batches.iter().position(|batch| batch.sequence == sequence) else { return };
         match outcome {
@@ -72,7 +71,7 @@ impl Unsettled {
         }
     }
 
-    /// Takes all batches back, unless one of them has an open attempt.
+    /// Removes and returns all batches, unless one may have taken effect.
     fn take_back(&mut self) -> Option<Vec<Entries>> {
         if self.batches.iter().any(|batch| batch.open > 0) {
             return None;
@@ -83,12 +82,12 @@ impl Unsettled {
 }
 
 impl Session {
-    /// A session that was opened elsewhere, by this process or another. `next_sequence` is one more than the number of
-    /// entries that were committed in it. If you are not sure, begin with the first entry that may not be committed, and
-    /// propose the same entries in the same batches as before. For that reason a batch that is refused for good keeps its
+    /// Resumes a session that this process or another one opened. `next_sequence` is one more than the number of
+    /// entries committed in it. If you are not sure, start at the first entry that may be uncommitted, and propose the
+    /// same entries in the same batches as before. For that reason, a permanently rejected batch keeps its sequence
     /// numbers here; if you know that it never took effect, resume the session again at its first entry.
     ///
-    /// With numbers that no session can have, proposals fail as they do in [`Handle::propose_in_session`].
+    /// With an invalid id or sequence number, proposals fail as in [`Handle::propose_in_session`].
     pub fn resume(handle: Handle, group: GroupId, id: u64, next_sequence: u64) -> Self {
         Self::new(handle, group, id, Unsettled { next: next_sequence, resumed: true, batches: VecDeque::new() })
     }
@@ -97,35 +96,36 @@ impl Session {
         Self { handle, group, id, unsettled: Arc::new(Mutex::new(unsettled)) }
     }
 
-    /// The id that identifies it in its group, for ever.
+    /// The session's id, which its group never reuses.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Its group.
+    /// The session's group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// The sequence number of the entry that is proposed next, counted from 1.
+    /// The sequence number of the next entry, starting at 1.
     pub fn next_sequence(&self) -> u64 {
         self.unsettled().next
     }
 
-    /// Batches that are not known to be committed: in flight, or waiting for [`Session::retry`].
+    /// The number of batches not known to be committed: in flight, or waiting for [`Session::retry`].
+    #[doc(alias = "unacknowledged_batches")]
     pub fn unsettled_batches(&self) -> usize {
         self.unsettled().batches.len()
     }
 
-    /// From now on the session proposes at this node, for instance because the leader has changed.
+    /// Sends further proposals to another node, for instance after a leader change.
     pub fn attach(&mut self, handle: Handle) {
         self.handle = handle;
     }
 
-    /// Proposes entries, to be committed after everything proposed before. Unless the outcome is `Ok` or
-    /// [`ProposeError::Duplicate`], they are kept, and [`Session::retry`] proposes them again. Two kinds are not kept: a
-    /// batch refused as overloaded because eight batches are kept already, and, in most cases, one that is refused for good
-    /// (see above).
+    /// Proposes entries, to be committed after all earlier ones. Unless the outcome is `Ok` or
+    /// [`ProposeError::Duplicate`], the batch stays buffered for [`Session::retry`]. The exceptions are a batch
+    /// rejected as overloaded because eight are already buffered and, in most cases, a permanently rejected one (see
+    /// [`Session`]).
     pub fn propose(&mut self, entries: Entries) -> Pending<Outcome> {
         if entries.is_empty() {
             return refused(Rejection::TooLarge);
@@ -147,11 +147,11 @@ impl Session {
         self.send(sequence, entries)
     }
 
-    /// Proposes again, in order, all batches that are not known to be committed. One that is committed already is answered
-    /// with its position and does not take effect again.
+    /// Retries, in order, all batches that are not known to be committed. A batch that is already committed gets its
+    /// original position, and does not take effect again.
     pub fn retry(&mut self) -> Vec<Pending<Outcome>> {
         let again = |batch: &mut Kept| {
-            // From here on its numbers are not given to anything else.
+            // The open attempt prevents reuse of the batch's sequence numbers.
             batch.open += 1;
             (batch.sequence, batch.entries.clone())
         };
@@ -159,9 +159,10 @@ impl Session {
         batches.into_iter().map(|(sequence, entries)| self.send(sequence, entries)).collect()
     }
 
-    /// Takes back all batches that are not known to be committed, in order, together with their numbers. Use it when one is
-    /// refused for good and others were proposed after it; then propose anew whatever you still want. Returns `None`, and
-    /// takes nothing back, while one of them may have taken effect or still may: [`Session::retry`] finds out.
+    /// Withdraws all batches that are not known to be committed, returns them in order, and frees their sequence
+    /// numbers. Use it when a batch is permanently rejected and later ones were proposed; then propose again those that
+    /// you still want. Returns `None` and withdraws nothing while any batch may have taken effect or still may:
+    /// [`Session::retry`] resolves that.
     pub fn take_back(&mut self) -> Option<Vec<Entries>> {
         self.unsettled().take_back()
     }
@@ -196,7 +197,8 @@ impl Session {
     }
 }
 
-/// Callers may have these numbers from their own clients. Other ids would encode commands.
+/// Validates a session id and sequence number, which may come from untrusted clients. Reserved ids would encode
+/// commands.
 pub(super) fn check_numbers(session: u64, sequence: u64) -> Result<(), ProposeError> {
     match (is_session(session), sequence) {
         (false, _) => Err(ProposeError::SessionExpired),
@@ -211,8 +213,8 @@ fn lock(unsettled: &Mutex<Unsettled>) -> MutexGuard<'_, Unsettled> {
 }
 
 impl Handle {
-    /// Opens a session in a group, by an entry in its log. This node must lead the group. After [`ProposeError::Unknown`]
-    /// open another; an unused session ends by itself.
+    /// Opens a session in a group that this node leads, through a log entry. After [`ProposeError::Unknown`], open
+    /// another one: an unused session expires.
     pub fn open_session(&self, group: GroupId) -> Pending<Result<Session, ProposeError>> {
         let handle = self.clone();
         self.ask_in_session(group, Ask::Open, move |opened| {

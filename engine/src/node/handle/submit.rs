@@ -1,4 +1,4 @@
-//! Writing at any node.
+//! Writes through any node, with forwarding to the leader and safe retries.
 
 use std::time::Duration;
 
@@ -13,22 +13,23 @@ use crate::shard::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {
-    /// Commits one entry of at most 1 MiB, wherever its group is led, and gives its position and the state machine's
-    /// [answer](crate::CommittedBatch::answer). It takes effect at most once, however often leaders change.
+    /// Commits one entry of at most 1 MiB, whichever node leads the group, and resolves to its position and the state
+    /// machine's [response](crate::CommittedBatch::answer). The entry takes effect at most once, even across leader
+    /// changes.
     ///
-    /// The node forwards the entry to the leader, together with others that wait, and repeats it at the next leader or after an
-    /// overload, until `timeout` has passed. If this node has a copy of the group that is not moving, `Ok` also means that the
-    /// entry is applied here. A witness, and a node without such a copy of a [placed](crate::placement) group, get the answer
-    /// from the replicas.
+    /// The node forwards the entry to the leader, batched with other waiting entries, and retries after leader changes
+    /// and overload until `timeout`. If this node has a replica of the group that is not moving, `Ok` also means that
+    /// the entry is applied here. A witness, or a node without such a replica of a [placed](crate::placement) group,
+    /// gets the response from the replicas.
     ///
-    /// Dropping the future cancels nothing. Entries that must take effect in order go into one [batch](Handle::submit_batch), or
-    /// one after the other's outcome.
+    /// Dropping the future does not cancel the write. To order entries, put them in one [batch](Handle::submit_batch),
+    /// or await each outcome before submitting the next.
     pub fn submit(&self, group: GroupId, entry: &[u8], timeout: Duration) -> Pending<Result<Executed, SubmitError>> {
         self.submit_with(group, None, Entries::one(entry).unwrap_or_default(), timeout, SubmitReply::One)
     }
 
-    /// Like [`Handle::submit`], for entries that take effect together, in order, at consecutive indexes. An empty batch is
-    /// refused as [`Rejection::TooLarge`].
+    /// Like [`Handle::submit`], for entries that take effect atomically, in order, at consecutive indexes. An empty
+    /// batch is rejected as [`Rejection::TooLarge`].
     pub fn submit_batch(
         &self,
         group: GroupId,
@@ -38,15 +39,16 @@ impl Handle {
         self.submit_with(group, None, entries, timeout, SubmitReply::Batch)
     }
 
-    /// Like [`Handle::submit`], for a request that your own client may send again, to this node or another. The entry takes effect
-    /// at most once, and each call with the same id gets the first position and answer.
+    /// Like [`Handle::submit`], with an idempotency key, for a request that your own client may retry on any node. The
+    /// entry takes effect at most once, and every call with the same id gets the original position and response.
     ///
-    /// A group remembers the last request of each client for [`request_id_seconds`](crate::Config::request_id_seconds), through
-    /// restarts and changes of leader; after that the id counts as new. So `timeout` is cut to half of that time. While a group
-    /// remembers [16,384 clients](crate::limits::REQUEST_CLIENTS_MAX), it is overloaded for further ones. Answers are kept in
-    /// memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; without one the error is [`SubmitError::AnswerLost`].
+    /// A group remembers each client's last request for [`request_id_seconds`](crate::Config::request_id_seconds),
+    /// across restarts and leader changes; after that the id counts as new. So `timeout` is capped at half of that
+    /// time. A group that remembers [16,384 clients](crate::limits::REQUEST_CLIENTS_MAX) rejects new ones as
+    /// overloaded. Responses are cached in memory, [4 MiB](crate::limits::KEPT_ANSWERS_BYTES_MAX) per group; a cache
+    /// miss fails with [`SubmitError::AnswerLost`].
     ///
-    /// [`SubmitError::Rejected`] speaks of this call alone: an earlier call with the same id may have taken effect.
+    /// [`SubmitError::Rejected`] applies only to this call: an earlier call with the same id may have taken effect.
     pub fn submit_once(
         &self,
         group: GroupId,

@@ -8,11 +8,11 @@ use super::{Handle, POLL_PAUSE};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, ReadError};
 
-/// How long one read of a stream waits. A stream that is dropped leaves its read on the shard for that long.
+/// The long-poll timeout of a stream's reads. A dropped stream leaves its read on the shard for this long.
 const STREAM_WAIT: Duration = Duration::from_secs(5);
 
 impl Handle {
-    /// Every committed entry of a group from `from_index` on, in order and without end: how a database tails its log.
+    /// Tails a group's log: yields every committed entry from `from_index` on, in order, indefinitely.
     pub fn subscribe(&self, group: GroupId, from_index: u64) -> Subscription {
         Subscription { handle: self.clone(), group, next_index: from_index.max(1) }
     }
@@ -26,7 +26,7 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// The next entries. Waits for them for at most `timeout`, and returns none when the time is up.
+    /// Returns the next entries, waiting at most `timeout` for them. The result is empty on timeout.
     ///
     /// # Errors
     /// When the log was trimmed past this cursor, or the node is stopping.
@@ -43,7 +43,8 @@ impl Subscription {
         Ok(entries)
     }
 
-    /// The same entries for an async caller, as a [`Stream`] of runs, none of which is empty. It ends after its first error.
+    /// Converts the subscription to an async [`Stream`] of non-empty runs of entries. The stream ends after its first
+    /// error.
     pub fn into_stream(self) -> impl Stream<Item = Result<CommittedEntries, ReadError>> + Send + Unpin + use<> {
         Box::pin(futures_util::stream::try_unfold(self, |mut tail| async move {
             loop {
@@ -60,7 +61,7 @@ impl Subscription {
         }))
     }
 
-    /// The index of the entry that comes next.
+    /// The index of the next entry.
     pub fn next_index(&self) -> u64 {
         self.next_index
     }

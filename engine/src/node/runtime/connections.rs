@@ -19,21 +19,21 @@ use crate::shard::Shard;
 use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
 use crate::shard::links::PeerHello;
 
-/// One connection: a peer's, or a client's.
+/// A connection to a peer or a client.
 pub(super) struct Link {
     connection: Rc<Connection>,
-    /// The peer's node and shard; `None`: a client.
+    /// The peer's node and shard; `None` for a client.
     pub(super) peer: Option<(NodeId, ShardOf)>,
-    /// Its certificate, if there is TLS.
+    /// The remote end's certificate, with TLS.
     proof: Option<Proof>,
-    /// The socket did not take everything, so the writer task continues.
+    /// The socket's send buffer filled up, so the writer task takes over.
     blocked: Cell<bool>,
     write: Signal,
     closed: Cell<bool>,
 }
 
 impl Driver {
-    /// Sends what is queued, as far as the sockets accept it immediately.
+    /// Flushes the outboxes as far as the sockets allow without blocking.
     pub(super) fn send_all(&self, shard: &mut Shard) {
         let links = self.links.borrow();
         self.send_datagrams(shard, &links);
@@ -71,12 +71,12 @@ impl Driver {
 
     pub(super) fn add_link(self: &Rc<Self>, stream: Socket, peer: Option<(u64, PeerHello)>) {
         let proof = stream.proof().cloned();
-        // Where plain text is let in, nobody can be told apart.
+        // Plaintext connections are unauthenticated, so they get full access.
         let access = proof.as_ref().map_or(Some(Access::Admin), |proof| proof.principal.access());
         let connection = match Connection::from_socket(stream) {
             Ok(connection) => connection,
             Err(error) => {
-                tracing::warn!(%error, "a new connection is lost");
+                tracing::warn!(%error, "cannot set up a new connection");
                 if let Some((node, hello)) = peer {
                     self.tell_dialer((node, hello.shard), |pair| News::Broken(pair, error.to_string()));
                 }
@@ -101,11 +101,11 @@ impl Driver {
             None => refused = !shard.clients.add(id, access),
         });
         if refused {
-            tracing::warn!("too many client connections: one is refused");
+            tracing::warn!("too many client connections: rejecting a new one");
             return link.connection.shutdown();
         }
         if let Some(old) = old.and_then(|old| self.links.borrow_mut().remove(&old)) {
-            // A newer connection of the same peer replaces this one, so no one needs to dial.
+            // The new connection replaces the peer's old one, so there is no need to redial.
             old.closed.set(true);
             old.connection.shutdown();
             old.write.set();
@@ -116,7 +116,7 @@ impl Driver {
         }
         self.spawner.spawn(Rc::clone(self).read(id, Rc::clone(&link)));
         self.spawner.spawn(Rc::clone(self).write(id, link));
-        // That may have happened since its handshake.
+        // The certificate may have been revoked since the handshake.
         self.close_if_revoked(id);
     }
 
@@ -136,7 +136,7 @@ impl Driver {
             let space = decoder.space();
             let room = space.len();
             let has_more = match link.connection.read(space).await {
-                Ok(0) => break "it closed the connection".to_owned(),
+                Ok(0) => break "the peer closed the connection".to_owned(),
                 Ok(bytes) => {
                     decoder.filled(bytes);
                     bytes == room
@@ -160,26 +160,26 @@ impl Driver {
             });
             if let Some(error) = bad {
                 if link.peer.is_none() {
-                    tracing::warn!(connection = id, %error, "a client sent no frame: closing its connection");
+                    tracing::warn!(connection = id, %error, "a client sent an invalid wire frame: closing its connection");
                 }
-                break format!("it sent no frame: {error}");
+                break format!("the peer sent an invalid wire frame: {error}");
             }
             if has_more {
-                // A peer that always has more to say would keep all others waiting.
+                // A peer that sends continuously must not starve the other tasks.
                 yield_now().await;
             }
         };
         self.close_link(id, &why);
     }
 
-    /// Continues where a socket did not take everything.
+    /// The writer task: resumes sending after the socket's send buffer filled up.
     async fn write(self: Rc<Self>, id: u64, link: Rc<Link>) {
         loop {
             link.write.wait().await;
             if link.closed.get() {
                 return;
             }
-            // One piece, awaited; then the turn goes on with vectored sends.
+            // Await one chunk; then the turn resumes vectored sends.
             let piece = self.shard.borrow_mut().outbox(id).map(|outbox| outbox.copy_pinned(64 << 10));
             if let Some(piece) = piece.filter(|piece| !piece.is_empty()) {
                 match link.connection.write_some(&piece).await {
@@ -204,7 +204,7 @@ impl Driver {
         }
     }
 
-    /// `why` is a text for people, used when the shard has no better reason.
+    /// `why` is the reason to log, unless the shard has recorded a more specific one.
     pub(super) fn close_link(&self, id: u64, why: &str) {
         let Some(link) = self.links.borrow_mut().remove(&id) else { return };
         link.closed.set(true);

@@ -12,7 +12,7 @@ use crate::shard::Shard;
 
 impl Driver {
     pub(super) async fn reap_disk(self: Rc<Self>, reactor: Rc<Reactor>) {
-        // A descriptor of its own, since the disk is borrowed only between waits.
+        // Duplicate the descriptor, because the disk cannot stay borrowed across an await.
         let event = match self.disk().event_fd().try_clone_to_owned() {
             Ok(event) => event,
             Err(error) => return self.finish(Err(format!("the disk's event descriptor: {error}"))),
@@ -30,7 +30,7 @@ impl Driver {
     }
 }
 
-/// Passes a completion of the disk to the shard; after a new segment, also the space that is left.
+/// Passes a completion to the shard. After a segment is preallocated, also reports the free disk space.
 pub(super) fn on_disk(shard: &mut Shard, done: DiskDone) -> Result<(), String> {
     if matches!(done, DiskDone::Prepared { .. })
         && let Ok(disk) = rustix::fs::statvfs(&shard.made.maker.config.dir)

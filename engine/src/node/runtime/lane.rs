@@ -1,4 +1,4 @@
-//! The driver's part of the lanes: a socket for datagrams, and the addresses of the peers' sockets.
+//! Socket I/O for UDP heartbeats.
 
 use std::io;
 use std::net::SocketAddr;
@@ -15,17 +15,18 @@ use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::lane::Parcel;
 
-/// A node's sockets for datagrams are at the address at which it listens; a connection that it dialled may come from another
-/// address of the same machine.
+/// A shard's UDP socket. Datagrams go to a node's listen address, because a connection that the node dialed may come
+/// from another address of the same host.
 pub(super) struct LaneSocket {
     socket: DatagramSocket,
 }
 
 impl LaneSocket {
-    /// The socket of a node that listens at `own`.
+    /// Binds a socket for a node that listens at `own`.
     pub(super) fn open(own: SocketAddr) -> Result<Self, String> {
-        let socket = DatagramSocket::bind(own)
-            .map_err(|error| format!("no socket for datagrams at {}: {error}; see `udp_lane`", own.ip()))?;
+        let socket = DatagramSocket::bind(own).map_err(|error| {
+            format!("cannot bind the UDP heartbeat socket at {}: {error}; see `udp_lane`", own.ip())
+        })?;
         Ok(Self { socket })
     }
 
@@ -37,17 +38,17 @@ impl LaneSocket {
         self.socket.receive(buffer).await
     }
 
-    /// Sends a shard's datagram to a node that listens at `address`. If it cannot be sent, it counts as lost on the way.
+    /// Sends a datagram to the node that listens at `address`. A failure counts as packet loss.
     fn send(&self, mut address: SocketAddr, parcel: &Parcel) {
         address.set_port(parcel.port);
         if let Err(error) = self.socket.send(&parcel.bytes, address) {
-            tracing::debug!(%address, %error, "a datagram is not sent");
+            tracing::debug!(%address, %error, "cannot send a UDP heartbeat");
         }
     }
 }
 
 impl Driver {
-    /// Sends a shard's datagrams to its peers, as far as the socket accepts them immediately.
+    /// Sends the shard's queued datagrams without blocking.
     pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
         for parcel in std::mem::take(&mut shard.lanes.outgoing) {
             if let Some(lane) = &*self.lane.borrow()
@@ -59,9 +60,9 @@ impl Driver {
         }
     }
 
-    /// Receives datagrams. Those from strangers do not cost a turn.
+    /// Receives datagrams. Those from unknown senders do not trigger a turn.
     pub(super) async fn take_datagrams(self: Rc<Self>, lane: Rc<LaneSocket>) {
-        // One byte more, so that a datagram that is too long is noticed instead of being truncated.
+        // The extra byte detects oversized datagrams, which would otherwise be truncated silently.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         loop {
             match lane.receive(&mut buffer).await {
@@ -72,8 +73,10 @@ impl Driver {
                         self.turn.set();
                     }
                 }
-                // The peers notice this, and fall back on their connections.
-                Err(error) => return tracing::warn!(%error, "no more datagrams are taken in"),
+                // The peers notice, and fall back to heartbeats over TCP.
+                Err(error) => {
+                    return tracing::warn!(%error, "the UDP heartbeat socket failed: no longer receiving on it");
+                }
             }
             yield_now().await;
         }

@@ -1,4 +1,4 @@
-//! What other threads of the node send to a shard.
+//! Dispatches the messages that other threads post to a shard's mailbox.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use crate::node::shard_stream;
 use crate::shard::Shard;
 use crate::shard::producers::LocalShard;
 
-/// How much mail is handled before the turn gets its chance.
+/// The most messages to handle before the next turn may run.
 const MAIL_PER_TURN: usize = 4096;
 
 impl Driver {
@@ -53,10 +53,10 @@ impl Driver {
     }
 }
 
-/// Hands a shard the mail that concerns only the shard.
+/// Delivers a message that needs only the shard.
 ///
 /// # Panics
-/// On mail that the driver itself handles.
+/// On a message that the driver handles itself.
 fn tell(shard: &mut Shard, mail: Mail) {
     match mail {
         Mail::Introduced(list) => shard.introduce(list),

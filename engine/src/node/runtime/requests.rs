@@ -1,4 +1,4 @@
-//! The way of a request that goes by mail: into the mailbox of its shard, and from there to the shard or a helper thread.
+//! Routes requests through mailboxes to the right shard or helper thread.
 
 use super::Driver;
 use crate::api::outcome::GroupId;
@@ -16,26 +16,27 @@ use crate::shard::request::{Callback, ShardRequest};
 type LogCallback = Callback<Result<LogReply, ReadError>>;
 
 impl Driver {
-    /// Posts a client's request to the shard that it is for. The response comes back by mail.
+    /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
     pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
         let shard = self.shard.borrow();
         let (target, back) = (shard.target_of(&asked), self.posts[shard.shard_number()].clone());
         let to = &self.posts[shard.placement.shard_for(target)];
         let back = move |response| {
             if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
-                tracing::warn!(connection, request, "a mailbox is full: a client's reply is lost");
+                tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
             }
         };
         let caller = Caller { connection, request, back: Some(Box::new(back)) };
         let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Ask(target, asked)));
         drop(shard);
-        // A refused request is dropped together with its callback, so the client is told here.
+        // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
             self.event(|shard| shard.reply(connection, request, &rejected(rejection)));
         }
     }
 
-    /// Takes a request out of the mailbox. Helper threads answer those that need the node's own files or all of its shards.
+    /// Dispatches a request from the mailbox. Helper threads serve requests that need the node's files or all its
+    /// shards.
     pub(super) fn on_request(&self, target: Target, request: ShardRequest) {
         match request {
             ShardRequest::Introduce { member, witness, reply } => {
@@ -60,7 +61,7 @@ impl Driver {
                 if to == here {
                     self.event(|shard| shard.on_request(target.number(), request));
                 } else {
-                    // The group has moved since this was posted.
+                    // The group has migrated since the request was posted.
                     let _ = self.posts[to].send(Mail::Ask(target, request));
                 }
             }

@@ -1,7 +1,7 @@
-//! The tasks of a shard's thread, and how it sleeps when none of them is ready.
+//! The task scheduler of a shard's thread, and its sleep when no task is ready.
 //!
-//! They run in this loop and not on glommio's own one, which makes some eight system calls for each sleep: here it is one, for
-//! sockets, disk, mailbox and clock alike. glommio runs what embedders start on this thread: see [`Guests`].
+//! glommio's own loop makes about eight system calls per sleep. This one makes a single call for sockets, disk, mailbox
+//! and timers. glommio runs only the tasks that embedders spawn on this thread: see [`Guests`].
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -31,14 +31,14 @@ impl Spawner {
         self.0.borrow_mut().push(Box::pin(task));
     }
 
-    /// Drops what will never run.
+    /// Drops the tasks that will never run.
     pub(super) fn clear(&self) {
         let tasks = std::mem::take(&mut *self.0.borrow_mut());
         drop(tasks);
     }
 }
 
-/// Wakes one task of this thread.
+/// A flag that wakes one task on this thread.
 #[derive(Default)]
 pub(super) struct Signal {
     set: Cell<bool>,
@@ -67,7 +67,7 @@ impl Signal {
     }
 }
 
-/// Notes that a task is ready. Streams of other transports may wake one from any thread.
+/// The scheduler's waker. Streams of custom transports may call it from any thread.
 struct Woken {
     is_woken: AtomicBool,
     post: Post,
@@ -90,12 +90,12 @@ pub(super) struct Tasks {
     woken: Arc<Woken>,
     waker: Waker,
     reactor: Rc<Reactor>,
-    /// How long to look for work before a sleep.
+    /// How long to busy-poll before sleeping.
     spin: Duration,
 }
 
 impl Tasks {
-    /// `post` leads to the mailbox of this thread.
+    /// `post` is the sender for this thread's mailbox.
     pub(super) fn new(reactor: Rc<Reactor>, post: Post, spin: Duration) -> Self {
         let woken = Arc::new(Woken { is_woken: AtomicBool::new(false), post });
         Self { running: FuturesUnordered::new(), waker: Waker::from(Arc::clone(&woken)), woken, reactor, spin }
@@ -112,7 +112,7 @@ impl Tasks {
         }
     }
 
-    /// Finds out which tasks are ready. If none is, and there is no mail, sleeps until that changes, for at most `time`.
+    /// Polls the reactor. If no task is ready and the mailbox is empty, sleeps until that changes, for at most `time`.
     ///
     /// # Errors
     /// When the reactor fails.
@@ -132,7 +132,8 @@ impl Tasks {
             }
             time = if self.reactor.is_ready() { Duration::ZERO } else { time.saturating_sub(begin.elapsed()) };
         }
-        // From `Mailbox::may_sleep` on, posts and wakes raise its signal. It may have been raised for an earlier sleep too.
+        // After `Mailbox::may_sleep`, senders and wakers raise the signal. It may still be raised from an earlier
+        // sleep.
         let may_sleep = is_idle()
             && mailbox.may_sleep(proposals)
             && mail.poll(&Context::from_waker(&self.waker)).is_pending()
@@ -144,19 +145,19 @@ impl Tasks {
     }
 }
 
-/// How often glommio gets a turn while it has tasks.
+/// How often glommio runs while it has active tasks.
 const GUESTS_NS: u64 = 1_000_000;
-/// How often it is asked whether it has any.
+/// How often glommio runs otherwise.
 const GUESTS_IDLE_NS: u64 = 100_000_000;
-/// Tasks that did nothing for so long are looked after less often.
+/// Embedder tasks count as idle after this long without running.
 const GUESTS_QUIET_NS: u64 = 10_000_000_000;
 
-/// The tasks of glommio's executor on this thread. Embedders may start some wherever their code runs on it: in
-/// [`Handle::on_shard`](crate::Handle::on_shard), in producers and in state machines.
+/// The tasks on this thread's glommio executor. Embedders may spawn them wherever their code runs on the thread: in
+/// [`Handle::on_shard`](crate::Handle::on_shard), producers and state machines.
 #[derive(Default)]
 pub(super) struct Guests {
     looked_ns: u64,
-    /// When one of them last ran.
+    /// When an embedder task last ran.
     seen_ns: Option<u64>,
 }
 
@@ -165,12 +166,12 @@ impl Guests {
         self.seen_ns.is_none_or(|seen_ns| seen_ns + GUESTS_QUIET_NS < self.looked_ns)
     }
 
-    /// When to wake this thread for them. It wakes often enough for quiet ones.
+    /// When the thread must wake for embedder tasks. For idle tasks, the regular tick is frequent enough.
     pub(super) fn due_ns(&self) -> u64 {
         if self.are_quiet() { u64::MAX } else { self.looked_ns + GUESTS_NS }
     }
 
-    /// Gives them a turn if it is time, or if there `may_be_new` ones.
+    /// Yields to glommio if it is time, or if there `may_be_new` tasks.
     pub(super) async fn run(&mut self, mailbox: &Mailbox, may_be_new: bool) {
         let now_ns = now_ns();
         let every_ns = if self.are_quiet() { GUESTS_IDLE_NS } else { GUESTS_NS };
@@ -178,7 +179,7 @@ impl Guests {
             return;
         }
         mailbox.lend(true);
-        // Tasks that run after this one are counted at its next turn, so new ones take two to be seen.
+        // Tasks that run after this one are counted only at the next yield, so detecting a new task takes two.
         for _ in 0..=u8::from(may_be_new) {
             if Executor::run_other_tasks().await {
                 self.seen_ns = Some(now_ns);
@@ -201,7 +202,7 @@ mod tests {
         if let Err(why) = crate::platform::uring::probe() {
             return eprintln!("skipped: {why}");
         }
-        // It is never preempted, so it cannot fall asleep: see `Post::rescue`.
+        // Without preemption, the executor cannot miss a wakeup: see `Post::rescue`.
         let builder = glommio::LocalExecutorBuilder::default().preempt_timer(Duration::from_secs(3600));
         builder.io_memory(64 << 10).make().unwrap().run(async {
             let ((_post, mailbox), mut guests) = (mailbox().unwrap(), Guests::default());

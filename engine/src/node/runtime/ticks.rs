@@ -1,10 +1,10 @@
-//! When a shard's clock goes on.
+//! Schedules a shard's clock ticks.
 
 use crate::clock::now_ns;
 
-/// The period of a shard in which something is in progress: it drives timeouts.
+/// The tick interval while work is in progress. It drives timeouts.
 const BUSY_NS: u64 = 5_000_000;
-/// No shard goes without a tick for longer.
+/// The longest interval between ticks.
 const IDLE_NS: u64 = 100_000_000;
 
 /// The last tick, and when the shard needs the next one.
@@ -18,7 +18,7 @@ impl Ticks {
         Self { ticked_ns: now_ns(), needed_ns: 0 }
     }
 
-    /// The shard needs its clock at this time; 0: while something is in progress.
+    /// Sets when the shard needs its next tick; 0 while work is in progress.
     pub(super) fn need(&mut self, needed_ns: u64) {
         self.needed_ns = needed_ns;
     }
@@ -27,7 +27,7 @@ impl Ticks {
         self.needed_ns.clamp(self.ticked_ns + BUSY_NS, self.ticked_ns + IDLE_NS)
     }
 
-    /// Whether the shard is to be ticked now; if so, that is noted.
+    /// Whether a tick is due now. If so, records it.
     pub(super) fn are_due(&mut self, now_ns: u64) -> bool {
         let due = self.due_ns() <= now_ns;
         if due {

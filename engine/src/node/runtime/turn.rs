@@ -19,7 +19,7 @@ impl Driver {
         loop {
             self.turn.wait().await;
             if self.streams.get() > 0 && self.answer_early() {
-                // Once for the tasks that have their answers, and once for those that they wake.
+                // Once for the tasks that got responses, and once for the tasks that they wake.
                 yield_now().await;
                 yield_now().await;
             }
@@ -35,12 +35,12 @@ impl Driver {
         }
     }
 
-    /// Runs the first half of a turn ahead of it, and says whether that has answered proposals. Their tasks on this thread would
-    /// otherwise wait for the second half, which may block on a write.
+    /// Runs the first half of a turn early, and returns whether that completed any proposals. Their tasks on this
+    /// thread would otherwise wait for the second half, which may block on a write.
     fn answer_early(&self) -> bool {
         let mut shard = self.shard.borrow_mut();
         shard.now_ns = now_ns();
-        // The turn finds the same failure.
+        // The turn itself will report any failure.
         shard.complete().is_ok() && shard.has_answered()
     }
 
@@ -59,12 +59,12 @@ impl Driver {
             if shard.started
                 && let Some(opened) = self.opened.take()
             {
-                opened().map_err(|error| format!("cannot note that the log is open: {error}"))?;
+                opened().map_err(|error| format!("cannot persist that the log is open: {error}"))?;
                 if let Some(ready) = self.ready.take() {
                     let _ = ready.send(Ok(()));
                 }
             }
-            // What goes to peers has further to go, so it leaves first: unless the disk can work while it is encrypted.
+            // The network path is longer, so send first, unless a large write can overlap with encryption.
             if self.tls.is_some() && shard.disk_ops.iter().any(is_long_write) {
                 shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
             }
@@ -110,17 +110,16 @@ impl Driver {
         Ok(())
     }
 
-    /// Before the second half of a turn, which may block on a write.
+    /// Dispatches apply jobs. Called before the second half of a turn, which may block on a write.
     fn send_jobs(&self, shard: &mut Shard) {
         if let Some(jobs) = &*self.jobs.borrow() {
             let number = shard.shard_number();
-            // The threads outlive the shards.
+            // The apply threads outlive the shards.
             shard.feeding.take_jobs().for_each(|job| drop(jobs.send((number, job))));
         }
     }
 
-    /// Posts the messages to other shards about moving groups, as far as their mailboxes have room: none is lost, and their
-    /// order is kept.
+    /// Posts migration messages to other shards, in order. If a mailbox is full, the rest stay queued.
     fn send_passes(&self) {
         let mut passes = self.passes.borrow_mut();
         while let Some((to, pass)) = passes.pop_front() {
@@ -132,16 +131,16 @@ impl Driver {
         }
     }
 
-    /// If a log has lost votes, this is recorded before anything else can happen to it.
+    /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
     fn note_suspect(&self, shard: &Shard, reason: &str) {
         if shard.own_log.suspect
             && let Err(error) = (self.suspect)(reason)
         {
-            tracing::error!(%error, "cannot note that this log must not be voted with: do not start this node again");
+            tracing::error!(%error, "cannot persist that this WAL has lost votes: do not start this node again");
         }
     }
 
-    /// Lets the shard's clock go on, and wakes its producers, if it is time. Returns when it next is.
+    /// Ticks the shard and wakes its producers, if due. Returns the next deadline.
     pub(super) fn tick(&self) -> u64 {
         let now_ns = now_ns();
         if self.ticks.borrow_mut().are_due(now_ns) {
@@ -159,7 +158,7 @@ impl Driver {
                 shard.producers.due_ns(),
             )
         };
-        // A delay that ends because its time is over ends without an event.
+        // No event fires when a batching delay expires.
         let wake = match delay {
             None => ProposalsWake::AtOnce,
             Some(_) => awaited.try_into().map_or(ProposalsWake::Never, ProposalsWake::After),
@@ -179,7 +178,7 @@ impl Driver {
     }
 }
 
-/// Whether it writes a frame that takes longer to encrypt for the peers than to hand to the disk.
+/// Whether `op` writes a WAL frame that takes longer to encrypt for the peers than to submit to the disk.
 fn is_long_write(op: &DiskOp) -> bool {
     matches!(op, DiskOp::Write { data, .. } if data.bytes().len() >= 64 << 10)
 }
