@@ -7,19 +7,19 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Start it, or read its log."
+          summary: "{{ $labels.instance }} is not responding. Start it, or check its log."
       - alert: SynodNoLeader
         expr: synod_groups_without_leader > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} knows no leader of some groups. `synod status` says who is missing."
+          summary: "{{ $labels.instance }} has groups without a leader. `synod status` lists the missing nodes."
       - alert: SynodWritesRefused
         expr: synod_groups_refusing_writes > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has groups that refuse writes for lack of room. `synod status` says what helps."
+          summary: "{{ $labels.instance }} has groups that reject writes for lack of space. `synod status` suggests a remedy."
       - alert: SynodNotReady
         expr: synod_ready == 0 unless synod_witness == 1
         for: 5m
@@ -31,42 +31,42 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} votes in groups or directories that cannot lose another node. Stop none, and see `synod status`."
+          summary: "{{ $labels.instance }} votes in groups or catalogs that cannot tolerate another failure. Do not stop any node, and see `synod status`."
       - alert: SynodShardStuck
         expr: synod_shard_stuck == 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has a stuck shard. Look at its disk and its state machine."
+          summary: "{{ $labels.instance }} has a stuck shard. Check its disk and its state machine."
       - alert: SynodLeaderChanges
         expr: increase(synod_leader_changes_total[15m]) / (sum without (state) (synod_groups) > 0) >= 4
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} saw four leaders per group in 15 minutes. Look at disks and network."
+          summary: "{{ $labels.instance }} saw four leaders per group in 15 minutes. Check the disks and the network."
       - alert: SynodSlowSyncs
         expr: histogram_quantile(0.99, rate(synod_log_sync_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} needs over 100 ms for some syncs. Look at its disk."
+          summary: "{{ $labels.instance }} takes over 100 ms for some WAL syncs. Check its disk."
       - alert: SynodDiskSlow
         expr: synod_disk_slow == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has a far slower disk than its peers, which lead its groups now. Look at its disk."
+          summary: "{{ $labels.instance }} has a far slower disk than its peers, which lead its groups now. Check its disk."
       - alert: SynodKvClock
         expr: synod_kv_clock_ok == 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} finds a clock of the key-value store wrong. `synod status` says which."
+          summary: "{{ $labels.instance }} detects clock skew in the key-value store. `synod status` names the node."
       - alert: SynodSlowPeer
         expr: avg_over_time(synod_peer_round_trip_seconds[5m]) > 0.15
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} needs over 150 ms to hear from node {{ $labels.peer }}."
+          summary: "{{ $labels.instance }} has a round-trip time over 150 ms to node {{ $labels.peer }}."
       - alert: SynodPeerAway
         expr: synod_peer_connected == 0
         for: 5m
@@ -78,13 +78,13 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has less than a tenth of its disk free. Trim, or make room."
+          summary: "{{ $labels.instance }} has less than a tenth of its disk free. Trim logs, or free disk space."
       - alert: SynodLogShort
         expr: synod_log_bytes / synod_log_limit_bytes > 0.8
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is close to wal_mib_max. Trim, or raise it."
+          summary: "{{ $labels.instance }} is close to wal_mib_max. Trim logs, or raise the limit."
       - alert: SynodCertificateEnds
         expr: synod_certificate_expiry_seconds < 14 * 86400
         for: 5m
@@ -96,4 +96,4 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot use {{ $labels.file }}, and would not start again. `synod status` says why."
+          summary: "{{ $labels.instance }} cannot use {{ $labels.file }}, and would fail to restart. `synod status` says why."

@@ -174,7 +174,7 @@ impl Session {
                 Err(error) => {
                     let (first, last) = (self.entries() + 1, self.taken);
                     return Err(ToolError::Failed(
-                        self.so_far(format_args!("{error}; lines {first} to {last} may or may not be appended")),
+                        self.so_far(format_args!("{error}; lines {first} to {last} may or may not have been appended")),
                     ));
                 }
             }
@@ -190,6 +190,6 @@ impl Session {
 
     /// Adds the number of appended lines to an error message.
     fn so_far(&self, failure: impl std::fmt::Display) -> String {
-        format!("{failure} ({} lines before that are appended)", self.entries())
+        format!("{failure} ({} earlier lines were appended)", self.entries())
     }
 }

@@ -75,7 +75,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
-    let mut waiting = Waiting::new(&cluster, Whom::Leader(directory_group(0)), "to say where the groups are");
+    let mut waiting = Waiting::new(&cluster, Whom::Leader(directory_group(0)), "to report the placement");
     let layout = with_marks(&client.current_layout()?, args)?;
     let layout = with_voters(&mut client, layout)?;
     waiting.note(true, false);
@@ -290,7 +290,7 @@ fn drain_directory(
     loses_vote: impl Fn(&NodeLayout) -> bool,
 ) -> Result<(), ToolError> {
     let directory = directory_group(number);
-    let _waiting = Waiting::new(client.connector(), Whom::Leader(directory), "to change who votes");
+    let _waiting = Waiting::new(client.connector(), Whom::Leader(directory), "to change the voters");
     let (mut failures, mut version) = (0, None);
     loop {
         let now = client.membership(directory)?;

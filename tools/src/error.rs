@@ -66,7 +66,7 @@ fn config_text(error: &ConfigError) -> String {
             format!("{}: {place}: {}", path.display(), one_line(error.message()))
         }
         ConfigError::Read { error: source, .. } if source.kind() == std::io::ErrorKind::NotFound => {
-            format!("{error}: `synod help init` shows a node's file, and `synod local` writes all files of a cluster")
+            format!("{error}: `synod help init` shows a node config, and `synod local` writes all files of a cluster")
         }
         other => one_line(&other.to_string()),
     }

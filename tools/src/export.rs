@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let last_index = log.last_index()?;
     let first_index = first_index(args, &mut log, last_index)?;
     if let Some(to) = args.to.filter(|to| !(first_index..=last_index).contains(to)) {
-        return Err(ToolError::Failed(format!("--to {to} is not among the indexes {first_index} to {last_index}")));
+        return Err(ToolError::Failed(format!("--to {to} is outside the index range {first_index} to {last_index}")));
     }
     let last_index = args.to.unwrap_or(last_index);
     let origin = Origin { cluster: number_of(&cluster), group: args.group, first_index };
@@ -97,7 +97,8 @@ fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> 
     let (Args { group, from, .. }, begin) = (args, log.first_index);
     match *from {
         Some(from) if from < begin => Err(ToolError::Failed(format!(
-            "the log of group {group} was trimmed, and index {from} is gone: export what is left with `--from {begin}`"
+            "the log of group {group} was trimmed, and index {from} is gone: export the remaining entries with \
+             `--from {begin}`"
         ))),
         Some(from) if last + 1 < from => Err(ToolError::Failed(format!(
             "the log of group {group} ends with index {last}: there is no index {from} yet"
@@ -105,14 +106,16 @@ fn first_index(args: &Args, log: &mut Log, last: u64) -> Result<u64, ToolError> 
         Some(from) => {
             if from > 1 && log.has_machine() {
                 complain(format_args!(
-                    "group {group} has a state machine: this part of its log is no backup of its state"
+                    "group {group} has a state machine: this part of its log is not a backup of its state"
                 ));
             }
             Ok(from)
         }
         None if begin > 1 && log.has_machine() => Err(ToolError::Failed(format!(
-            "an export of group {group} would be no backup: its log begins at index {begin}, and only its state machine has the \
-             effects of earlier entries; back up the state machine's data, or ask for the rest of the log with `--from {begin}`"
+            "an export of group {group} would not be a backup: its log begins at index {begin}, and only its state \
+             machine has the \
+             effects of earlier entries; back up the state machine's data, or export the rest of the log with `--from \
+             {begin}`"
         ))),
         None => {
             if begin > 1 {

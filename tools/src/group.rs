@@ -165,7 +165,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let layout = placement::wait(&mut client, (target.group, version), target.timeout())?;
             if layout.version != version && !satisfies(&layout, &replicas) {
                 return Err(ToolError::Failed(format!(
-                    "another order has replaced this one: group {} is on nodes {}",
+                    "a concurrent command has replaced this move: group {} is on nodes {}",
                     target.group,
                     placement::list(&layout.nodes)
                 )));
@@ -192,7 +192,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// Creates a group. The retention is set only if this command created it, and is addressed to that group's uid.
 fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError> {
     let (mut client, group, replicas) = (target.client()?, target.group, on.replicas());
-    let _waiting = orders(&client, format!("to make group {group}"));
+    let _waiting = orders(&client, format!("to create group {group}"));
     let made = match &replicas {
         Some(replicas) => client.create_group_on(group, *phase_2, replicas)?,
         None => client.create_group(group, *phase_2)?,
@@ -201,7 +201,7 @@ fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError
     if let Some(keep) = keep {
         client.keep_log_of(made, keep).map_err(|error| {
             ToolError::Failed(format!(
-                "group {group} was created, but not told how long to keep its entries ({error}): if `synod group list` \
+                "group {group} was created, but setting its retention failed ({error}): if `synod group list` \
                  still shows uid {:032x}, run `synod group keep --cluster FILE --group {group} {keep}`",
                 made.uid
             ))
@@ -236,7 +236,7 @@ fn show_keep(group: GroupId, keep: synod::Keep) {
 
 fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
     let keep = keep.into();
-    let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to note how long it keeps entries");
+    let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to set the retention");
     client.keep_log(group, keep)?;
     show_keep(group, keep);
     Ok(())

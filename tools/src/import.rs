@@ -116,7 +116,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             Err(error) if entries == 0 => return Err(broken(error, "nothing was appended")),
             Err(error) => {
                 while import.wait(Duration::from_secs(1))? {}
-                let before = format!("what comes before that is whole, and is in group {}", args.group);
+                let before = format!("the entries before that are intact, and are in group {}", args.group);
                 return Err(broken(error, &before));
             }
         }
@@ -168,8 +168,9 @@ impl Import {
         };
         if retention == Retention::Machine && origin.first_index > 1 && !args.partial {
             return Err(ToolError::Failed(format!(
-                "the export begins at index {}, so it is no backup: the state machine of group {group} would lack the effects \
-                 of all earlier entries; nothing was appended; if you want just these entries, say --partial",
+                "the export begins at index {}, so it is not a backup: the state machine of group {group} would lack \
+                 the effects \
+                 of all earlier entries; nothing was appended; to import only these entries, pass --partial",
                 origin.first_index
             )));
         }
@@ -246,7 +247,7 @@ impl Import {
                 for (index, committed) in places {
                     if committed.first_index != index {
                         return Err(ToolError::Failed(format!(
-                            "somebody else has written to group {} during the import: what belongs at index {index} was \
+                            "somebody else has written to group {} during the import: the entry for index {index} was \
                              appended at index {}; import into a new group",
                             self.group, committed.first_index
                         )));

@@ -78,17 +78,17 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
     let made = if args.replace {
         Node::init_replacement(&config)?;
-        "made anew"
+        "initialized as a replacement"
     } else if args.join {
         Node::init_joining(&config)?;
-        "made to join"
+        "initialized to join"
     } else {
         Node::init(&config)?;
-        "made"
+        "initialized"
     };
     say(format_args!("node {} of cluster {} is {made} in {}\n", config.node, config.cluster, config.dir.display()));
     if config.tls.is_none() && config.allow_plaintext {
-        complain("without TLS, whoever reaches the port may read and change everything: see `synod help certs`");
+        complain("without TLS, anyone who can reach the port can read and change all data: see `synod help certs`");
     }
     Ok(())
 }

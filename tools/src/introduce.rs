@@ -35,7 +35,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     let member = Member { node: args.node, address: args.address };
-    let _waiting = Waiting::new(&cluster, Whom::All, format!("to know node {}", args.node));
+    let _waiting = Waiting::new(&cluster, Whom::All, format!("to register node {}", args.node));
     let (mut known, mut failure) = (false, None);
     let forgotten = forgotten(&cluster);
     if forgotten.contains(&args.node) {
@@ -50,13 +50,14 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
                 say(format_args!("node {asked} knows node {} at {}{}\n", of.node, of.address, origin(&of)));
             }
             Err(error @ ClientError::Connection { .. }) => {
-                say(format_args!("node {asked} does not answer: it is told by the others when it is back\n"));
+                say(format_args!("node {asked} does not answer: the other nodes will notify it when it is back\n"));
                 failure.get_or_insert(error.to_string());
             }
             // The registration has already taken effect, and cannot be undone.
             Err(error) if known => {
                 return Err(ToolError::Failed(format!(
-                    "node {} is introduced to the nodes above, which pass that on, but node {asked} refuses it: {error}",
+                    "node {} is registered with the nodes above, which propagate the registration, but node {asked} \
+                     rejects it: {error}",
                     args.node
                 )));
             }
@@ -81,7 +82,7 @@ fn origin(of: &Introduction) -> String {
 /// Each registration (node, version, address), with the nodes that know it.
 fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<NodeId>> {
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to say which nodes were introduced");
+    let _waiting = Waiting::new(cluster, Whom::All, "to list the registered nodes");
     let mut knowing = BTreeMap::<_, Vec<NodeId>>::new();
     for member in &cluster.members {
         for of in client.introductions(member.node, PATIENCE).unwrap_or_default() {
@@ -98,7 +99,7 @@ fn forgotten(cluster: &Connector) -> BTreeSet<NodeId> {
 }
 
 fn was_forgotten(node: NodeId) -> ToolError {
-    ToolError::Failed(format!("node {node} was forgotten, which is permanent: a new node needs another number"))
+    ToolError::Failed(format!("node {node} was forgotten, which is permanent: a new node needs a new node id"))
 }
 
 /// Prints the registered and the forgotten nodes.

@@ -11,7 +11,7 @@ pub(crate) const BATCH_BYTES: usize = 64 << 10;
 const _: () = assert!(BATCH_BYTES <= BATCH_ENTRIES_MAX, "even a batch of empty lines must fit");
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("line {line} is longer than 64 MiB, the most that an entry may have: split it")]
+#[error("line {line} is longer than 64 MiB, the maximum entry size: split it")]
 pub(crate) struct LineTooLong {
     /// The line number, starting at 1.
     pub(crate) line: u64,

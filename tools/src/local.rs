@@ -121,7 +121,7 @@ pub(crate) fn run_with(
             break;
         }
     }
-    Err(ToolError::Failed("all nodes are gone".into()))
+    Err(ToolError::Failed("all nodes have exited".into()))
 }
 
 /// Prints `ready` from a background thread once every group has a leader.
@@ -134,7 +134,7 @@ fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
             if !told && QUIET <= start.elapsed() {
                 told = true;
                 note(format_args!(
-                    "group {group} has no leader yet: the nodes are starting, or their logs next to {} say why not",
+                    "group {group} has no leader yet: the nodes are starting, or else see their log files next to {}",
                     file.display()
                 ));
             }
@@ -190,7 +190,7 @@ impl Nodes {
             running.forget_pid();
             let why = last_complaint(&running.log_file).map_or(String::new(), |line| format!(": {line}"));
             complain(format_args!(
-                "node {} has ended ({ended}){why}; it is not restarted, and its log is {}",
+                "node {} has exited ({ended}){why}; it is not restarted, and its log is {}",
                 running.node,
                 running.log_file.display()
             ));
@@ -208,7 +208,7 @@ impl Nodes {
         for mut running in self.running.drain(..) {
             while let Ok(None) = running.child.try_wait() {
                 if STOP_PATIENCE <= start.elapsed() {
-                    complain(format_args!("node {} does not stop, and is killed", running.node));
+                    complain(format_args!("node {} did not stop in time: killing it", running.node));
                     let _ = running.child.kill();
                     let _ = running.child.wait();
                     break;

@@ -127,7 +127,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let (status, is_lost) = attended.map_err(io(format!("{program:?}")))?;
     drop(held);
     if is_lost {
-        return Err(ToolError::Failed(format!("the lock {:?} is lost: {program:?} was ended", args.name)));
+        return Err(ToolError::Failed(format!("the lock {:?} is lost: {program:?} was terminated", args.name)));
     }
     match code(status) {
         0 => Ok(()),
@@ -163,7 +163,7 @@ fn attend(
         }
         match lost {
             None if held.wait_until_lost(Duration::from_millis(20)) => {
-                complain("the lock is about to be lost: ending the command");
+                complain("the lock is about to be lost: terminating the command");
                 let _ = send(Signal::TERM);
                 lost = Some(Instant::now());
             }

@@ -42,7 +42,7 @@ the membership was changed concurrently: check it with `show`.
 the old node is permanently lost. Both nodes must be witnesses, or neither. To give a node a new data directory \
 instead, see `synod help init`.
 
-A catalog is a replicated list of the groups that were created or moved at run time. Flags and output call it a \
+A catalog is a replicated list of the groups that were created or moved at run time. Flags and some messages call it a \
 `directory`. A cluster has one catalog per initial shard, numbered from 0, each with its own voters. To remove a node \
 permanently, remove its vote from every group and every catalog, then `forget` it. While a catalog has no quorum, its \
 groups cannot be created, dropped or moved.
@@ -138,7 +138,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
         Action::Show(of) => {
             let mut client = of.client()?;
-            let waiting = Waiting::new(client.connector(), Whom::Leader(of.group()), "to say who votes");
+            let waiting = Waiting::new(client.connector(), Whom::Leader(of.group()), "to report the voters");
             let membership = client.membership(of.group())?;
             drop(waiting);
             show(&membership);
@@ -168,7 +168,7 @@ impl Change {
 impl At {
     fn carry_out(&self, change: MembershipChange) -> Result<(), ToolError> {
         let (mut client, group) = (self.of.client()?, self.of.group());
-        let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to change who votes");
+        let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to change the voters");
         let version = match self.version {
             Some(version) => version,
             None => client.membership(group)?.version,

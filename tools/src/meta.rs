@@ -41,7 +41,7 @@ enum What {
 pub(crate) fn open(dir: &Path) -> Result<Inspector, ToolError> {
     if dir.is_file() || dir.join("meta").try_exists().is_ok_and(|is_there| !is_there) {
         return Err(ToolError::Failed(format!(
-            "{} is no node's directory: name the `dir` of a node's file",
+            "{} is not a node's data directory: pass the `dir` from a node config",
             dir.display()
         )));
     }

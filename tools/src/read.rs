@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     let (mut client, node) = args.of.open()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
-    let waiting = Waiting::new(client.connector(), Whom::Node(node), "to have what is asked for");
+    let waiting = Waiting::new(client.connector(), Whom::Node(node), "to reach the read index");
     let last = client.read_index(node, args.of.group, consistency, wait)?;
     drop(waiting);
     tail::copy(&mut client, node, args.of.group, args.from, last.saturating_add(1))

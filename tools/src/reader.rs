@@ -103,7 +103,7 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
         check_group(cluster, group)?;
     }
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to say which readers there are");
+    let _waiting = Waiting::new(cluster, Whom::All, "to list the readers");
     let (mut places, mut failures) = (Vec::new(), Vec::new());
     let nodes = Survey::take(&mut client, cluster).nodes;
     let asked = nodes.len();
@@ -165,7 +165,7 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
     let (nodes, reasons): (Vec<_>, Vec<_>) =
         failures.iter().map(|(node, error)| (node.to_string(), error.to_string())).unzip();
     Err(ToolError::Failed(format!(
-        "node {} may still keep the place of reader {name:?}: run this again when it answers ({})",
+        "node {} may still have the cursor of reader {name:?}: run this again when it answers ({})",
         nodes.join(", "),
         reasons.join("; ")
     )))
@@ -257,7 +257,7 @@ impl Places {
         }
         let name = self.name;
         Err(ToolError::Failed(format!(
-            "no node has noted how far reader {name:?} has got, so it will get some entries again: {failure}"
+            "no node has stored the cursor of reader {name:?}, so some entries will be delivered again: {failure}"
         )))
     }
 }

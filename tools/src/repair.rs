@@ -122,7 +122,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let repair = Repair::examine(&config, &options)?;
     if let Some(group) = args.group.filter(|group| repair.findings().iter().all(|finding| finding.group != *group)) {
         return Err(ToolError::Failed(format!(
-            "{} has no group {group}: its groups are 1 to {}, and those that were made at run time",
+            "{} has no group {group}: its groups are 1 to {}, and those created at run time",
             config.dir.display(),
             config.groups
         )));
@@ -140,8 +140,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             let command = std::env::args().collect::<Vec<_>>().join(" ");
             repair.carry_out(&into, &RepairNote { seconds, command })?;
             say(format_args!(
-                "Node {} is the only voter of cluster {}, in {}. Start it, bring the other nodes in, and give them votes \
-                 (`synod help repair`, step 3). Never start the old directories again.\n",
+                "Node {} is the only voter of cluster {}, in {}. Start it, add the other nodes, and make them voters \
+                 (`synod help repair`, step 3). Never start a node on an old data directory again.\n",
                 into.node,
                 into.cluster,
                 into.dir.display()
@@ -156,8 +156,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
             say("Nothing was changed.");
             if into.is_none() {
                 say(format_args!(
-                    " To go on, write the file of the repaired node, as {} but with another `dir` and\n  cluster = \"{:032x}\"\n\
-                     and give it with --into and --accept-data-loss",
+                    " To continue, write the repaired node's config: a copy of {} with a new `dir` and\n  cluster = \
+                     \"{:032x}\"\n\
+                     and pass it with --into and --accept-data-loss",
                     args.config.display(),
                     new_cluster_id()
                 ));
@@ -196,10 +197,12 @@ fn read(path: &Path) -> Result<Config, ToolError> {
 /// Makes the operator confirm by typing the old cluster's id.
 fn confirm(config: &Config) -> Result<(), ToolError> {
     if !std::io::stdin().is_terminal() {
-        return Err(ToolError::Usage("stdin is not a terminal to confirm it at: add --yes in scripts".into()));
+        return Err(ToolError::Usage(
+            "cannot ask for confirmation, because stdin is not a terminal: add --yes in scripts".into(),
+        ));
     }
     say(Dangers);
-    say(format_args!("To give up cluster {} type its id: ", config.cluster));
+    say(format_args!("To abandon cluster {}, type its id: ", config.cluster));
     let _ = std::io::stdout().flush();
     let mut typed = String::new();
     std::io::stdin()
@@ -208,7 +211,7 @@ fn confirm(config: &Config) -> Result<(), ToolError> {
     if typed.trim() == config.cluster {
         Ok(())
     } else {
-        complain("that is another id");
+        complain("the id does not match");
         Err(ToolError::Failed("not confirmed: nothing was changed".into()))
     }
 }
@@ -233,9 +236,10 @@ struct Dangers;
 impl std::fmt::Display for Dangers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(
-            "What a repair costs: all that only the lost nodes had is lost, even if it was acknowledged, and nobody can \
-             tell what it was.\nWhat was accepted here is taken for chosen, even if it was never acknowledged.\nThe lost \
-             nodes must never be started again: they would go on with a history of their own.\n",
+            "What a repair costs: entries that only the lost nodes had are lost without trace, even if they were \
+             acknowledged.\nEntries accepted here are treated as chosen, even if they were never acknowledged.\nThe \
+             lost \
+             nodes must never be started again: they would diverge from the new cluster.\n",
         )
     }
 }
@@ -257,10 +261,10 @@ impl std::fmt::Display for Described<'_> {
             writeln!(f, "  node {} has no vote in it", self.node)?;
         }
         if of.quorum {
-            writeln!(f, "  these replicas are a quorum of its voters: nothing of it is lost")?;
+            writeln!(f, "  these replicas are a quorum of its voters: no entry is lost")?;
         } else if of.whole {
-            let why = "enough to have all that was acknowledged, though too few to go on";
-            writeln!(f, "  these replicas are {why}: nothing of it is lost")?;
+            let why = "enough to have all acknowledged entries, though too few to make progress";
+            writeln!(f, "  these replicas are {why}: no entry is lost")?;
         }
         let from = if of.from == self.node { String::new() } else { format!(", from node {}", of.from) };
         writeln!(f, "  known as chosen: slots up to {}, entries up to index {}{from}", of.chosen, of.index)?;
@@ -271,7 +275,7 @@ impl std::fmt::Display for Described<'_> {
         if of.kept > 0 {
             writeln!(
                 f,
-                "  taken for chosen, though not known to be: {} slot(s) with {} entries, up to index {}",
+                "  treated as chosen, but unconfirmed: {} slot(s) with {} entries, up to index {}",
                 of.kept,
                 of.kept_entries,
                 of.index + of.kept_entries

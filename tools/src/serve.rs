@@ -86,7 +86,7 @@ pub(crate) fn run_node<T>(
 ) -> Result<(), ToolError> {
     // Makes exceeding the file size limit a write error instead of a silent kill.
     signal_hook::flag::register(SIGXFSZ, Arc::default())
-        .map_err(|error| ToolError::Io { what: "cannot take a signal".into(), error })?;
+        .map_err(|error| ToolError::Io { what: "cannot install a signal handler".into(), error })?;
     let (number, dir) = (config.node, config.dir.clone());
     let address = config.members.iter().find(|member| member.node == number).map(|member| member.address);
     let address = config.listen.or(address).expect("a configuration that was read has its node among the members");
@@ -116,11 +116,11 @@ pub(crate) fn log_to_stderr() -> Result<(), ToolError> {
 /// Makes the system kill this process when its parent exits, for any reason.
 fn die_with(parent: u32) -> Result<(), ToolError> {
     signal_on_parent_exit(Signal::KILL)
-        .map_err(|error| ToolError::Io { what: "cannot be bound to the parent".into(), error })?;
+        .map_err(|error| ToolError::Io { what: "cannot watch the parent process".into(), error })?;
     // If the parent has already exited, no signal will come.
     if getppid().map(Pid::as_raw_nonzero).is_some_and(|pid| u32::try_from(pid.get()) == Ok(parent)) {
         Ok(())
     } else {
-        Err(ToolError::Failed(format!("process {parent}, to die with, is not the parent")))
+        Err(ToolError::Failed(format!("--parent {parent} is not the parent process")))
     }
 }

@@ -72,8 +72,8 @@ impl Args {
         })?;
         let action = match origin {
             None => return Ok(signals),
-            Some(Origin::Founder) => "founds the cluster",
-            Some(Origin::Replacement) => "replaces its lost directory, and votes again when it has caught up",
+            Some(Origin::Founder) => "bootstraps the cluster",
+            Some(Origin::Replacement) => "replaces its lost data directory, and votes again when it has caught up",
             Some(_) => "joins the cluster, without a vote: see `synod help member`",
         };
         say(format_args!("node {} {action}\n", config.node));

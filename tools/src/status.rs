@@ -140,12 +140,12 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
         });
         let waited = waited.collect::<Vec<_>>().join(", ");
         return format!(
-            "the groups of a new cluster begin when all its nodes have met once, and it waits for {waited}"
+            "a new cluster starts once all its initial members have connected, and is waiting for {waited}"
         );
     }
     let down: Vec<String> = survey.nodes.iter().filter(|of| of.1.is_err()).map(|of| format!("node {}", of.0)).collect();
     let now = match down.len() {
-        0 => "an election takes a moment".into(),
+        0 => "an election may be in progress".into(),
         1 => format!("{} does not answer", down[0]),
         _ => format!("{} do not answer", down.join(", ")),
     };
@@ -173,13 +173,13 @@ fn lacks_room(logs: &Logs) -> Vec<String> {
         let (refused, (why, seconds)) = logs().find_map(|(group, log)| Some((group, log.refuses?)))?;
         let (largest, Held { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
         let (what, cure) = match why {
-            Overload::Disk => ("its disk is full", "make room on the disk"),
+            Overload::Disk => ("its disk is full", "free disk space"),
             Overload::Index => ("its log has more slots than fit into `index_mib`", "raise `index_mib`"),
             _ => ("its log has reached `wal_mib_max`", "raise `wal_mib_max`"),
         };
         Some(format!(
-            "node {node} has taken no proposals of group {refused} for {}: {what}. Group {largest} holds most, {} MiB: \
-             trim what nobody needs (`synod trim`), or {cure}",
+            "node {node} has rejected proposals of group {refused} for {}: {what}. Group {largest} is the largest, {} \
+             MiB: trim old entries (`synod trim`), or {cure}",
             time_text(Duration::from_secs(seconds)),
             bytes >> 20
         ))
@@ -365,7 +365,7 @@ mod tests {
         let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
         let lines = lacks_room(&logs);
         assert_eq!(lines.len(), 1);
-        for words in ["node 2", "for 31 s", "disk is full", "Group 2 holds most, 812 MiB", "`synod trim`"] {
+        for words in ["node 2", "for 31 s", "disk is full", "Group 2 is the largest, 812 MiB", "`synod trim`"] {
             assert!(lines[0].contains(words), "{} should say {words}", lines[0]);
         }
     }

@@ -310,9 +310,9 @@ impl<'a> Copying<'a> {
             ClientError::Failed(_) => Why::Refused,
             ClientError::Trimmed { first_index, .. } => {
                 return Err(ToolError::Failed(match &self.reader {
-                    None => format!("{error}; read what is left with `--from {first_index}`"),
+                    None => format!("{error}; read the remaining entries with `--from {first_index}`"),
                     Some(name) => format!(
-                        "{error}, and reader {name:?} is at index {next}: go on at another node, or drop the reader \
+                        "{error}, and reader {name:?} is at index {next}: continue on another node, or drop the reader \
                          (`synod reader drop`) and begin with `--from {first_index}`"
                     ),
                 }));
@@ -353,8 +353,8 @@ impl<'a> Copying<'a> {
 
     fn how_to_go_on(&self, next: u64) -> String {
         match &self.reader {
-            None => format!("go on with `--from {next}`"),
-            Some(name) => format!("reader {name:?} goes on there with the same command"),
+            None => format!("resume with `--from {next}`"),
+            Some(name) => format!("reader {name:?} resumes with the same command"),
         }
     }
 }

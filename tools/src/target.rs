@@ -195,7 +195,7 @@ pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), Too
 /// Each node's list of dynamic groups.
 fn ask_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to say which groups were created at run time");
+    let _waiting = Waiting::new(cluster, Whom::All, "to list the dynamic groups");
     cluster.members.iter().map(|member| client.made_groups(member.node, LIST_TIMEOUT)).collect()
 }
 

@@ -40,7 +40,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     check_group(&cluster, args.group)?;
     check_node(&cluster, args.to)?;
-    let _waiting = Waiting::new(&cluster, Whom::Leader(args.group), format!("to hand it over to node {}", args.to));
+    let _waiting =
+        Waiting::new(&cluster, Whom::Leader(args.group), format!("to transfer leadership to node {}", args.to));
     cluster.client().transfer(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
     say(format_args!("node {} leads group {}\n", args.to, args.group));
     Ok(())

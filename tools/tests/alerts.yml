@@ -1,4 +1,4 @@
-# For `promtool test rules`: every alert fires for the ill node, and none for the others.
+# For `promtool test rules`: every alert fires for the unhealthy node, and none for the others.
 rule_files: [../deploy/alerts.yml]
 tests:
   - interval: 1m

@@ -8,7 +8,7 @@ x-node: &node
     dockerfile: tools/deploy/Dockerfile
   command: [start]
   environment:
-    # Draw one for each cluster: openssl rand -hex 16
+    # Generate a new id for each cluster: openssl rand -hex 16
     SYNOD_CLUSTER: "8f14e45fceea167a5a36dedd4bea2543"
     SYNOD_MEMBERS: 1=synod-0:7000,2=synod-1:7000,3=synod-2:7000
     SYNOD_DIR: /var/lib/synod
@@ -16,14 +16,14 @@ x-node: &node
     SYNOD_KEEP: until_trimmed
     SYNOD_LISTEN: 0.0.0.0:7000
     SYNOD_METRICS_LISTEN: 0.0.0.0:9417
-    # Every container on this project's network may read and change everything.
+    # Every container on this project's network can read and change all data.
     SYNOD_ALLOW_PLAINTEXT: "true"
   healthcheck:
     test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
     interval: 2s
     start_period: 5m
   restart: unless-stopped
-  # A node hands its groups over before it stops.
+  # Allows time for leadership transfers at shutdown.
   stop_grace_period: 30s
   user: "10001:10001"
   read_only: true

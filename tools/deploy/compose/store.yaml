@@ -8,21 +8,21 @@ x-node: &node
     dockerfile: tools/deploy/Dockerfile
   command: [kv, start, "--listen=0.0.0.0:6379", --forward]
   environment:
-    # Draw one for each cluster: openssl rand -hex 16
+    # Generate a new id for each cluster: openssl rand -hex 16
     SYNOD_CLUSTER: "c9f0f895fb98ab9159f51fd0297e236d"
     SYNOD_MEMBERS: 1=synod-kv-0:7000,2=synod-kv-1:7000,3=synod-kv-2:7000
     SYNOD_DIR: /var/lib/synod
     SYNOD_GROUPS: "1"
     SYNOD_LISTEN: 0.0.0.0:7000
     SYNOD_METRICS_LISTEN: 0.0.0.0:9417
-    # Every container on this project's network may read and change everything.
+    # Every container on this project's network can read and change all data.
     SYNOD_ALLOW_PLAINTEXT: "true"
   healthcheck:
     test: [CMD, curl, --fail, --silent, --noproxy, "*", "http://127.0.0.1:9417/readyz"]
     interval: 2s
     start_period: 5m
   restart: unless-stopped
-  # A node hands its groups over before it stops.
+  # Allows time for leadership transfers at shutdown.
   stop_grace_period: 30s
   user: "10001:10001"
   read_only: true

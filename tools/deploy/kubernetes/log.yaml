@@ -57,7 +57,7 @@ spec:
           image: localhost/synod:0.1.0
           args: [start]
           env:
-            # Draw one for each cluster: openssl rand -hex 16
+            # Generate a new id for each cluster: openssl rand -hex 16
             - {name: SYNOD_CLUSTER, value: "8f14e45fceea167a5a36dedd4bea2543"}
             - name: SYNOD_MEMBERS
               value: 1=synod-0.synod:7000,2=synod-1.synod:7000,3=synod-2.synod:7000
@@ -66,12 +66,12 @@ spec:
             - {name: SYNOD_KEEP, value: until_trimmed}
             - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
             - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
-            # Every pod that reaches these ports may read and change everything.
+            # Every pod that reaches these ports can read and change all data.
             - {name: SYNOD_ALLOW_PLAINTEXT, value: "true"}
           ports:
             - {name: log, containerPort: 7000}
             - {name: metrics, containerPort: 9417}
-          # After a change of SYNOD_SHARDS, the port opens only when the logs have been copied.
+          # After a change of SYNOD_SHARDS, the port opens only when the WALs have been copied.
           startupProbe:
             httpGet: {path: /healthz, port: 9417}
             periodSeconds: 2
@@ -80,7 +80,7 @@ spec:
             httpGet: {path: /healthz, port: 9417}
             failureThreshold: 6
           readinessProbe:
-            # A full log must not block the update that raises SYNOD_WAL_MIB_MAX.
+            # A full WAL must not block the update that raises SYNOD_WAL_MIB_MAX.
             httpGet: {path: "/readyz?read", port: 9417}
             periodSeconds: 2
           # One CPU for each shard, and no limit: throttling delays heartbeats.

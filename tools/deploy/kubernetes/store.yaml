@@ -66,7 +66,7 @@ spec:
           image: localhost/synod:0.1.0
           args: [kv, start, "--listen=0.0.0.0:6379", --forward]
           env:
-            # Draw one for each cluster: openssl rand -hex 16
+            # Generate a new id for each cluster: openssl rand -hex 16
             - {name: SYNOD_CLUSTER, value: "c9f0f895fb98ab9159f51fd0297e236d"}
             - name: SYNOD_MEMBERS
               value: 1=synod-kv-0.synod-kv:7000,2=synod-kv-1.synod-kv:7000,3=synod-kv-2.synod-kv:7000
@@ -74,13 +74,13 @@ spec:
             - {name: SYNOD_GROUPS, value: "1"}
             - {name: SYNOD_LISTEN, value: "0.0.0.0:7000"}
             - {name: SYNOD_METRICS_LISTEN, value: "0.0.0.0:9417"}
-            # Every pod that reaches these ports may read and change everything.
+            # Every pod that reaches these ports can read and change all data.
             - {name: SYNOD_ALLOW_PLAINTEXT, value: "true"}
           ports:
             - {name: log, containerPort: 7000}
             - {name: metrics, containerPort: 9417}
             - {name: redis, containerPort: 6379}
-          # After a change of SYNOD_SHARDS, the port opens only when the logs have been copied.
+          # After a change of SYNOD_SHARDS, the port opens only when the WALs have been copied.
           startupProbe:
             httpGet: {path: /healthz, port: 9417}
             periodSeconds: 2

@@ -175,7 +175,7 @@ impl<W: Write> Writer<W> {
 /// Why an export cannot be read further. All earlier blocks are intact.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Broken {
-    #[error("this is not an export of a group: it does not begin like one")]
+    #[error("this is not an export of a group: wrong magic number")]
     Magic,
     #[error("this export has format {0}, and this release reads format {FORMAT}: use the release that wrote it")]
     Format(u32),
@@ -183,11 +183,11 @@ pub(crate) enum Broken {
     Header,
     #[error("the export was cut off at byte {0}, within its header")]
     CutHeader(usize),
-    #[error("the export was cut off at byte {byte}: its end is missing, and whatever it had from index {index} on")]
+    #[error("the export was cut off at byte {byte}: its trailer and any entries from index {index} on are missing")]
     Cut { byte: u64, index: u64 },
-    #[error("the export is damaged in the block at byte {byte}: what it has from index {index} on cannot be trusted")]
+    #[error("the export is damaged in the block at byte {byte}: entries from index {index} on cannot be trusted")]
     Damaged { byte: u64, index: u64 },
-    #[error("something follows the export's end, from byte {byte} on")]
+    #[error("unexpected data follows the export's end, from byte {byte} on")]
     After { byte: u64 },
     #[error("the export cannot be read at byte {byte}: {error}")]
     Read { byte: u64, error: io::Error },

@@ -80,9 +80,9 @@ impl Hold {
         let failures = self.shared.failures.lock().expect("no holder panics");
         // A node can drop the pin and trim between two renewals, without any renewal failing.
         if failures.is_empty() {
-            return "the export was paused, or a log or disk was nearly full: try again, or raise `wal_mib_max`".into();
+            return "the export was paused, or a WAL or disk was nearly full: try again, or raise `wal_mib_max`".into();
         }
-        format!("the export could not hold it: {}", failures.values().cloned().collect::<Vec<_>>().join("; "))
+        format!("the export could not pin the log: {}", failures.values().cloned().collect::<Vec<_>>().join("; "))
     }
 }
 

@@ -46,7 +46,7 @@ impl Log {
             match survey.group(node, group) {
                 Some(info) if info.witness && only.is_some() => {
                     return Err(ToolError::Failed(format!(
-                        "node {node} is a witness, which keeps no entries: ask another node"
+                        "node {node} is a witness, which stores no entries: use another node"
                     )));
                 }
                 Some(info) if info.witness => {}
@@ -126,7 +126,7 @@ impl Log {
                 // The entry was trimmed after the command started.
                 ClientError::Trimmed { .. } => {
                     let why = self.hold.as_ref().map_or("try again".into(), Hold::why_lost);
-                    ToolError::Failed(format!("{error} since a moment ago; {why}"))
+                    ToolError::Failed(format!("{error} since this command started; {why}"))
                 }
                 other => other.into(),
             })?;

@@ -101,13 +101,15 @@ impl Note {
         let fail = |why: String| ToolError::Failed(format!("{}: {why}; nothing was appended", path.display()));
         let file = hold(path).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => fail("another import of this export is running: wait until it ends".into()),
-            _ => fail(format!("the import cannot write its note there: {error}: name another file with `--note`")),
+            _ => fail(format!(
+                "the import cannot write its progress file there: {error}: name another file with `--note`"
+            )),
         })?;
         let mut bytes = Vec::new();
         let read = (&file).take((SECOND + RECORD_BYTES) as u64).read_to_end(&mut bytes);
         read.map_err(|error| fail(error.to_string()))?;
         if !bytes.is_empty() && !bytes.starts_with(&MAGIC) {
-            return Err(fail("this is not the note of an import: name another file with `--note`".into()));
+            return Err(fail("this is not an import's progress file: name another file with `--note`".into()));
         }
         let mut note = Self {
             path: path.to_owned(),
@@ -123,7 +125,8 @@ impl Note {
             if first.into != into {
                 let (cluster, group) = first.into;
                 return Err(fail(format!(
-                    "this is the note of an interrupted import into group {group} of cluster {cluster:032x}: name \
+                    "this is the progress file of an interrupted import into group {group} of cluster {cluster:032x}: \
+                     name \
                      another file with `--note`, or delete this one if you will not continue that import"
                 )));
             }
@@ -167,7 +170,7 @@ impl Note {
     }
 
     fn failed(&self, error: std::io::Error) -> ToolError {
-        ToolError::Io { what: format!("cannot note the import in {}", self.path.display()), error }
+        ToolError::Io { what: format!("cannot write the progress file {}", self.path.display()), error }
     }
 }
 
@@ -251,7 +254,7 @@ mod tests {
         }
         assert_eq!(noted(&path, OF), (Some(33), 10));
         fs::write(&path, "a letter").unwrap();
-        assert!(refusal(INTO).contains("not the note of an import"));
+        assert!(refusal(INTO).contains("not an import's progress file"));
         assert_eq!(fs::read(&path).unwrap(), b"a letter");
     }
 }

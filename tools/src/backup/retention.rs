@@ -95,9 +95,7 @@ impl Retention {
             Self::All => check_whole(log, &logs, is_window(&logs))?,
             Self::AsItIs if is_window(&logs) => {
                 let (group, first) = (log.group, first_index(&logs));
-                complain(format_args!(
-                    "group {group} keeps only its newest entries: for now those from index {first} on"
-                ));
+                complain(format_args!("group {group} keeps only its newest entries: currently from index {first} on"));
             }
             Self::AsItIs | Self::Machine => {}
         }
@@ -120,7 +118,7 @@ fn check_room(log: &mut Log, logs: &Logs, bytes: u64) -> Result<(), ToolError> {
     for (node, info) in answers(logs) {
         let on_disk = log.client.health(node, TIMEOUT).ok().and_then(|health| health.disk_free_bytes);
         for (room, place, cure) in
-            [(info.room_bytes, "log", "raise `wal_mib_max`"), (on_disk, "disk", "make room there")]
+            [(info.room_bytes, "log", "raise `wal_mib_max`"), (on_disk, "disk", "free disk space")]
         {
             if let Some(room) = room.filter(|room| *room < bytes) {
                 return Err(ToolError::Failed(format!(

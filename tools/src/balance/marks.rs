@@ -76,7 +76,7 @@ impl Marks {
         }
         ToolError::Failed(match left.is_empty() {
             true => format!("{error}. The same nodes are drained as before this command"),
-            false => format!("{error}. This command could not take its marks back: run {}", left.join(" and ")),
+            false => format!("{error}. This command could not revert its drain flags: run {}", left.join(" and ")),
         })
     }
 }

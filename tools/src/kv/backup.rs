@@ -134,7 +134,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), ToolError> {
     })?;
     let age = (UNIX_EPOCH + Duration::from_millis(done.time_ms)).elapsed().unwrap_or_default();
     let (verb, age) =
-        (if args.check { "the backup is whole:" } else { "restored" }, time_text(Duration::from_secs(age.as_secs())));
+        (if args.check { "the backup is intact:" } else { "restored" }, time_text(Duration::from_secs(age.as_secs())));
     say(format_args!("{verb} {}, as of {age} ago\n", keys(done.keys)));
     Ok(())
 }

@@ -150,8 +150,8 @@ struct StoreArgs {
 }
 
 fn node_address(text: &str) -> Result<(NodeId, SocketAddr), String> {
-    let (node, address) = text.split_once('=').ok_or("it has the form 1=127.0.0.1:6379")?;
-    let node = node.parse().map_err(|error| format!("{node:?} is no number of a node: {error}"))?;
+    let (node, address) = text.split_once('=').ok_or("expected the form 1=127.0.0.1:6379")?;
+    let node = node.parse().map_err(|error| format!("{node:?} is not a node id: {error}"))?;
     Ok((node, hosts::parse(address)?))
 }
 
@@ -228,7 +228,7 @@ fn run(
             )));
         }
         if serving.users.is_none() && serving.tls_client_ca.is_none() && !listen.ip().is_loopback() {
-            tracing::warn!(%listen, "whoever reaches the store's port may read and change everything: give --users");
+            tracing::warn!(%listen, "anyone who can reach the store's port can read and change all data: pass --users");
         }
         let groups = groups.unwrap_or(config.groups);
         // With fewer groups, an existing store could not reach the keys in the remaining ones.

@@ -106,7 +106,9 @@ pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
     match what {
         What::Add { name, role, password_stdin, another } => {
             if !another && lines.iter().any(|line| is_of(line, &name)) {
-                return Err(failed(format!("{name} is there already: remove it first, or give it --another password")));
+                return Err(failed(format!(
+                    "{name} already exists: remove the user first, or add a password with --another"
+                )));
             }
             let chosen = password_stdin.then(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
             let chosen = chosen.transpose().map_err(|error| ToolError::Io { what: "standard input".into(), error })?;
@@ -126,7 +128,7 @@ pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
             lines.retain(|line| !is_of(line, &name) || older && *line == newest);
             if lines.iter().all(|line| fields(line).first().is_none_or(|first| first.starts_with('#'))) {
                 return Err(failed(format!(
-                    "{name} is the last user, and nodes take no empty file: add another one first"
+                    "{name} is the last user, and nodes reject an empty file: add another user first"
                 )));
             }
             replace(&users, &lines).map_err(at(&users))?;

@@ -114,13 +114,14 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
     for Member { node, .. } in &members {
         let path = config_file(dir, *node);
         let text = toml::to_string(&config(*node)).expect("a configuration is always TOML");
-        fs::write(&path, format!("# Node {node}: `synod serve --config` this file.\n{text}")).map_err(at(&path))?;
+        fs::write(&path, format!("# Node {node}'s config: pass it to `synod serve --config`.\n{text}"))
+            .map_err(at(&path))?;
         Node::init(&Config::read(&path)?)?;
     }
     let (file, temporary) = (dir.join(CLUSTER), dir.join("cluster.new"));
     let text = toml::to_string(&ClusterConfig::new(cluster.clone(), tls(Principal::Client(Access::Admin))))
         .expect("a cluster is always TOML");
-    fs::write(&temporary, format!("# What clients must know: `synod status --cluster` this file.\n{text}"))
+    fs::write(&temporary, format!("# The cluster file for clients: pass it to `synod status --cluster`.\n{text}"))
         .and_then(|()| fs::rename(&temporary, &file))
         .map_err(at(&file))?;
     Ok(cluster)
@@ -160,7 +161,7 @@ fn draw_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
     }
     if (held.len() as u64) < nodes {
         return Err(ToolError::Failed(format!(
-            "no {nodes} free ports on {}: stop what holds them",
+            "no {nodes} free ports on {}: stop the processes that use them",
             Ipv4Addr::LOCALHOST
         )));
     }

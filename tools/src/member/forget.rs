@@ -40,14 +40,14 @@ pub(super) fn run(&Args { ref cluster, node, timeout }: &Args) -> Result<(), Too
     let cluster = cluster.read()?;
     let mut client = cluster.client();
     client.set_timeout(Duration::from_secs(timeout.into()));
-    let waiting = Waiting::new(&cluster, Whom::All, format!("to say whether node {node} is still needed"));
+    let waiting = Waiting::new(&cluster, Whom::All, format!("to check whether node {node} is still needed"));
     let unaware = client.forget(node)?;
     drop(waiting);
     for other in unaware {
-        say(format_args!("node {other} has not confirmed it: it is told by the others when it is back\n"));
+        say(format_args!("node {other} has not confirmed: the other nodes will notify it when it is back\n"));
     }
     let in_file = cluster.members.iter().any(|member| member.node == node);
-    let hint = if in_file { ", and take it out of the cluster file" } else { "" };
-    say(format_args!("node {node} is forgotten: you can delete its directory{hint}\n"));
+    let hint = if in_file { ", and remove it from the cluster file" } else { "" };
+    say(format_args!("node {node} is forgotten: you can delete its data directory{hint}\n"));
     Ok(())
 }

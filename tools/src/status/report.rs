@@ -35,7 +35,7 @@ pub(super) struct Report {
 
 /// Polls until the verdict is positive or `timeout` expires. Without a timeout, waits only for lagging nodes.
 fn look_until_good(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Look, Verdict) {
-    let waiting = Waiting::new(cluster, Whom::All, "to say how far it is");
+    let waiting = Waiting::new(cluster, Whom::All, "to report its status");
     let mut look = Look::take(client, cluster);
     drop(waiting);
     let mut verdict = judge(cluster, &look, &look);
@@ -79,7 +79,7 @@ impl Report {
                     health.insert(node, told);
                 }
                 Err(error) if error.is_older_release() => {}
-                Err(error) => problems.push(format!("node {node} does not say how it is: {error}")),
+                Err(error) => problems.push(format!("node {node} does not report its health: {error}")),
             }
         }
         problems.extend(apart(&peers));
@@ -117,7 +117,7 @@ impl Report {
             0 => (first, "was"),
             more => (format!("{first} and {more} more"), "were"),
         };
-        Some(format!("{who} {verb} given only one or two copies, and cannot go on while one of them is stopped"))
+        Some(format!("{who} {verb} given only one or two copies, and cannot make progress while one copy is down"))
     }
 
     pub(super) fn nodes_table(&self) -> String {

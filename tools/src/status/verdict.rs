@@ -46,12 +46,13 @@ pub(super) enum Obstacle {
     #[error("node {node} lacks {slots} slot{} of {}", if *.slots == 1 { "" } else { "s" }, name(*.group))]
     Lags { node: NodeId, group: GroupId, slots: u64 },
     #[error(
-        "nodes {0} and {1} hold different entries of group {2}: if this lasts, stop the one that differs from most, and keep \
-         its directory"
+        "nodes {0} and {1} hold different entries of group {2}: if this lasts, stop the node that differs from the \
+         majority, and keep its data directory"
     )]
     Differ(NodeId, NodeId, GroupId),
     #[error(
-        "{} has too few voters left to lose one: give node {node} a vote (`synod member add`), or stop that node and take it \
+        "{} has too few voters to tolerate a failure: give node {node} a vote (`synod member add`), or stop that node \
+         and take it \
          out of the cluster file", name(*.group)
     )]
     UnusedReplica { node: NodeId, group: GroupId },

@@ -1,4 +1,5 @@
-//! Clients whose cluster file leads nowhere, or to a stranger: no command hangs, and each says which nodes it asked.
+//! Clients whose cluster file points to no node, or to another cluster: no command hangs, and each names the nodes that
+//! it tried.
 
 use std::fs;
 use std::io::Write;
@@ -17,7 +18,7 @@ fn cluster_file(dir: &Path, members: Vec<Member>) -> String {
     arg(&path).to_owned()
 }
 
-/// `status` says why each node is missing, and finally what follows from that.
+/// Checks that `status` gives a reason for each missing node, and then the consequence.
 fn check_down(status: &Finished, nodes: usize, words: &[&str]) {
     assert_eq!(status.status.code(), Some(1), "{}", status.stderr);
     let table = String::from_utf8_lossy(&status.stdout);

@@ -1,4 +1,4 @@
-//! `synod import` brings back what `synod export` writes: each entry once, whatever happens meanwhile.
+//! `synod import` restores the output of `synod export` exactly once per entry, despite failures.
 
 use std::ffi::OsString;
 use std::fs;
@@ -243,7 +243,7 @@ fn somebody_who_writes_meanwhile_is_noticed() {
     append(&cluster, 2, &["mine"]);
     stdin.write_all(&blocks.export[TwoBlocks::SECOND..]).unwrap();
     drop(stdin);
-    import.finish().check_failure(&["somebody else", "belongs at index 2", "at index 3"]);
+    import.finish().check_failure(&["somebody else", "entry for index 2", "at index 3"]);
     blocks.import_all(&cluster).check_failure(&["at index 2", "another entry", "nothing was appended"]);
 }
 
@@ -319,17 +319,17 @@ fn a_file_that_was_cut_or_damaged_is_imported_up_to_there() {
         path,
         "cut off at byte 300000",
         "index 2",
-        "is whole, and is in group 2",
+        "are intact, and are in group 2",
     ]);
     check_entries(&cluster, 2, &entries[..1]);
     // Only the end is missing.
     fs::write(&file, &whole[..whole.len() - 24]).unwrap();
-    import(&cluster, 3, &file).check_failure(&["cut off at byte 300104", "index 3", "is in group 3"]);
+    import(&cluster, 3, &file).check_failure(&["cut off at byte 300104", "index 3", "are in group 3"]);
     check_entries(&cluster, 3, &entries);
     let mut damaged = whole.clone();
     damaged[280_000] ^= 4;
     fs::write(&file, &damaged).unwrap();
-    import(&cluster, 4, &file).check_failure(&[path, "damaged", "byte 250076", "index 2", "is in group 4"]);
+    import(&cluster, 4, &file).check_failure(&[path, "damaged", "byte 250076", "index 2", "are in group 4"]);
     check_entries(&cluster, 4, &entries[..1]);
     // With a complete copy it goes on.
     fs::write(&file, &whole).unwrap();
@@ -441,7 +441,7 @@ fn numbered(count: u32) -> Vec<u8> {
     (0..count).flat_map(|number| format!("{number:0999}\n").into_bytes()).collect()
 }
 
-/// One node whose windows hold 4 MiB together, and whose log holds 40.
+/// One node with 4 MiB of window retention and a 40 MiB WAL limit.
 fn small_window(groups: u64) -> TestCluster {
     TestCluster::start_with(1, groups, 1, |config| {
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 40)
@@ -516,13 +516,13 @@ fn the_trimmed_log_of_a_state_machine_is_no_backup() {
 
     (1..60).for_each(|key| wait_for("a key", || set(key).ok()));
     wait_for("a trimmed log", || (log_of(&cluster, 1).first_index > 1).then_some(()));
-    export(&cluster, 1, &["--out", arg(&file)]).check_failure(&["no backup", "state machine", "--from"]);
+    export(&cluster, 1, &["--out", arg(&file)]).check_failure(&["a backup", "state machine", "--from"]);
     assert!(fs::read(&file).unwrap() == whole && names_in(dir.path()) == ["store.export"]);
 
     let part = export(&cluster, 1, &["--out", arg(&file), "--from", &cluster.leader(1).1.to_string()]);
-    assert!(part.stderr.contains("no backup"), "{}", part.stderr);
+    assert!(part.stderr.contains("a backup"), "{}", part.stderr);
     part.success();
-    import(&cluster, 1, &file).check_failure(&["no backup", "nothing was appended", "--partial"]);
+    import(&cluster, 1, &file).check_failure(&["a backup", "nothing was appended", "--partial"]);
 }
 
 /// An export of group 1 that has begun, and is blocked until the test reads on.

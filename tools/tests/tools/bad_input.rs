@@ -1,4 +1,4 @@
-//! Whatever is wrong, there is one clear line and the right exit status.
+//! Every invalid input gives a clear one-line error and the right exit status.
 
 use std::fs;
 use std::net::TcpListener;

@@ -109,7 +109,7 @@ impl TestCluster {
         self.cluster.members.iter().map(|member| member.node).collect()
     }
 
-    /// Lets a node join, with node 1's configuration and a change. The cluster file does not get it.
+    /// Adds a joining node, with a modified copy of node 1's config. The cluster file is not updated.
     pub(crate) fn join(&mut self, node: NodeId, change: impl FnOnce(&mut Config)) {
         let mut config = Config { node, dir: self.node_dir(node), ..Config::read(&self.config_file(1)).unwrap() };
         let member = Member { node, address: free_addresses(1)[0] };
@@ -154,14 +154,14 @@ impl TestCluster {
         assert!(self.nodes.insert(node, running).is_none(), "node {node} runs already");
     }
 
-    /// Starts a node that soon ends by itself, and checks the reason that it gives.
+    /// Starts a node that is expected to exit, and checks its error message.
     pub(crate) fn serve_until_it_stops(&mut self, node: NodeId, why: &str) {
         let mut running = Running::start(&["serve", "--config", arg(&self.config_file(node))]);
         running.wait_stderr(why);
         assert!(!running.finish().status.success());
     }
 
-    /// Waits until a running node ends by itself.
+    /// Waits until a running node exits.
     pub(crate) fn wait_end(&mut self, node: NodeId) -> Finished {
         self.nodes.remove(&node).expect("it runs").finish()
     }
@@ -191,7 +191,7 @@ impl TestCluster {
         }
     }
 
-    /// Waits until a running node's log says something.
+    /// Waits until a running node logs `text`.
     pub(crate) fn wait_log(&mut self, node: NodeId, text: &str) {
         self.nodes.get_mut(&node).expect("it runs").wait_stderr(text);
     }
@@ -208,7 +208,7 @@ impl TestCluster {
         self.nodes.remove(&node).expect("only a running node is killed");
     }
 
-    /// SIGTERM, on which a node ends cleanly.
+    /// Stops a node cleanly, with SIGTERM.
     pub(crate) fn stop(&mut self, node: NodeId) {
         let running = self.nodes.remove(&node).expect("only a running node is stopped");
         running.signal(Signal::TERM);
@@ -248,7 +248,7 @@ impl TestCluster {
         wait_for("a leader of every group", || self.status().status.success().then_some(()));
     }
 
-    /// Waits until any one node can be taken away.
+    /// Waits until any one node can be stopped safely.
     pub(crate) fn wait_whole(&self) {
         // Its own patience ends first, so that it can say what it waited for.
         let seconds = (PATIENCE.as_secs() - 5).to_string();

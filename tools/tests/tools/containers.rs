@@ -125,7 +125,7 @@ fn survives_a_rolling_restart_and_a_lost_volume(containers: Vec<Container>) {
 
     deployment.publish_names();
     for (index, node) in nodes.iter_mut().flatten().enumerate() {
-        node.wait_stdout(&format!("node {} founds the cluster", index + 1));
+        node.wait_stdout(&format!("node {} bootstraps the cluster", index + 1));
         deployment.wait_ready(index, node);
     }
     let (_, metrics) = http_get(Deployment::address(0, 9417), "/metrics", "*/*").unwrap();
@@ -148,7 +148,7 @@ fn survives_a_rolling_restart_and_a_lost_volume(containers: Vec<Container>) {
     nodes[0] = None;
     fs::remove_dir_all(deployment.volumes.path().join(&first.hostname)).unwrap();
     let replacement = nodes[0].insert(deployment.start(0));
-    replacement.wait_stdout("replaces its lost directory");
+    replacement.wait_stdout("replaces its lost data directory");
     deployment.wait_ready(0, replacement);
     deployment.exec(0, &["synod", "status", "--wait", "50"]).finish().success();
     nodes[1] = None;

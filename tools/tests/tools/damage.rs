@@ -1,5 +1,6 @@
-//! Damaged, cut, lost and foreign log files. If a node may have lost something that it acknowledged, and no others can give
-//! it a new vote, it does not start. It names the file, the place and the groups concerned, and changes nothing.
+//! Damaged, truncated, missing and foreign WAL files. A node that may have lost acknowledged entries, and cannot regain
+//! its vote from other nodes, refuses to start. It names the file, the offset and the affected groups, and changes
+//! nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! A node that is denied io_uring, locked memory or its files says so, with the cure.
+//! A node that is denied io_uring, locked memory or its files reports the cause and the remedy.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

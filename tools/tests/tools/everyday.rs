@@ -1,5 +1,4 @@
-//! What happens to every cluster one day: nodes are restarted in turn, an address is mistyped, a port is taken by a process
-//! that never answers.
+//! Routine incidents: rolling restarts, a mistyped address, a port held by a process that never responds.
 
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};

@@ -1,4 +1,4 @@
-//! A cluster that is far away, over connections that break.
+//! A cluster behind high-latency connections that break.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -14,10 +14,10 @@ use crate::process::{Running, arg, wait_for};
 /// The delay in one direction.
 const DELAY: Duration = Duration::from_millis(25);
 
-/// The connections from clients to all nodes. Bytes under way are delayed, but do not hold up later ones.
+/// Proxies between clients and all nodes. They add latency without limiting throughput.
 #[derive(Default)]
 struct Lines {
-    /// Whether answers are lost for now.
+    /// Whether responses are currently dropped.
     hold: AtomicBool,
     /// Bytes that were sent to a node.
     asked: AtomicU64,
@@ -50,7 +50,7 @@ impl Lines {
         address
     }
 
-    /// Carries bytes one way, each after the delay.
+    /// Forwards bytes in one direction, with the delay.
     fn carry(self: &Arc<Self>, mut from: TcpStream, mut to: TcpStream, asks: bool) {
         let (take, taken) = channel::<(Instant, Vec<u8>)>();
         let lines = Arc::clone(self);
@@ -82,7 +82,7 @@ impl Lines {
         self.asked.load(Ordering::SeqCst)
     }
 
-    /// Breaks all connections; what is under way on them is lost.
+    /// Breaks all connections, losing the bytes in flight.
     fn cut(&self) {
         self.open.lock().unwrap().drain(..).for_each(|stream| drop(stream.shutdown(Shutdown::Both)));
     }
@@ -150,8 +150,10 @@ fn who_waits_says_for_whom_and_says_it_once() {
     let mut read =
         Running::start(&["read", "--cluster", arg(&file), "--group", "1", "--node", "1", "--timeout-ms", "50000"]);
     append.wait_stderr("synod waits: for the leader of group 1 to append: no node leads it, and node 2 at 127.");
-    show.wait_stderr("synod waits: for the leader of group 1 to say who votes: no node leads it, and node 2 at 127.");
-    read.wait_stderr("synod waits: for node 1 to have what is asked for");
+    show.wait_stderr(
+        "synod waits: for the leader of group 1 to report the voters: no node leads it, and node 2 at 127.",
+    );
+    read.wait_stderr("synod waits: for node 1 to reach the read index");
     cluster.serve(2);
     for waited in [append, show, read] {
         let finished = waited.finish();

@@ -1,5 +1,5 @@
-//! Directories that are emptied, restored from a copy, or replaced: the other nodes know which one they have met, even if
-//! all of them have restarted since.
+//! Data directories that are emptied, restored from a copy, or replaced: the other nodes detect this, even if all of
+//! them have restarted since.
 
 use std::fs;
 use std::path::Path;
@@ -115,7 +115,7 @@ fn a_replacement_is_taken_and_the_replaced_one_refused() {
     cluster.append_all(1, b"before\n").success();
     restart_without(&mut cluster, LOST);
     let replaced = run(&["init", "--replace", "--config", arg(&cluster.config_file(LOST))]).success();
-    assert!(String::from_utf8(replaced).unwrap().contains("made anew"));
+    assert!(String::from_utf8(replaced).unwrap().contains("initialized as a replacement"));
     cluster.serve(LOST);
     cluster.append_all(1, b"behind\n").success();
     for node in [1, 3] {
@@ -159,6 +159,6 @@ fn a_replacement_with_another_number_of_groups_is_told_so() {
     cluster.stop(LOST);
     // No node has accepted the wrong one as the replacement.
     replace(&mut cluster, right.groups);
-    cluster.wait_log(LOST, "another configuration governs group=2 ");
+    cluster.wait_log(LOST, "membership changed group=2 ");
     cluster.check_tails(2, b"before\n");
 }

@@ -1,4 +1,4 @@
-//! What was appended stays: over restarts, next to busy neighbours, and when all machines are replaced.
+//! Retention: appended entries survive restarts, busy groups on the same shard, and the replacement of all hosts.
 
 use std::fs;
 use std::io::Write;
@@ -101,7 +101,7 @@ fn entries_stay_until_they_are_trimmed() {
     assert_eq!(first_index(&cluster, 1, 1), 1);
     let file = cluster.cluster_file();
     let status = run(&["status", "--cluster", arg(&file)]);
-    for words in ["has taken no proposals of group 1 for", "wal_mib_max", "synod trim"] {
+    for words in ["has rejected proposals of group 1 for", "wal_mib_max", "synod trim"] {
         assert!(status.stderr.contains(words), "{} should say {words}", status.stderr);
     }
     let trim = ["trim", "--cluster", arg(&file), "--node", "1", "--group", "1", "--before", "15001"];
@@ -287,7 +287,7 @@ fn new_machines_take_all_that_the_others_keep() {
         fs::remove_dir_all(cluster.node_dir(node)).unwrap();
         run(&["init", "--replace", "--config", arg(&cluster.config_file(node))]).success();
         cluster.serve(node);
-        cluster.wait_log(node, "another configuration governs group=1 ");
+        cluster.wait_log(node, "membership changed group=1 ");
         cluster.wait_whole();
     }
     for node in 1..=3 {
@@ -298,7 +298,7 @@ fn new_machines_take_all_that_the_others_keep() {
     }
 }
 
-/// Each order frees little of a long log. Most need a copy of what stays in the oldest segment.
+/// Each trim frees little of a long log, and most require compacting the oldest segment.
 #[test]
 fn a_log_is_trimmed_in_small_steps() {
     let cluster = TestCluster::start_with(3, 1, 1, |config| {

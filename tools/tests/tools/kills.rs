@@ -1,5 +1,5 @@
-//! Nodes die by SIGKILL while lines are appended, and come back: nothing is lost, duplicated or out of order. By SIGTERM,
-//! a leader hands over first.
+//! Nodes are killed and restarted during appends: no entry is lost, duplicated or reordered. On SIGTERM, a leader first
+//! transfers leadership.
 
 use std::io::Write;
 use std::path::Path;
@@ -89,8 +89,8 @@ fn a_node_of_each_role_is_killed_midway() {
     check_kills(&[Role::Follower, Role::Leader, Role::Follower, Role::Leader]);
 }
 
-/// Appends without a session until node 1 has sent this client on, and an append has succeeded there. Returns the number of
-/// commits; every other response must be a refusal.
+/// Appends without a session until node 1 has redirected this client and an append has succeeded at the new leader.
+/// Returns the number of commits; every other response must be a rejection.
 fn append_across_handover(mut client: Client) -> u64 {
     let request = Request::Append { group: 1, session: None, entries: Entries::one(b"entry").unwrap() };
     let (mut node, mut commits) = (1, 0);

@@ -1,4 +1,4 @@
-//! `synod local`: from nothing to a cluster, and back.
+//! `synod local`: creating, running and stopping a cluster.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -53,7 +53,7 @@ fn a_cluster_is_made_run_broken_and_run_again() {
 
     // A killed node stays down until it is started by hand.
     kill_process(Pid::from_raw(pid(&dir, 3)).unwrap(), Signal::KILL).unwrap();
-    local.wait_stderr("node 3 has ended (signal: 9 (SIGKILL)); it is not restarted");
+    local.wait_stderr("node 3 has exited (signal: 9 (SIGKILL)); it is not restarted");
     assert!(!dir.join("node-3.pid").exists());
     wait_for("leaders without node 3", || with_cluster("status", &[], b"").status.success().then_some(()));
     let status = with_cluster("status", &[], b"").stdout;
@@ -70,7 +70,7 @@ fn a_cluster_is_made_run_broken_and_run_again() {
     let nodes = [pid(&dir, 1), pid(&dir, 2)];
     local.signal(Signal::INT);
     let stopped = local.finish();
-    assert!(stopped.status.success() && !stopped.stderr.contains("is killed"), "{stopped:?}");
+    assert!(stopped.status.success() && !stopped.stderr.contains("killing it"), "{stopped:?}");
     assert!(nodes.iter().all(|pid| is_gone(*pid)));
     let local = start(&dir, &[]);
     assert_eq!(with_cluster("tail", &tail, b"").success(), b"one\ntwo\nthree\n");
@@ -89,7 +89,7 @@ fn a_cluster_is_made_run_broken_and_run_again() {
     }
     let lost = run(&["local", "--dir", arg(&dir)]);
     assert_eq!(lost.status.code(), Some(1));
-    assert!(lost.stderr.contains("all nodes are gone") && lost.stderr.contains("synod init"), "{}", lost.stderr);
+    assert!(lost.stderr.contains("all nodes have exited") && lost.stderr.contains("synod init"), "{}", lost.stderr);
 }
 
 /// What `synod status` says of one node.
@@ -158,7 +158,7 @@ fn the_leader_of_a_local_cluster_is_killed_while_a_file_goes_in() {
     assert_eq!(pid(&dir, leader), process);
     kill_process(Pid::from_raw(process).unwrap(), Signal::KILL).unwrap();
     drop(go);
-    local.wait_stderr(&format!("node {leader} has ended (signal: 9 (SIGKILL))"));
+    local.wait_stderr(&format!("node {leader} has exited (signal: 9 (SIGKILL))"));
     writer.join().unwrap();
     let appended = append.finish();
     assert!(appended.stderr.contains(&format!("appended {entries} entries, {} bytes", file.len())), "{appended:?}");
@@ -184,7 +184,7 @@ fn the_leader_of_a_local_cluster_is_killed_while_a_file_goes_in() {
     let nodes: Vec<i32> = nodes.collect();
     local.signal(Signal::TERM);
     let ended = local.finish();
-    assert!(ended.status.success() && !ended.stderr.contains("is killed"), "{ended:?}");
+    assert!(ended.status.success() && !ended.stderr.contains("killing it"), "{ended:?}");
     assert!(nodes.iter().all(|pid| is_gone(*pid)));
     assert!((1..=3).all(|node| !dir.join(format!("node-{node}.pid")).exists()));
 }
@@ -211,7 +211,7 @@ fn a_node_that_cannot_start_says_why_and_the_others_go_on() {
     let address = Config::read(&dir.join("node-2.toml")).unwrap().members[1].address;
     let held = TcpListener::bind(address).unwrap();
     let mut local = start(dir, &[]);
-    local.wait_stderr("node 2 has ended (exit status: 1): ");
+    local.wait_stderr("node 2 has exited (exit status: 1): ");
     local.wait_stderr(&format!("port {}", address.port()));
     local.wait_stderr("node-2.log");
     let file = dir.join("cluster.toml");

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::process::{SYNOD, temporary, wait_for};
 
-/// A store of one node that ends with this.
+/// A single-node store, stopped on drop.
 struct Store {
     process: Child,
     address: SocketAddr,

@@ -1,4 +1,4 @@
-//! Votes are taken away and given back, in a cluster that is under load.
+//! Voters are removed and added again under load.
 
 mod forget;
 
@@ -96,8 +96,7 @@ fn the_last_voter_stays() {
     check(&remove, &["node 1 is the last voter", "give another node a vote first"]);
 }
 
-/// A node that goes for good is removed from the directory's voters as well. The two that are left create groups; after one
-/// of them is gone, no node can.
+/// A permanently removed node also loses its catalog vote. The remaining two can create groups, but one alone cannot.
 #[test]
 fn a_directory_changes_its_voters_as_a_group_does() {
     let mut cluster = TestCluster::start(3, 2, 2);
@@ -202,7 +201,7 @@ fn a_node_joins_while_the_others_run() {
     cluster.kill(3);
     let said = member("introduce", &["--node", "4", "--address", &address]);
     let knows = |node: u64| format!("node {node} knows node 4 at {address}, introduction 1\n");
-    let away = "node 3 does not answer: it is told by the others when it is back\n";
+    let away = "node 3 does not answer: the other nodes will notify it when it is back\n";
     assert_eq!(said, [&knows(1), &knows(2), away].concat());
     cluster.serve(3);
     let shown = format!("node 4 was introduced at {address} (introduction 1): known to 1, 2, 3\n");

@@ -1,4 +1,4 @@
-//! What an operator encounters on the network: peers that are away, and addresses that are no longer right.
+//! Network problems as an operator sees them: unreachable peers and stale addresses.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -52,7 +52,7 @@ fn status_names_the_nodes_that_a_new_cluster_waits_for() {
     let mut cluster = TestCluster::prepare(3, 2, 1, |_| ());
     let address = cluster.client().cluster().members[2].address.to_string();
     (1..=2).for_each(|node| cluster.serve(node));
-    let waits = ["group 1 has no leader", "have met once", "waits for node 3 (", &address, "refused"];
+    let waits = ["group 1 has no leader", "initial members", "waiting for node 3 (", &address, "refused"];
     let named = wait_for("the node that is missing", || {
         let status = cluster.status();
         let last = status.stderr.lines().last().unwrap_or_default().to_owned();

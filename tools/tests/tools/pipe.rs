@@ -1,4 +1,4 @@
-//! What goes in comes out, byte for byte, on every node.
+//! `synod tail` reproduces the input of `synod append`, byte for byte, on every node.
 
 use std::io::Write;
 use std::process::Stdio;

@@ -16,7 +16,7 @@ fn text(cluster: &TestCluster, command: &str) -> String {
     String::from_utf8(cluster.run(command).success()).unwrap()
 }
 
-/// Which of these nodes have each group, by their own words.
+/// Which of these nodes report a replica of each group.
 fn holders(cluster: &TestCluster, nodes: &[NodeId]) -> BTreeMap<GroupId, Vec<NodeId>> {
     let (mut client, mut holders) = (cluster.client(), BTreeMap::<_, Vec<_>>::new());
     for node in nodes {

@@ -1,4 +1,4 @@
-//! Runs the `synod` command. Nothing waits for ever, and nothing is left running.
+//! Runs the `synod` command. Every wait has a timeout, and no process is left running.
 
 use std::ffi::OsStr;
 use std::io::{Read, Write};
@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// The command under test.
 pub(crate) const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
-/// Far longer than anything takes here, even on a busy machine.
+/// A generous timeout, even for a busy host.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -48,7 +48,7 @@ impl Finished {
         self.stdout
     }
 
-    /// Fails unless the exit status is 1 and there is one complaint, which comes last and contains all the words.
+    /// Fails unless the exit status is 1 and stderr ends with the only error line, which contains all `words`.
     pub(crate) fn check_failure(&self, words: &[&str]) {
         let stderr = &self.stderr;
         assert_eq!(self.status.code(), Some(1), "{words:?}: {} {stderr}", self.status);
@@ -169,7 +169,7 @@ impl Running {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
-    /// Waits for its end. A command that reads stdin sees the end of it first.
+    /// Closes the command's stdin, and waits for it to exit.
     pub(crate) fn finish(mut self) -> Finished {
         drop(self.stdin.take());
         let start = Instant::now();
@@ -203,12 +203,12 @@ pub(crate) fn run<A: AsRef<OsStr>>(args: &[A]) -> Finished {
     Running::start(args).finish()
 }
 
-/// Runs a command that must fail with one complaint that contains all the words.
+/// Runs a command that must fail with one error line that contains all `words`.
 pub(crate) fn check<A: AsRef<OsStr>>(args: &[A], words: &[&str]) {
     run(args).check_failure(words);
 }
 
-/// Starts a node that must refuse to start, with one complaint that contains all the words.
+/// Starts a node that must refuse to start, with one error line that contains all `words`.
 pub(crate) fn check_refused(config: &Path, words: &[&str]) {
     Running::start(&["serve", "--config", arg(config)]).finish_refused().check_failure(words);
 }

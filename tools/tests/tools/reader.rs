@@ -1,4 +1,4 @@
-//! Readers that come back, and tails that go on: through kills, restarts, paused pagers and nodes that are cut off.
+//! Named readers resume, and `synod tail` continues, across kills, restarts, paused consumers and partitions.
 
 use std::io::Read;
 use std::process::Stdio;

@@ -1,5 +1,5 @@
-//! Logs that were damaged or rolled back, and directories that were lost: the replicas return as new ones, learn what was
-//! chosen, and get their votes back from the others.
+//! Damaged or rolled-back WALs, and lost data directories: the replicas rejoin as new incarnations, catch up, and are
+//! made voters again.
 
 use std::fs;
 use std::path::Path;
@@ -40,7 +40,7 @@ fn check_votes(cluster: &mut TestCluster, node: u64, other: u64, all: Vec<u8>) {
 /// The same for the last of these groups, when all of them must get votes back.
 fn check_votes_in(cluster: &mut TestCluster, groups: &[u64], (node, other): (u64, u64), mut all: Vec<u8>) -> Vec<u8> {
     for group in groups {
-        cluster.wait_log(node, &format!("another configuration governs group={group} "));
+        cluster.wait_log(node, &format!("membership changed group={group} "));
     }
     let group = groups[groups.len() - 1];
     all.extend(append_lines(cluster, group, 100..103));
@@ -126,7 +126,7 @@ fn with_a_guest(group: u64) -> (TestCluster, Vec<u8>) {
     (cluster, all)
 }
 
-/// The log of its home shard still holds what the group was before the move, and that must not count.
+/// The home shard's WAL still has the group's state from before the migration, which must be ignored.
 fn check_guest_in_a_damaged_log(group: u64) {
     let (mut cluster, all) = with_a_guest(group);
     cluster.stop(3);
@@ -154,7 +154,7 @@ fn a_made_guest_in_a_damaged_log_comes_back_as_a_new_replica() {
     check_guest_in_a_damaged_log(5);
 }
 
-/// Both logs are lost: the one of the directory that names the group, and the one of the shard that has it.
+/// Both WALs are lost: that of the group's catalog, and that of the shard that runs the group.
 #[test]
 fn a_replacement_moves_the_groups_that_the_others_have_moved() {
     for group in [1, 5] {
@@ -167,8 +167,7 @@ fn a_replacement_moves_the_groups_that_the_others_have_moved() {
     }
 }
 
-/// The directory that names a guest starts from nothing. Until it has learned what it held, it decides nothing about the
-/// guest.
+/// A migrated group's catalog restarts empty. It makes no decision about that group until it has caught up.
 #[test]
 fn a_guest_whose_directory_is_damaged_stays() {
     let (mut cluster, mut all) = with_a_guest(5);
@@ -183,7 +182,7 @@ fn a_guest_whose_directory_is_damaged_stays() {
     cluster.serve(3);
     cluster.wait_log(3, "this log must not be voted with again");
     for group in [1, 7] {
-        cluster.wait_log(3, &format!("another configuration governs group={group} "));
+        cluster.wait_log(3, &format!("membership changed group={group} "));
     }
     all.extend(append_lines(&cluster, 5, 30..33));
     cluster.check_tails(5, &all);

@@ -1,4 +1,4 @@
-//! What is left of a cluster that lost its quorum is turned into a new one, by hand.
+//! `synod repair` creates a new cluster from the survivors of a lost quorum.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -64,7 +64,7 @@ fn a_cluster_that_lost_its_quorum_goes_on_from_one_node() {
     };
     for text in [looks(&[]), looks(&["--into", arg(&new_2)])] {
         for words in
-            ["group 1: version 0, voters 1, 2, 3", "group 2:", "the only voter", "is lost", "Nothing was changed"]
+            ["group 1: version 0, voters 1, 2, 3", "group 2:", "the only voter", "are lost", "Nothing was changed"]
         {
             assert!(text.contains(words), "{text} should say {words}");
         }

@@ -97,7 +97,7 @@ fn a_damaged_log_is_not_copied() {
     // There the log is started anew and gets its vote back; after that its number of shards can be changed again.
     set_shards(&cluster, 3, 2);
     cluster.serve(3);
-    cluster.wait_log(3, "another configuration governs");
+    cluster.wait_log(3, "membership changed");
     for node in 1..=3 {
         cluster.stop(node);
         set_shards(&cluster, node, 1);

@@ -46,7 +46,7 @@ fn with_two_volumes_lost_nothing_is_created_until_one_comes_back() {
     // This fails unless the volume is still empty.
     fs::rename(cluster.node_dir(3).with_extension("lost"), cluster.node_dir(3)).unwrap();
     cluster.serve(3);
-    second.wait_stdout("replaces its lost directory");
+    second.wait_stdout("replaces its lost data directory");
     cluster.wait_whole();
     cluster.check_tails(1, b"kept\n");
 }

@@ -96,7 +96,7 @@ fn no_node_can_be_stopped_while_a_group_or_directory_needs_all_its_voters() {
     wait_page(&cluster, 1, "/", 200, "All is well");
     for (flag, name) in [("--group 2", "group 2"), ("--directory 1", "directory 1")] {
         member(&cluster, &format!("remove --node 3 {flag}"));
-        check_cannot_stop(&cluster, &format!("{name} has too few voters left to lose one: give node 3 a vote"));
+        check_cannot_stop(&cluster, &format!("{name} has too few voters to tolerate a failure: give node 3 a vote"));
         wait_page(&cluster, 1, "/", 200, &format!("{name} needs each of its voters"));
         wait_page(&cluster, 1, "/metrics", 200, "synod_groups_at_risk 1");
         wait_page(&cluster, 1, "/readyz", 200, "ok");

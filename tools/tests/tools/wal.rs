@@ -33,7 +33,7 @@ fn a_log_is_shown_by_group_and_slot_and_damage_is_found() {
     assert!(["accept\n", "group 1\n", "group 9\n", "directory"].iter().all(|words| stat.contains(words)), "{stat}");
     assert_eq!(output(&["wal", "verify", node]).matches("is intact").count(), 2);
     check(&["wal", "verify", node, "--shard", "2"], &["0 to 1"]);
-    check(&["wal", "stat", file], &["no node's directory"]);
+    check(&["wal", "stat", file], &["not a node's data directory"]);
 
     // While it runs too.
     let line = output(&["wal", "dump", node, "--group", "1", "--from-slot", "2", "--to-slot", "2"]);

@@ -13,7 +13,7 @@ use synod_transport::{Decoder, encode_frame};
 use crate::cluster::TestCluster;
 use crate::process::{Finished, PATIENCE, Running, arg};
 
-/// The kinds of frames.
+/// Wire frame kinds.
 const CLIENT_REQUEST: u8 = 7;
 const CLIENT_REPLY: u8 = 8;
 
@@ -114,7 +114,7 @@ impl Held {
         Self { command, proxy, request, trap }
     }
 
-    /// Lets the command go on up to the next request of a kind.
+    /// Resumes the command until its next matching request.
     pub(crate) fn next(self, is_it: fn(Step) -> bool) -> Self {
         let Self { command, mut proxy, request, trap } = self;
         let (held, holding) = mpsc::channel();
@@ -132,13 +132,13 @@ impl Held {
         self.proxy.exchange(&self.request).expect("the node answers");
     }
 
-    /// Lets the command go on as if nothing had happened.
+    /// Resumes the command normally.
     pub(crate) fn release(mut self) -> Finished {
         let response = self.proxy.exchange(&self.request).expect("the node answers");
         self.respond(&response)
     }
 
-    /// Answers in place of the node.
+    /// Responds with an error instead of the node.
     pub(crate) fn fail(self, error: impl ToString) -> Finished {
         let body = ReplyV1::Failed { text: error.to_string() }.encode().to_vec();
         let tag = self.request.tag;

@@ -108,7 +108,7 @@ fn a_move_that_another_order_replaces_fails() {
     // The first look at the group precedes the order.
     let first = Held::at(&cluster, "group place --group 9 --nodes 2,3", is_wait).next(is_wait);
     cluster.run("group place --group 9 --nodes 1,3 --force").success();
-    first.release().check_failure(&["another order has replaced this one", "nodes 1, 3"]);
+    first.release().check_failure(&["a concurrent command has replaced this move", "nodes 1, 3"]);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A node leaves the cluster for good.
+//! A node leaves the cluster permanently.
 
 use synod::client::log_requests::{AdminRequest, LogRequest};
 use synod::{Config, MembershipChange, MetricsConfig, NodeId};
@@ -48,7 +48,7 @@ fn a_forgotten_node_is_missed_by_nobody() {
 
     cluster.kill(3);
     let said = String::from_utf8(forget(&cluster).success()).unwrap();
-    assert!(said.starts_with("node 3 has not confirmed it") && said.contains("node 4 is forgotten"), "{said}");
+    assert!(said.starts_with("node 3 has not confirmed") && said.contains("node 4 is forgotten"), "{said}");
     assert_eq!([1, 2].map(|node| peers(&cluster, node)), [[2, 3], [1, 3]]);
     wait_for("the end of its connections", || {
         let peers = cluster.client().peers(4, PATIENCE).ok()?;

@@ -1,4 +1,5 @@
-//! An earlier release either runs in a directory of this one with all its data, or refuses it. It never sets a log aside.
+//! An earlier release either runs on this release's data directory with all its data, or rejects it. It never sets a
+//! WAL aside.
 
 use std::fs;
 use std::path::{Path, PathBuf};
