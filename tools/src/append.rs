@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use synod::client::{Appended, Appender, Client, ClientError};
 use synod::{Entries, GroupId, time_text};
 
-use crate::ahead::{Ahead, Pieces, read_ahead};
 use crate::error::ToolError;
 use crate::lines::{BATCH_BYTES, LineTooLong, Lines};
+use crate::read_ahead::{Ahead, Pieces, read_ahead};
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{Progress, complain};
 use crate::waiting::{Waiting, Whom};

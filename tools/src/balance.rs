@@ -1,6 +1,6 @@
 //! `synod balance`: plans and executes the replica moves that balance the cluster or drain a node.
 
-mod marks;
+mod drain_flags;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -10,12 +10,12 @@ use synod::placement::{Layout, Load, Move, NodeLayout, Order, plan};
 use synod::{GroupId, MembershipChange, NodeId, directory_group};
 
 use crate::error::ToolError;
-use crate::orders::{insist, may_have_taken_effect};
 use crate::placement::{PAUSE, list, moved, still_moving};
+use crate::retry::{insist, may_have_taken_effect};
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
 use crate::waiting::{Waiting, Whom};
-use marks::{Marks, drained_nodes};
+use drain_flags::{Marks, drained_nodes};
 
 const EXAMPLES: &str = "\
 Examples:

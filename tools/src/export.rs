@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use synod::{GroupId, NodeId, time_text};
 
+use crate::backup::file_lock::{hold, sync_name};
 use crate::backup::format::{Origin, Totals, Writer, number_of};
-use crate::backup::held::{hold, sync_name};
 use crate::backup::log::Log;
 use crate::error::{ToolError, at};
 use crate::target::{ClusterFile, check_group, check_node};

@@ -6,8 +6,8 @@ use synod::client::{Client, ErrorKind};
 use synod::placement::{GroupLayout, Order, Policy, Replicas};
 
 use crate::error::ToolError;
-use crate::orders::insist;
 use crate::placement::{self, Where};
+use crate::retry::insist;
 use crate::target::{ClusterFile, Target, made_groups};
 use crate::terminal::say;
 use crate::waiting::{Waiting, Whom};

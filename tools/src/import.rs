@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use synod::client::{Appended, Appender, ClientError, Connector};
 use synod::{Entries, GroupId, time_text};
 
-use crate::ahead::read_ahead;
 use crate::backup::format::{Broken, Origin, Reader, Totals, number_of};
 use crate::backup::log::Log;
-use crate::backup::note::Note;
+use crate::backup::progress_file::Note;
 use crate::backup::retention::Retention;
 use crate::error::{ToolError, at};
+use crate::read_ahead::read_ahead;
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{Progress, complain};
 

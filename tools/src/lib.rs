@@ -5,7 +5,6 @@
 
 #![forbid(unsafe_code)]
 
-mod ahead;
 mod append;
 mod backup;
 mod balance;
@@ -23,12 +22,13 @@ mod local;
 mod lock;
 mod member;
 mod meta;
-mod orders;
 mod placement;
 mod platform;
 mod read;
+mod read_ahead;
 mod reader;
 mod repair;
+mod retry;
 mod serve;
 mod start;
 mod status;

@@ -1,9 +1,9 @@
 //! `synod status`: leaders, replica progress and cluster health.
 
 mod json;
-mod look;
 mod placement;
 mod report;
+mod snapshot;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};

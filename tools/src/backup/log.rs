@@ -6,7 +6,7 @@ use synod::client::log_requests::LogInfo;
 use synod::client::{Client, ClientError, Connector};
 use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 
-use super::hold::Hold;
+use super::pin::Hold;
 use crate::error::ToolError;
 use crate::survey::Survey;
 use crate::waiting::{Waiting, Whom};

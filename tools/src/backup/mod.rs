@@ -1,10 +1,10 @@
 //! Code shared by `synod export` and `synod import`.
 
+pub(crate) mod file_lock;
 pub(crate) mod format;
-pub(crate) mod held;
-pub(crate) mod hold;
 pub(crate) mod log;
-pub(crate) mod note;
+pub(crate) mod pin;
+pub(crate) mod progress_file;
 pub(crate) mod retention;
 
 /// Takes the next bytes of a record whose length was checked.

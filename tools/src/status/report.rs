@@ -7,7 +7,7 @@ use synod::client::log_requests::{NodeHealth, PeerInfo};
 use synod::client::{Client, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
-use super::look::Look;
+use super::snapshot::Look;
 use super::verdict::{Obstacle, Verdict, differing, judge, name};
 use super::{Logs, PATIENCE, lacks_room, why_leaderless};
 use crate::survey::Survey;

@@ -10,7 +10,7 @@ use synod::client::protocol::GroupInfoV1;
 use synod::monitoring::FaultTolerance;
 use synod::{Cluster, GroupId, NodeId, directory_group};
 
-use super::look::Look;
+use super::snapshot::Look;
 use crate::survey::Survey;
 
 /// Why the guarantee does not hold.

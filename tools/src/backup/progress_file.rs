@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 use crc32c::crc32c;
 use synod::GroupId;
 
+use super::file_lock::{hold, sync_name};
 use super::format::Origin;
-use super::held::{hold, sync_name};
 use super::take;
 use crate::error::ToolError;
 

@@ -7,7 +7,7 @@ use synod::client::{Client, ClientError};
 use synod::placement::{Layout, Order};
 
 use crate::error::ToolError;
-use crate::orders::{insist, may_have_taken_effect};
+use crate::retry::{insist, may_have_taken_effect};
 
 /// The timeout for reverting each flag.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(10);
