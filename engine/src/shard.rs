@@ -488,13 +488,13 @@ impl Shard {
                 let group = &mut self.groups[at as usize];
                 group.elections += 1;
                 group.follows = None;
-                tracing::debug!(group = group.names.id, %ballot, "leads");
+                tracing::debug!(group = group.names.id, %ballot, "elected leader");
                 self.expiry.begin(at, group.apply.slot, self.now_ns);
                 self.note_stray(at);
                 self.beat(at);
             }
             Action::SteppedDown { ballot } => {
-                tracing::debug!(group = self.groups[at as usize].names.id, %ballot, "leads no longer");
+                tracing::debug!(group = self.groups[at as usize].names.id, %ballot, "stepped down as leader");
                 self.fail_in_flight(at);
             }
             Action::Follows { ballot } => {
@@ -546,7 +546,7 @@ impl Shard {
         };
         let payload = held.and_then(|(_, _, value)| match &value.body {
             Body::Batch(_) if value.is_stub() => {
-                own = wire::stub_body(value).expect("it is a stub").into();
+                own = wire::stub_body(value).expect("the value is a stub").into();
                 None
             }
             Body::Batch(payload) => Some(payload),
@@ -574,7 +574,7 @@ impl Shard {
                 (filling.id, span)
             }
         };
-        let back = self.frames.filling.back_mut().expect("the record went there");
+        let back = self.frames.filling.back_mut().expect("the record was just pushed");
         debug_assert_eq!(back.id, filling);
         if let Some(payload) = payload
             && let Some(mut entries) = payload.set_framed(std::rc::Rc::clone(&back.frame), span)
@@ -608,7 +608,7 @@ impl Shard {
     /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
     fn send_accept(&mut self, at: u32, to: MemberId, message: Message<Payload>) {
         let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
-        let Message::Accept { value, .. } = &message else { unreachable!("only an Accept comes here") };
+        let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
         let framed = match &value.body {
             Body::Batch(payload) => payload.framed(),
             Body::Noop | Body::EpochStart | Body::Configuration(_) => None,
@@ -674,7 +674,7 @@ impl Shard {
         };
         if let Err(malformed) = handled {
             tracing::debug!(peer = self.peers[at].node, %malformed, "closing a connection");
-            self.peers[at].fault = Some("it sent what makes no sense here: run the same release at both ends");
+            self.peers[at].fault = Some("the peer sent a malformed message: run the same release at both ends");
             self.notices.push(Notice::Close(connection));
         }
     }
@@ -733,7 +733,7 @@ impl Shard {
                 Incoming::State(state) => self.install(at, peer, state),
                 Incoming::Checkpoint(message) => self.on_checkpoint_message(at, peer, message),
                 Incoming::Applied { slot, chain } => self.on_applied(at, peer, slot, chain),
-                Incoming::Named(_) => unreachable!("it is taken before"),
+                Incoming::Named(_) => unreachable!("Named is handled above"),
             }
         }
         Ok(())
@@ -849,7 +849,8 @@ impl Shard {
         while let Some(flying) = self.frames.flying.front()
             && flying.sequence <= through
         {
-            let Flying { id, submitted_ns, waits, .. } = self.frames.flying.pop_front().expect("it is the front");
+            let Flying { id, submitted_ns, waits, .. } =
+                self.frames.flying.pop_front().expect("the queue is not empty");
             self.made.note_durable(id);
             let wal_us = ((self.now_ns - submitted_ns.min(self.now_ns)) / 1000) as u32;
             self.elections.write_ns = self.now_ns.saturating_sub(submitted_ns);
@@ -989,7 +990,7 @@ impl Shard {
         for at in 0..self.peers.len() {
             let fits = self.peers[at].flush(now_us, log_end);
             if let (true, Some(connection)) = (self.peers[at].stuck, self.peers[at].connection) {
-                self.peers[at].fault = Some("it takes nothing, though connected");
+                self.peers[at].fault = Some("send stalled: the peer is connected but is not reading");
                 self.notices.push(Notice::Close(connection));
                 continue;
             }

@@ -199,7 +199,7 @@ impl Shard {
         if self.frames.waits(frame).is_some() {
             return;
         }
-        let lot = self.cleaning.lot.take().expect("it is there");
+        let lot = self.cleaning.lot.take().expect("a batch is in flight");
         for (at, noted, place, sequence) in std::mem::take(&mut self.cleaning.placed) {
             let group = &mut self.groups[at as usize];
             match noted {
@@ -249,7 +249,7 @@ impl Shard {
                 let slot = of.next;
                 of.next = slot.next();
                 let Some(place) = self.index.get(uid, slot.0) else {
-                    return self.cleaning_failed(at, &format!("slot {slot} is not in the log's index"));
+                    return self.cleaning_failed(at, &format!("slot {slot} is missing from the WAL index"));
                 };
                 if slot > group.kept_to || place.generation <= generation {
                     bytes += u64::from(place.bytes);
@@ -287,7 +287,7 @@ impl Shard {
 
     fn cleaning_failed(&mut self, at: u32, reason: &str) {
         let group = self.groups[at as usize].names.id;
-        tracing::error!(group, reason, "what stays of the oldest segment cannot be copied: the log grows meanwhile");
+        tracing::error!(group, reason, "compaction failed: the WAL keeps growing until a retry succeeds");
         self.cleaning.queue.clear();
         self.cleaning.lot = None;
         self.cleaning.again_ns = self.now_ns + AGAIN_NS;
@@ -328,7 +328,7 @@ impl Shard {
                     base_of(&header, body).filter(|(state, _)| state.slot == slot)
                 });
                 let (state, known) = match read {
-                    Some(found) => found.ok_or("what stands before the log's beginning is not what it should be")?,
+                    Some(found) => found.ok_or("the state record at the start of the group's log is invalid")?,
                     None => (ApplyState::unknown(slot, next_index), slot == Slot::ZERO),
                 };
                 let (header, body) = base_record(uid, &state, known);
@@ -338,7 +338,7 @@ impl Shard {
                 let found = record.and_then(read_back);
                 let (header, body) = found
                     .filter(|(header, _)| (header.uid, header.numbers[0]) == (uid, slot.0))
-                    .ok_or_else(|| format!("the record of slot {slot} is not what the index says"))?;
+                    .ok_or_else(|| format!("the record of slot {slot} does not match the WAL index"))?;
                 let ballot = Ballot::unpack(header.numbers[1]);
                 (at, kept_header(&header, first_index), body.to_vec(), Tracked::Copy { slot, ballot })
             }

@@ -101,7 +101,7 @@ impl Shard {
         let place = self.nodes.place(node)?;
         if self.peers_on(node).any(|peer| peer.shard.is_some_and(|of| of.shards != shard.shards)) {
             if self.peers.len() + shard.shards > PEERS_MAX {
-                tracing::error!(node, "too many connections: give the nodes numbers of shards that divide each other");
+                tracing::error!(node, "too many connections: use shard counts that divide each other");
                 return None;
             }
             self.resize_node(node, place, shard.shards);

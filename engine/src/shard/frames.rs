@@ -148,7 +148,7 @@ impl Frames {
         let need = record_bytes(body_len);
         if self.filling.is_empty() || !self.fits(body_len) {
             let bytes = (synod_wal::frame::FRAME_HEADER_BYTES + need).max(FRAME_BYTES_MIN);
-            let buf = self.pool.take(bytes).expect("the pool's bound lies above all that admission lets in");
+            let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             self.filling.push_back(Filling {
                 id: self.next_id,
                 frame: SharedFrame::new(Frame::new(buf)),
@@ -160,11 +160,11 @@ impl Frames {
             });
             self.next_id += 1;
         }
-        let filling = self.filling.back_mut().expect("there is one now");
+        let filling = self.filling.back_mut().expect("a frame is open");
         if filling.frame.remaining() < need {
             let used = filling.frame.with_bytes(<[u8]>::len);
             let bytes = (used + need).max(4 * used).min(self.frame_bytes_max);
-            let buf = self.pool.take(bytes).expect("the pool's bound lies above all that admission lets in");
+            let buf = self.pool.take(bytes).expect("admission control keeps the buffer pool below its limit");
             filling.frame.grow(buf);
         }
         filling

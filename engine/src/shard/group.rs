@@ -71,7 +71,7 @@ impl Reply {
             Self::Executed(reply) => reply(Err(rejection.into())),
             Self::ExecutedBatch(reply) => reply(Err(rejection.into())),
             Self::Local(_) | Self::Client(..) | Self::Forwarded(_) | Self::Watched(_) => {
-                unreachable!("they are told in their own ways")
+                unreachable!("these proposers are notified by the shard")
             }
         }
     }
@@ -606,7 +606,7 @@ impl Group {
             rewind(&mut self.open);
             self.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
         }
-        self.open.back_mut().expect("there is one now")
+        self.open.back_mut().expect("a batch is open")
     }
 }
 

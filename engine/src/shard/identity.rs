@@ -69,10 +69,10 @@ impl Shard {
         let other_kind =
             founders.iter().find(|(node, replica)| config.is_witness(*node) != ReplicaId(*replica).is_witness());
         if let Some((node, replica)) = other_kind {
-            let is = if ReplicaId(*replica).is_witness() { "is a witness" } else { "is no witness" };
+            let is = if ReplicaId(*replica).is_witness() { "is a witness" } else { "is not a witness" };
             self.fatal = Some(format!(
-                "node {node} {is} by its own directory, and by this node's configuration it is otherwise: correct `witnesses`, \
-                 which must be the same on all nodes"
+                "node {node} {is} according to its data directory, but this node's config disagrees: correct \
+                 `witnesses`, which must be the same on all nodes"
             ));
             return;
         }
@@ -87,7 +87,7 @@ impl Shard {
             let genesis = match group.kind {
                 GroupKind::Configured => {
                     let phase_2 = self.made.maker.config.phase_2;
-                    genesis.clone().with_phase_2(phase_2).expect("no more than there are members")
+                    genesis.clone().with_phase_2(phase_2).expect("phase_2 is at most the member count")
                 }
                 GroupKind::Made(slot) => match self.birth_of(group.names.home, slot) {
                     Some(birth) => birth.sized(genesis.clone()),
@@ -105,7 +105,7 @@ impl Shard {
         if configuration.version > 0 {
             let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
             let (version, votes) = (configuration.version, group.replica.votes());
-            tracing::info!(group = group.names.id, version, ?voters, votes, "another configuration governs");
+            tracing::info!(group = group.names.id, version, ?voters, votes, "membership changed");
             self.tell_configuration(at);
         }
     }
@@ -123,7 +123,7 @@ impl Shard {
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
         let next = group.replica.configuration().replace(node, replica).filter(|next| self.works(at, next));
         if let Some(next) = next {
-            tracing::info!(group = group.names.id, node, %replica, "a new replica has caught up: it is given a vote");
+            tracing::info!(group = group.names.id, node, %replica, "a new replica has caught up: promoting it to voter");
             self.act(at, &[], |r, out| {
                 r.reconfigure(next, out);
             });
@@ -200,7 +200,7 @@ impl Shard {
                     if is_news {
                         tracing::error!(
                             group = group.names.id,
-                            "a group cannot come here: its log is trimmed, and its state machine takes no checkpoints"
+                            "cannot move a replica to this node: its log is trimmed, and its state machine takes no checkpoints"
                         );
                     }
                     return;
@@ -251,7 +251,7 @@ impl Shard {
         group.anchors.clear();
         group.bases.clear();
         self.index.trim(group.names.uid, slot.0);
-        tracing::info!(group = group.names.id, %slot, "what was trimmed elsewhere is taken over");
+        tracing::info!(group = group.names.id, %slot, "installed a peer's state in place of trimmed slots");
         self.act(at, &[], |r, out| {
             r.install(slot, configuration, out);
         });

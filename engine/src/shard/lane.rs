@@ -100,7 +100,7 @@ impl Shard {
 
     /// Handles a peer's offer of a UDP port and token.
     pub(super) fn on_lane_offer(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
-        let offer = LaneOffer::decode(body).ok_or(Malformed("the offer of a lane"))?;
+        let offer = LaneOffer::decode(body).ok_or(Malformed("a UDP heartbeat offer"))?;
         self.offer_lane(peer);
         if let Some(of) = &mut self.peers[peer].lane {
             of.lane.open(offer);
@@ -122,7 +122,7 @@ impl Shard {
     fn take_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
         let of_peer = |peer: &super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.token() == datagram.token);
         let peer = self.peers.iter().position(of_peer)?;
-        let of = self.peers[peer].lane.as_mut().expect("it has this token");
+        let of = self.peers[peer].lane.as_mut().expect("the peer was found by its token");
         if !of.lane.take(datagram.sequence) {
             mark(Mark::DatagramStale);
             self.lanes.counts.stale += 1;
@@ -184,7 +184,7 @@ impl Shard {
             && of.lane.is_silent()
             && !std::mem::replace(&mut of.told, true)
         {
-            tracing::warn!(peer = peer.node, "datagrams get no answer: heartbeats go over the connection as well");
+            tracing::warn!(peer = peer.node, "UDP heartbeats are not acknowledged: also sending them over TCP");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::client::protocol::SHARDS;
 const TOLD_BYTES: usize = 128;
 const _: () = assert!(
     (GROUPS_TOLD_MAX + PINS_MAX) * (TOLD_BYTES + READER_NAME_BYTES_MAX) < FRAME_BODY_BYTES_MAX as usize,
-    "a frame holds all that is told at once"
+    "a full response must fit in one wire frame"
 );
 
 impl Shard {

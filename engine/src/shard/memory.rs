@@ -104,7 +104,7 @@ impl Shard {
                 return;
             }
             mark(Mark::CacheReleased);
-            let oldest = self.cached.pop_front().expect("it is the front");
+            let oldest = self.cached.pop_front().expect("the cache is not empty");
             self.release_values(&oldest);
         }
     }

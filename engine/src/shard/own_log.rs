@@ -82,9 +82,9 @@ impl Shard {
         if seen > end && !is(Bug::LogEndIsNotChecked) {
             self.own_log.suspect = true;
             self.fatal = Some(format!(
-                "this log ends with frame {end}, and node {node} has seen votes that rest on frame {seen}: the end of \
-                 the log is damaged, or the directory is an older copy. These replicas must not vote any more; at the \
-                 next start they come back as new ones, and get their votes back from the others"
+                "this WAL ends with frame {end}, but node {node} has seen votes that depend on frame {seen}: the tail \
+                 of the WAL is damaged, or the data directory is an older copy. These replicas must not vote again. \
+                 After a restart they rejoin as new replicas, and become voters once they have caught up"
             ));
         }
     }
@@ -94,9 +94,10 @@ impl Shard {
         if let Some((end, seen)) = lost {
             self.own_log.suspect = true;
             self.fatal = Some(format!(
-                "this log was copied from one that ended with frame {end}, and node {node} has seen votes that rest on its \
-                 frame {seen}: the end of that log was damaged, or the directory was an older copy. These replicas must not \
-                 vote any more; at the next start they come back as new ones, and get their votes back from the others"
+                "this log was copied from one that ended with frame {end}, but node {node} has seen votes that depend \
+                 on frame {seen}: the tail of that WAL was damaged, or the data directory was an older copy. These \
+                 replicas must not vote again. After a restart they rejoin as new replicas, and become voters once \
+                 they have caught up"
             ));
         }
     }

@@ -145,7 +145,7 @@ impl Shard {
                 && self.now_ns > self.peers[at].heard_ns + self.timeouts.scaled(PEER_SILENT_NS)
             {
                 mark(Mark::PeerSilent);
-                self.peers[at].fault = Some("it is silent, though connected");
+                self.peers[at].fault = Some("receive timeout: the peer is connected but is not sending");
                 self.peers[at].heard_ns = self.now_ns;
                 self.notices.push(Notice::Close(connection));
                 // UDP heartbeats may still arrive, but a peer without a working connection must not remain leader.

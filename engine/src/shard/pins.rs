@@ -49,7 +49,7 @@ impl Shard {
         let group = &self.groups[at as usize];
         let (id, of) = (group.names.id, &group.checkpoints);
         if of.trimming_paused {
-            return Some(format!("the trimming of group {id} is paused on this node: let it go on first"));
+            return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
         let (name, pin) = of.pins.iter().find(|(_, pin)| pin.index < before)?;
         if pin.is_hold {
@@ -80,7 +80,7 @@ impl Shard {
             return Err(format!("the log of group {id} was trimmed: it begins at index {first_index}"));
         }
         if pins.get(&name).is_some_and(|pin| pin.until_ns.is_none()) {
-            return Err(format!("{name:?} is a reader whose place is kept for ever: pin the log under another name"));
+            return Err(format!("{name:?} is a reader with a permanent cursor: pin the log under another name"));
         }
         if name.len() > READER_NAME_BYTES_MAX || (pins.len() == PINS_MAX && !pins.contains_key(&name)) {
             return Err(too_many());
@@ -102,7 +102,7 @@ impl Shard {
             return Ok(());
         }
         if !has_room {
-            return Err("its log or disk is nearly full: raise `wal_mib_max`, or make room".into());
+            return Err("its WAL or disk is nearly full: raise `wal_mib_max`, or free disk space".into());
         }
         if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
             return Err(format!("too many readers hold the log of group {}", group.names.id));
@@ -177,7 +177,7 @@ impl Shard {
             // The reader may have advanced the pin after it was persisted.
             let index = index.max(self.groups[at as usize].first_index());
             if let Err(reason) = self.pin(group, name, Some((index, age_ns))) {
-                tracing::error!(group, reason, "a reader's pin from before the start is lost");
+                tracing::error!(group, reason, "failed to restore a reader's pin after the restart");
             }
         }
     }
@@ -219,7 +219,7 @@ impl Shard {
                     group = id,
                     name,
                     index = pin.index,
-                    "a reader has not renewed its pin: it is forgotten"
+                    "a reader's pin expired because it was not renewed"
                 );
             }
             stays
@@ -238,7 +238,7 @@ impl Shard {
 fn too_many() -> String {
     format!(
         "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
-         that is gone"
+         that is no longer used"
     )
 }
 

@@ -191,8 +191,9 @@ impl Shard {
                 self.space.report_ns = self.now_ns + REPORT_NS;
                 tracing::error!(
                     sessions = self.visible().map(|group| group.apply.sessions.len()).sum::<usize>(),
-                    "new sessions are refused, and so are request ids of new clients: with the groups they take a fifth of \
-                     wal_mib_max. Close sessions, lower sessions_max, session_idle_seconds or request_id_seconds, raise wal_mib_max, or use more shards"
+                    "rejecting new sessions and new clients' request ids: the groups' summaries take a fifth of \
+                     wal_mib_max. Close sessions, lower sessions_max, session_idle_seconds or request_id_seconds, \
+                     raise wal_mib_max, or use more shards"
                 );
             }
         }

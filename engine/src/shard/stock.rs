@@ -143,8 +143,8 @@ impl Shard {
                     %cause,
                     largest_group = largest,
                     holds_mib = bytes >> 20,
-                    "no room for a further segment of the log: proposals are refused until there is. Make room on the disk, \
-                     or trim what nobody needs (`synod trim`)"
+                    "disk full: no room for a further segment of the WAL. Proposals are rejected until you free disk \
+                     space or trim entries that are no longer needed (`synod trim`)"
                 );
                 self.tell_event(Event::DiskFull { shard: self.shard.0 });
             }

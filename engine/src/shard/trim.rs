@@ -52,18 +52,18 @@ impl Keeps {
     /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
     fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
         match self {
-            Self::Voter => "a voter that is away lacks what is in it: bring it back, or replace it",
-            Self::Unchosen => "it holds what is not chosen yet: enough voters must be up",
-            Self::Machine if is_periodic => "the state machine needs a newer checkpoint, which is not taken",
+            Self::Voter => "an unreachable voter still needs the oldest segment: restart or replace it",
+            Self::Unchosen => "the oldest segment holds uncommitted values: a quorum of voters must be up",
+            Self::Machine if is_periodic => "the state machine needs a newer checkpoint, but none has been taken",
             Self::Machine => {
-                "the state machine has its effects nowhere else: it must take checkpoints, or tell what it holds durably"
+                "the state machine exists only in the log: it must take checkpoints or report a durable index"
             }
             Self::Reader => "a reader has pinned it, or its trimming is paused",
             Self::Promise if keep == Some(Keep::Window) => {
-                "it is in the window that the group keeps: lower retain_mib, or raise wal_mib_max"
+                "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
             }
             Self::Promise => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
-            Self::Summary => "its votes are being written again",
+            Self::Summary => "the group's summary is being rewritten",
         }
     }
 }
@@ -316,7 +316,7 @@ impl Shard {
         match self.begin_without(at, generation) {
             None => Some(Keeps::Summary),
             Some(begin) if begin == group.gone => None,
-            Some(begin) => self.needs(at, group.anchor_at(begin).expect("it was just found"), window),
+            Some(begin) => self.needs(at, group.anchor_at(begin).expect("the log begins at an anchor"), window),
         }
     }
 
@@ -409,7 +409,7 @@ impl Shard {
         self.checkpoints.log_full_again_ns = self.now_ns + LOG_FULL_AGAIN_NS;
         let group = &self.groups[*at as usize];
         let (group, why) = (group.names.id, keeps.text(group.checkpoints.is_periodic(), self.keep_of(group)));
-        tracing::error!(group, why, "the log has wal_mib_max and cannot be trimmed: proposals are refused");
+        tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
         self.tell_event(Event::LogFull { shard: self.shard.0, group, why: why.into() });
     }
 
@@ -453,8 +453,8 @@ impl Shard {
                 group = id,
                 first,
                 last,
-                "entries went that nobody has read here, since the log of this group keeps a window: `synod group keep` changes \
-                 that"
+                "entries left the group's retention window without being read on this node: change the retention with \
+                 `synod group keep`"
             );
             self.tell_event(Event::EntriesUnread { group: id, first, last });
         }

@@ -69,7 +69,7 @@ impl Shard {
             return Err(reason);
         }
         if self.trim_orders.len() == ORDERS_MAX {
-            return Err("too many orders to trim are under way: try again later".into());
+            return Err("too many trim requests are in progress: try again later".into());
         }
         Ok(at)
     }
@@ -116,7 +116,7 @@ impl Shard {
                 .find_map(|at| Some((self.groups[at].names.id, self.keeps(at, oldest.generation, window)?)));
             let reason = match keeps {
                 Some((id, keeps)) => format!("group {id} keeps the oldest part of the log, since {}", keeps.reason()),
-                None => "the rest takes longer".into(),
+                None => "trimming the rest timed out".into(),
             };
             Err(format!("the log now begins at index {first_index}; {reason}"))
         })
@@ -151,15 +151,15 @@ impl From<Result<u64, String>> for ReplyV1 {
 impl Keeps {
     fn reason(self) -> &'static str {
         match self {
-            Self::Voter => "another replica may need it and there is no checkpoint that it could take instead",
-            Self::Unchosen => "it holds proposals that are not chosen yet",
-            Self::Machine => "its state machine needs a newer checkpoint, or has not made durable what it applied",
+            Self::Voter => "another replica may need that part and has no checkpoint to catch up from",
+            Self::Unchosen => "that part holds uncommitted proposals",
+            Self::Machine => "its state machine needs a newer checkpoint, or has not persisted the applied entries",
             Self::Reader => {
-                "a reader has pinned it, another replica catches up by a checkpoint before it, trimming is paused, or \
+                "a reader has pinned it, another replica is catching up from an older checkpoint, trimming is paused, or \
                  `hold_entries` covers it"
             }
-            Self::Promise => "it has promised to keep what is in it",
-            Self::Summary => "the next segment's summary of the votes is not durable yet",
+            Self::Promise => "its retention policy covers that part",
+            Self::Summary => "its summary in a newer segment is not durable yet",
         }
     }
 }

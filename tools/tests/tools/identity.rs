@@ -94,7 +94,7 @@ fn a_copy_that_runs_beside_its_original_stops() {
     let mut config = Config::read(&cluster.config_file(2)).unwrap();
     (config.dir, config.members[1].address) = (beside, free_addresses(1)[0]);
     fs::write(cluster.config_file(4), toml::to_string(&config).unwrap()).unwrap();
-    cluster.serve_until_it_stops(4, "the directory is an older copy");
+    cluster.serve_until_it_stops(4, "directory is an older copy");
     cluster.append_all(1, b"two\n").success();
     cluster.check_tails(1, b"one\ntwo\n");
 

@@ -101,7 +101,7 @@ fn a_log_that_ends_before_its_votes_is_found_out_by_the_others() {
     // The log is restored from an earlier copy; everything else in the directory is current.
     fs::remove_dir_all(&shard).unwrap();
     fs::rename(&backup, &shard).unwrap();
-    cluster.serve_until_it_stops(3, "the directory is an older copy");
+    cluster.serve_until_it_stops(3, "directory is an older copy");
     cluster.serve(3);
     cluster.wait_log(3, "this log must not be voted with again");
     check_votes(&mut cluster, 3, 2, all);

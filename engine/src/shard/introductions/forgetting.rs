@@ -24,7 +24,7 @@ impl Shard {
     pub(in crate::shard) fn fence(&mut self, node: NodeId, token: u64, until_ns: u64) -> AdminReply {
         self.introduced.fences.set(node, token, until_ns, self.now_ns);
         if self.now_ns < until_ns && (self.has_proposed_vote_for(node) || self.placing.has_order_naming(node)) {
-            return retry(format!("node {node} is just being given a vote or a replica"));
+            return retry(format!("node {node} is currently being given a vote or a replica"));
         }
         AdminReply::Done
     }
@@ -47,7 +47,7 @@ impl Shard {
             return Err(format!("a forgotten node counts as introduced, and {}", IntroduceError::TooMany));
         }
         self.notices.push(Notice::Heard(vec![Introduction::tombstone(*member, config.is_witness(node))]));
-        Ok(retry(format!("node {} has not stored it yet: see its log", self.node)))
+        Ok(retry(format!("node {} has not persisted the removal yet: see its log", self.node)))
     }
 
     /// Removes a node from the members. Returns whether it was one.
