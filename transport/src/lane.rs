@@ -56,7 +56,7 @@ pub struct Lane {
     to: Option<LaneOffer>,
     /// The sequences of the last datagram sent and the last accepted.
     sent: u64,
-    taken: u64,
+    accepted: u64,
     /// Requests sent since the last response.
     unanswered: u32,
     /// Whether datagrams get through.
@@ -67,7 +67,7 @@ impl Lane {
     /// A channel that accepts datagrams with this token, until its connection ends.
     #[must_use]
     pub fn new(token: u128) -> Self {
-        Self { token, to: None, sent: 0, taken: 0, unanswered: 0, carries: false }
+        Self { token, to: None, sent: 0, accepted: 0, unanswered: 0, carries: false }
     }
 
     /// The token that the other end's datagrams must carry.
@@ -94,8 +94,8 @@ impl Lane {
 
     /// Whether to accept a datagram with this channel's token: only if it is newer than all earlier ones.
     pub fn take(&mut self, sequence: u64) -> bool {
-        let newer = sequence > self.taken;
-        self.taken = self.taken.max(sequence);
+        let newer = sequence > self.accepted;
+        self.accepted = self.accepted.max(sequence);
         newer
     }
 

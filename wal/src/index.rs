@@ -62,7 +62,7 @@ impl Index {
             return;
         }
         self.chunks += slots.insert(slot, Packed::new(place));
-        if slots.note_segment(place.generation, slot) {
+        if slots.record_segment(place.generation, slot) {
             self.segments.entry(place.generation).or_default().push(uid);
         }
     }
@@ -221,7 +221,7 @@ impl Slots {
     }
 
     /// Records that a segment holds a slot. Returns whether it is the group's first slot there.
-    fn note_segment(&mut self, generation: u64, slot: u64) -> bool {
+    fn record_segment(&mut self, generation: u64, slot: u64) -> bool {
         self.segments.extend(self.segment.take_if(|(of, _)| *of != generation));
         let before = self.segment.map(|(_, highest)| highest).or_else(|| self.segments.remove(&generation));
         self.segment = Some((generation, slot.max(before.unwrap_or(0))));

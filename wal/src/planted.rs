@@ -43,6 +43,6 @@ pub fn keep_shut(is_planted: bool) {
     KEEPS_SHUT.store(is_planted, std::sync::atomic::Ordering::Relaxed);
 }
 
-pub(crate) fn keeps_shut() -> bool {
+pub(crate) fn unreadable_page_is_fatal() -> bool {
     cfg!(feature = "planted") && KEEPS_SHUT.load(std::sync::atomic::Ordering::Relaxed)
 }

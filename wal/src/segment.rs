@@ -186,7 +186,7 @@ pub(crate) fn frame_bytes_max(segment_bytes: u64) -> u64 {
 
 /// The disk usage of a sealed segment, in bytes. One that a restart sealed early frees the rest of its file, once its
 /// successor's header durably records its end.
-pub(crate) fn held_bytes(segment_bytes: u64, bytes_used: u64) -> u64 {
+pub(crate) fn sealed_disk_usage(segment_bytes: u64, bytes_used: u64) -> u64 {
     if segment_bytes.saturating_sub(bytes_used) < frame_bytes_max(segment_bytes) { segment_bytes } else { bytes_used }
 }
 

@@ -24,7 +24,7 @@ use crate::{
     marks::{Mark, mark},
     ops::{DiskDone, DiskError, DiskOp, WriteData},
     recover::{Recovery, SegmentInfo},
-    segment::{End, SEGMENT_BYTES, SEGMENT_BYTES_MIN, SegmentHeader, frame_bytes_max, held_bytes, wal_tag},
+    segment::{End, SEGMENT_BYTES, SEGMENT_BYTES_MIN, SegmentHeader, frame_bytes_max, sealed_disk_usage, wal_tag},
 };
 
 /// At most this many frames are in flight.
@@ -36,7 +36,7 @@ pub(crate) const LONE_BYTES_MAX: usize = 60 << 10;
 /// often released several at a time, and preallocating a new file costs as much I/O as filling it.
 const SURPLUS_BYTES: u64 = 128 << 20;
 /// The surplus is at most `bytes_max` divided by this.
-const SURPLUS_PART: u64 = 16;
+const SURPLUS_DIVISOR: u64 = 16;
 /// The open segment's reserve, in maximum-size frames. Two frames may already be in progress when it is reached, and
 /// the remainder must be worth reclaiming when a restart seals the segment.
 const RESERVE_FRAMES: u64 = 4;
@@ -104,8 +104,8 @@ pub enum WalError {
 }
 
 /// The disk usage of a live segment.
-fn bytes_held(segment: &SegmentInfo) -> u64 {
-    if segment.sealed { held_bytes(segment.segment_bytes, segment.bytes_used) } else { segment.segment_bytes }
+fn disk_usage(segment: &SegmentInfo) -> u64 {
+    if segment.sealed { sealed_disk_usage(segment.segment_bytes, segment.bytes_used) } else { segment.segment_bytes }
 }
 
 /// The location of an appended frame: (sequence, generation, offset).
@@ -160,7 +160,7 @@ struct Spare {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Preparation {
-    UnderWay,
+    InProgress,
     Ready,
     /// Out of disk space.
     Failed,
@@ -187,7 +187,7 @@ impl Writer {
             state: State::New,
             opened: false,
             segments: recovery.segments.iter().copied().collect(),
-            bytes_live: recovery.segments.iter().map(bytes_held).sum(),
+            bytes_live: recovery.segments.iter().map(disk_usage).sum(),
             spares: BTreeMap::new(),
             starved: None,
             free: recovery.free.clone(),
@@ -328,7 +328,7 @@ impl Writer {
         };
         match result {
             Err(cause) if self.poison.is_none() => match done {
-                DiskDone::Prepared { generation, .. } if self.wait_for_room(generation, &cause) => {
+                DiskDone::Prepared { generation, .. } if self.tolerate_full_disk(generation, &cause) => {
                     self.move_spare_up(ops);
                     return Ok(());
                 }
@@ -346,7 +346,7 @@ impl Writer {
             DiskDone::Written { ticket, .. } => self.on_written(ticket, events),
             DiskDone::Prepared { generation, .. } => {
                 let spare = self.spares.get_mut(&generation).expect("only a coming segment is prepared");
-                assert_eq!(spare.state, Preparation::UnderWay, "a segment is prepared once");
+                assert_eq!(spare.state, Preparation::InProgress, "a segment is prepared once");
                 spare.state = Preparation::Ready;
                 if self.spares.values().all(|spare| spare.state != Preparation::Failed) {
                     self.starved = None;
@@ -360,7 +360,7 @@ impl Writer {
     }
 
     /// Whether a failed preallocation is survivable: the disk is merely full, and another segment is available.
-    fn wait_for_room(&mut self, generation: u64, cause: &DiskError) -> bool {
+    fn tolerate_full_disk(&mut self, generation: u64, cause: &DiskError) -> bool {
         if !matches!(cause.kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             return false;
         }
@@ -386,7 +386,7 @@ impl Writer {
             && failed < ready
         {
             self.spares.insert(ready, Spare { recycled: false, state: Preparation::Failed });
-            self.spares.insert(failed, Spare { recycled: true, state: Preparation::UnderWay });
+            self.spares.insert(failed, Spare { recycled: true, state: Preparation::InProgress });
             ops.push(DiskOp::Prepare { generation: failed, recycle: Some(ready) });
         }
     }
@@ -402,7 +402,7 @@ impl Writer {
         for (generation, spare) in &mut self.spares {
             if spare.state == Preparation::Failed && self.poison.is_none() {
                 mark(Mark::PreparedAgain);
-                spare.state = Preparation::UnderWay;
+                spare.state = Preparation::InProgress;
                 ops.push(DiskOp::Prepare { generation: *generation, recycle: None });
             }
         }
@@ -428,12 +428,12 @@ impl Writer {
         // An open successor has a durable header, so the WAL is never left without a segment.
         assert!(oldest.sealed && 1 < self.segments.len(), "segment {generation} has no successor yet");
         let segment = self.segments.pop_front().expect("it was there");
-        self.bytes_live -= bytes_held(&segment);
+        self.bytes_live -= disk_usage(&segment);
         if self.poison.is_some() {
             return;
         }
         // A shortened file would have to grow again, so it is not recycled.
-        if segment.segment_bytes == self.config.segment_bytes && bytes_held(&segment) == segment.segment_bytes {
+        if segment.segment_bytes == self.config.segment_bytes && disk_usage(&segment) == segment.segment_bytes {
             self.reuse(generation, surplus, ops);
         } else {
             ops.push(DiskOp::Discard { generation });
@@ -539,9 +539,9 @@ impl Writer {
 
     fn on_header_durable(&mut self, generation: u64, events: &mut Vec<WalEvent>) {
         if let Some(previous) = self.segments.back_mut() {
-            self.bytes_live -= bytes_held(previous);
+            self.bytes_live -= disk_usage(previous);
             previous.sealed = true;
-            self.bytes_live += bytes_held(previous);
+            self.bytes_live += disk_usage(previous);
         }
         let segment = SegmentInfo {
             generation,
@@ -550,7 +550,7 @@ impl Writer {
             segment_bytes: self.config.segment_bytes,
             sealed: false,
         };
-        self.bytes_live += bytes_held(&segment);
+        self.bytes_live += disk_usage(&segment);
         self.segments.push_back(segment);
         self.state = State::Open;
         self.opened = true;
@@ -606,7 +606,7 @@ impl Writer {
         // Recycle or delete the file now: keeping it while a newer one is deleted would leave a gap for recovery.
         if let Some((wanted, spare)) = self.spares.iter_mut().find(|(_, spare)| spare.state == Preparation::Failed) {
             mark(Mark::ReusedForFailed);
-            *spare = Spare { recycled: true, state: Preparation::UnderWay };
+            *spare = Spare { recycled: true, state: Preparation::InProgress };
             ops.push(DiskOp::Prepare { generation: *wanted, recycle: Some(generation) });
         } else if self.spares.len() < self.config.spare_segments + surplus {
             self.prepare(Some(generation), ops);
@@ -618,14 +618,14 @@ impl Writer {
 
     /// How many released files to keep beyond the spare segments.
     fn surplus(&self) -> usize {
-        let bytes = SURPLUS_BYTES.min(self.config.bytes_max / SURPLUS_PART);
+        let bytes = SURPLUS_BYTES.min(self.config.bytes_max / SURPLUS_DIVISOR);
         (bytes / self.config.segment_bytes).max(2) as usize
     }
 
     fn prepare(&mut self, recycle: Option<u64>, ops: &mut Vec<DiskOp>) {
         let generation = self.prepare_next;
         self.prepare_next += 1;
-        self.spares.insert(generation, Spare { recycled: recycle.is_some(), state: Preparation::UnderWay });
+        self.spares.insert(generation, Spare { recycled: recycle.is_some(), state: Preparation::InProgress });
         ops.push(DiskOp::Prepare { generation, recycle });
     }
 

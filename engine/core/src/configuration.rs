@@ -64,15 +64,15 @@ impl Quorums {
     /// If `phase_2` exceeds `voters`.
     #[must_use]
     pub fn of(voters: usize, phase_2: u16) -> Self {
-        let apart = usize::from(is(Bug::QuorumsDoNotMeet) && voters > 1);
+        let shortfall = usize::from(is(Bug::QuorumsDoNotMeet) && voters > 1);
         let quorums = match usize::from(phase_2) {
-            0 => Self { phase_1: voters / 2 + 1 - apart, phase_2: voters / 2 + 1 - apart },
+            0 => Self { phase_1: voters / 2 + 1 - shortfall, phase_2: voters / 2 + 1 - shortfall },
             phase_2 => {
                 assert!(phase_2 <= voters, "{phase_2} of {voters} cannot choose");
-                Self { phase_1: (voters + 1 - phase_2 - apart).max(1), phase_2 }
+                Self { phase_1: (voters + 1 - phase_2 - shortfall).max(1), phase_2 }
             }
         };
-        assert!(quorums.phase_1 + quorums.phase_2 > voters || apart > 0, "two quorums always meet");
+        assert!(quorums.phase_1 + quorums.phase_2 > voters || shortfall > 0, "two quorums always meet");
         quorums
     }
 
@@ -194,8 +194,8 @@ impl Configuration {
     #[must_use]
     pub fn follows(&self, before: &Self) -> bool {
         let missing = |of: &Self, other: &Self| of.voters.iter().filter(|voter| !other.voters.contains(voter)).count();
-        let (gone, come) = (missing(before, self), missing(self, before));
-        let one_change = if self.phase_2 == before.phase_2 { gone <= 1 && come <= 1 } else { gone + come == 0 };
+        let (removed, added) = (missing(before, self), missing(self, before));
+        let one_change = if self.phase_2 == before.phase_2 { removed <= 1 && added <= 1 } else { removed + added == 0 };
         self.version == before.version + 1 && (self.voters.is_empty() || one_change)
     }
 
@@ -274,7 +274,7 @@ impl Electorate {
     }
 
     /// The next voter after `member`, cyclically, that stores payloads and is not this replica.
-    pub(crate) fn full_after(&self, member: MemberId) -> Option<MemberId> {
+    pub(crate) fn next_full_voter(&self, member: MemberId) -> Option<MemberId> {
         let at = self.voters.iter().position(|voter| *voter == member).unwrap_or(0);
         let n = self.voters.len();
         let mut others = (1..=n).map(|step| self.voters[(at + step) % n]);

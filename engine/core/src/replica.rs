@@ -128,9 +128,9 @@ pub struct Replica<P> {
     /// The voters of the previous configuration.
     pub(crate) former: Vec<Voter>,
     /// The leader as known to a learner, which does not follow it.
-    pub(crate) told_leader: Option<Ballot>,
+    pub(crate) known_leader: Option<Ballot>,
     /// The peer that a learner asks next.
-    pub(crate) peer_to_ask: usize,
+    pub(crate) next_source: usize,
     /// The peers that a learner may ask; empty means all.
     pub(crate) sources: Vec<usize>,
     /// The chosen prefix of the peer that sent the last learned value.
@@ -180,9 +180,9 @@ impl<P: Payload> Replica<P> {
             acceptor: Acceptor::new(recovered.promised, log),
             role: Role::Follower,
             following: None,
-            told_leader: None,
+            known_leader: None,
             learning: None,
-            peer_to_ask: 0,
+            next_source: 0,
             sources: Vec::new(),
             sender_chosen: Slot::ZERO,
             records: RecordSeq(0),
@@ -218,7 +218,7 @@ impl<P: Payload> Replica<P> {
     pub fn leader(&self) -> Option<Ballot> {
         match &self.role {
             Role::Leader(leader) => Some(leader.ballot),
-            Role::Follower if !self.votes() => self.told_leader,
+            Role::Follower if !self.votes() => self.known_leader,
             Role::Candidate(_) | Role::Follower => self.following.map(|f| f.ballot),
         }
     }
@@ -278,17 +278,17 @@ impl<P: Payload> Replica<P> {
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
         match message {
             Message::LearnRequest { from: slot, bytes } => {
-                self.note_progress(from, slot, out);
+                self.report_caught_up(from, slot, out);
                 // A witness serves only voters, which may hold the payloads. The exception is an ended group: it has no
                 // voters, and the witness may be the only replica that knows of the end.
-                let serves = !self.is_witness() || self.has_vote_of(from) || self.configuration.is_end();
+                let serves = !self.is_witness() || self.is_voting_peer(from) || self.configuration.is_end();
                 if serves && slot > Slot::ZERO && slot <= self.log().chosen() {
                     out.push(Action::ServeLearn { to: from, from: slot, bytes });
                 }
             }
             Message::Learned { slot, through, value } => self.on_learned(from, slot, through, value, out),
             Message::Behind { chosen, ballot } => self.on_behind(from, chosen, ballot, out),
-            message if !self.has_vote_of(from) => self.receive_without_vote(from, &message, out),
+            message if !self.is_voting_peer(from) => self.receive_as_non_voter(from, &message, out),
             Message::PreVote { ballot, version } => {
                 if self.same_configuration(from, version, out) {
                     self.on_pre_vote(from, ballot, out);
@@ -319,10 +319,10 @@ impl<P: Payload> Replica<P> {
                 }
                 if self.following.is_some_and(|f| f.ballot == ballot) {
                     self.low = self.low.max(low.min(self.log().chosen()));
-                    self.settle_follower(chosen, out);
+                    self.acknowledge_chosen(chosen, out);
                 }
             }
-            Message::Campaign { ballot, .. } => self.on_order(from, ballot, out),
+            Message::Campaign { ballot, .. } => self.on_campaign(from, ballot, out),
             Message::Resign { ballot } => {
                 if self.following.is_some_and(|f| f.ballot == ballot) {
                     mark(Mark::ResignHeard);
@@ -334,7 +334,7 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a hint. It triggers no catch-up: the Commit that follows does.
     pub fn receive_hint(&mut self, from: MemberId, hint: Hint, out: Out<'_, P>) {
-        if self.has_vote_of(from) {
+        if self.is_voting_peer(from) {
             self.on_commit(hint.ballot, hint.first, hint.chosen, out);
         }
     }
@@ -346,7 +346,7 @@ impl<P: Payload> Replica<P> {
         {
             return;
         }
-        if !self.has_vote_of(from) {
+        if !self.is_voting_peer(from) {
             return;
         }
         match vote {
@@ -400,7 +400,7 @@ impl<P: Payload> Replica<P> {
 
     /// Reports that the leader is gone: its node is silent or has restarted, or it resigned.
     pub fn leader_lost(&mut self, out: Out<'_, P>) {
-        self.told_leader = None;
+        self.known_leader = None;
         if self.following.take().is_some() {
             mark(Mark::LeaderLost);
             self.learning = None;
@@ -419,7 +419,7 @@ impl<P: Payload> Replica<P> {
 
     /// Reports that the connection to `member` is up, or writable again. Earlier messages may have been lost.
     pub fn connected(&mut self, member: MemberId, out: Out<'_, P>) {
-        if !self.has_vote_of(member) {
+        if !self.is_voting_peer(member) {
             // A removed voter may not know of its removal, and would follow the old leader forever.
             out.push(Action::Send { to: member, message: self.behind_message() });
             return;
@@ -456,7 +456,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Whether `from` is another replica, and both are voters.
-    fn has_vote_of(&self, from: MemberId) -> bool {
+    fn is_voting_peer(&self, from: MemberId) -> bool {
         self.electorate.me.is_some_and(|me| me != from) && self.electorate.is_voter(from)
     }
 
@@ -576,7 +576,7 @@ impl<P: Payload> Replica<P> {
                     return self.learn_after(from, learning.target.max(slot), out);
                 }
             }
-            let value = self.kept(value);
+            let value = self.stored_form(value);
             if is_missing {
                 mark(Mark::LearnedWritten);
                 self.acceptor.log.put(slot, Entry { accepted: Ballot::ZERO, value: value.clone() });
@@ -592,7 +592,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         self.learning = None;
-        if !self.votes() && self.asks_another(learning.since) {
+        if !self.votes() && self.should_switch_source(learning.since) {
             // The sender may have nothing more. Only the leader can promote a learner, so ask all peers in turn.
             self.learn_from_next(out);
             return;
@@ -620,7 +620,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// In an idle group: persists and acknowledges the chosen prefix, so that the log below it can be trimmed.
-    fn settle_follower(&mut self, chosen: Slot, out: Out<'_, P>) {
+    fn acknowledge_chosen(&mut self, chosen: Slot, out: Out<'_, P>) {
         if let Some(following) = self.following
             && self.chosen_recorded < self.log().chosen()
         {
@@ -641,7 +641,7 @@ impl<P: Payload> Replica<P> {
     fn learn_after(&mut self, member: MemberId, target: Slot, out: Out<'_, P>) {
         if !self.votes() {
             self.learn_from_next(out);
-        } else if let Some(next) = self.electorate.full_after(member) {
+        } else if let Some(next) = self.electorate.next_full_voter(member) {
             self.learn(next, target, out);
         }
     }
@@ -657,7 +657,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// The form in which this replica stores a value.
-    pub(crate) fn kept(&self, value: Value<P>) -> Value<P> {
+    pub(crate) fn stored_form(&self, value: Value<P>) -> Value<P> {
         if self.is_witness() { value.stub() } else { value }
     }
 }

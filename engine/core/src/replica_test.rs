@@ -235,7 +235,7 @@ impl World {
         let is_newer = |value: &Value<u64>| matches!(&value.body, Body::Configuration(c) if c.version > newest);
         let held = self.nodes.iter().any(|node| {
             let log = node.replica.log();
-            let waits = matches!(&node.replica.role, crate::replica::Role::Leader(leader) if leader.next.is_some());
+            let waits = matches!(&node.replica.role, crate::replica::Role::Leader(leader) if leader.next_configuration.is_some());
             waits || (log.floor().0 + 1..=log.last().0).any(|slot| is_newer(&log.get(Slot(slot)).unwrap().value))
         });
         held || self.net.iter().any(|(.., wire)| match wire {

@@ -62,7 +62,7 @@ impl<P: Payload> Value<P> {
     /// Whether this is the full value of `stub`, which must be from the same slot.
     pub(crate) fn completes(&self, stub: &Self) -> bool {
         let agrees = match (&self.body, &stub.body) {
-            (Body::Batch(payload), Body::Batch(of)) => payload.agrees(of),
+            (Body::Batch(payload), Body::Batch(other)) => payload.agrees(other),
             _ => false,
         };
         agrees && self.origin == stub.origin && !self.is_stub()

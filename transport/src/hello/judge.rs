@@ -123,8 +123,8 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
             me.incarnation, me.node, hello.target_incarnation
         )
     })?;
-    let said = Said { node: hello.node, incarnation: hello.incarnation, boot: hello.boot, new: hello.replacement };
-    judge_known(&said, known)?;
+    let claims = Claims { node: hello.node, incarnation: hello.incarnation, boot: hello.boot, new: hello.replacement };
+    judge_known(&claims, known)?;
     judge_founding(me.founding, hello.node, hello.founding)?;
     refuse_unless(hello.shard_count == me.shard_count, HelloStatus::ShardCountDiffers, || {
         format!(
@@ -167,8 +167,9 @@ pub fn judge_answer(
     refuse_unless(answer.node == target_node, HelloStatus::WrongNode, || {
         format!("node {} answers at the address of node {target_node}: correct that address", answer.node)
     })?;
-    let said = Said { node: answer.node, incarnation: answer.incarnation, boot: answer.boot, new: answer.replacement };
-    judge_known(&said, known)?;
+    let claims =
+        Claims { node: answer.node, incarnation: answer.incarnation, boot: answer.boot, new: answer.replacement };
+    judge_known(&claims, known)?;
     judge_founding(founding, answer.node, answer.founding)
 }
 
@@ -183,7 +184,7 @@ fn judge_founding(mine: u32, node: u64, theirs: u32) -> Result<(), Refusal> {
 }
 
 /// A peer's claims about its data directory.
-struct Said {
+struct Claims {
     node: u64,
     incarnation: u128,
     boot: u64,
@@ -191,9 +192,9 @@ struct Said {
     new: bool,
 }
 
-fn judge_known(said: &Said, known: Option<&KnownPeer>) -> Result<(), Refusal> {
+fn judge_known(claims: &Claims, known: Option<&KnownPeer>) -> Result<(), Refusal> {
     let Some(known) = known else { return Ok(()) };
-    let Said { node, incarnation, boot, new } = *said;
+    let Claims { node, incarnation, boot, new } = *claims;
     refuse_unless(!known.retired.contains(&incarnation), HelloStatus::Replaced, || {
         format!(
             "directory {incarnation:032x} of node {node} was replaced by {:032x}: stop it and never start it again",

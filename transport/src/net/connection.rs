@@ -11,7 +11,7 @@ use std::io::{self, IoSlice};
 use std::rc::Rc;
 
 use super::encrypted::PolledTls;
-use super::own::OwnStream;
+use super::own::CustomStream;
 use super::platform::prepare_socket;
 use super::polled::PolledStream;
 use super::reactor::Reactor;
@@ -27,7 +27,7 @@ pub struct Connection {
 enum Stream {
     Polled(PolledStream),
     Tls(Box<PolledTls>),
-    Own(OwnStream),
+    Own(CustomStream),
 }
 
 impl Connection {
@@ -49,7 +49,7 @@ impl Connection {
                 prepare_socket(stream.socket())?;
                 Stream::Tls(Box::new(PolledTls::new(&Reactor::current(), *stream)))
             }
-            Socket::Own(stream) => Stream::Own(OwnStream::new(stream)),
+            Socket::Own(stream) => Stream::Own(CustomStream::new(stream)),
         };
         Ok(Rc::new(Self { stream, reads: Cell::new(false), writes: Cell::new(false) }))
     }
@@ -64,7 +64,7 @@ impl Connection {
     /// When another read is in progress, or `buf` is empty: its 0 would look like the end.
     pub async fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
         assert!(!buf.is_empty(), "a read of no bytes cannot be told from the end of the stream");
-        let _only = Only::begin(&self.reads, "reader");
+        let _guard = DirectionGuard::begin(&self.reads, "reader");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_read(cx, buf),
             Stream::Tls(stream) => stream.poll_read(cx, buf),
@@ -95,7 +95,7 @@ impl Connection {
     /// When another write is in progress, or `buf` is empty.
     pub async fn write_some(&self, buf: &[u8]) -> io::Result<usize> {
         assert!(!buf.is_empty(), "a write of no bytes waits for nothing");
-        let _only = Only::begin(&self.writes, "writer");
+        let _guard = DirectionGuard::begin(&self.writes, "writer");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_write(cx, buf),
             Stream::Tls(stream) => stream.poll_write(cx, buf),
@@ -118,7 +118,7 @@ impl Connection {
     /// When another write is in progress.
     pub async fn flush(&self) -> io::Result<()> {
         let Stream::Tls(stream) = &self.stream else { return Ok(()) };
-        let _only = Only::begin(&self.writes, "writer");
+        let _guard = DirectionGuard::begin(&self.writes, "writer");
         poll_fn(|cx| stream.poll_flush(cx)).await
     }
 
@@ -139,16 +139,16 @@ impl Drop for Connection {
 }
 
 /// Reserves one direction of a connection.
-struct Only<'a>(&'a Cell<bool>);
+struct DirectionGuard<'a>(&'a Cell<bool>);
 
-impl<'a> Only<'a> {
+impl<'a> DirectionGuard<'a> {
     fn begin(taken: &'a Cell<bool>, who: &str) -> Self {
         assert!(!taken.replace(true), "a connection has one {who} at a time");
         Self(taken)
     }
 }
 
-impl Drop for Only<'_> {
+impl Drop for DirectionGuard<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }

@@ -54,44 +54,44 @@ impl Default for HandshakeLimits {
 /// A port that is bound, but not served yet.
 #[derive(Debug)]
 pub struct Listener {
-    door: Door,
+    endpoint: Endpoint,
     addr: SocketAddr,
-    guard: Guard,
+    admission: Admission,
 }
 
 /// Called with a rejected dialer's address and the reason.
 type OnRefusal = dyn Fn(&str, &str) + Send + Sync;
 
 /// How dialers are authenticated, and where rejections are reported.
-struct Guard {
+struct Admission {
     tls: Option<Arc<Tls>>,
     on_refusal: Box<OnRefusal>,
 }
 
-impl Default for Guard {
+impl Default for Admission {
     fn default() -> Self {
         Self { tls: None, on_refusal: Box::new(|from, why| tracing::debug!(from, why, "a connection is refused")) }
     }
 }
 
-impl fmt::Debug for Guard {
+impl fmt::Debug for Admission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.tls.fmt(f)
     }
 }
 
-enum Door {
+enum Endpoint {
     Tcp(TcpListener),
     Own(Box<dyn Acceptor>),
 }
 
-impl fmt::Debug for Door {
+impl fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if matches!(self, Self::Tcp(_)) { "Tcp" } else { "Own" })
     }
 }
 
-impl Door {
+impl Endpoint {
     /// The next connection, and its remote address.
     fn accept(&self) -> io::Result<(Socket, String)> {
         match self {
@@ -135,7 +135,7 @@ impl Listener {
         socket.listen(BACKLOG).map_err(explain)?;
         let socket = TcpListener::from(socket);
         let addr = socket.local_addr()?;
-        Ok(Self { door: Door::Tcp(socket), addr, guard: Guard::default() })
+        Ok(Self { endpoint: Endpoint::Tcp(socket), addr, admission: Admission::default() })
     }
 
     /// Binds an address of a custom transport.
@@ -143,14 +143,14 @@ impl Listener {
     /// # Errors
     /// If the transport cannot listen.
     pub fn over(transport: &dyn Transport, addr: SocketAddr) -> io::Result<Self> {
-        Ok(Self { door: Door::Own(transport.listen(addr)?), addr, guard: Guard::default() })
+        Ok(Self { endpoint: Endpoint::Own(transport.listen(addr)?), addr, admission: Admission::default() })
     }
 
     /// With `tls`, admits only authenticated dialers. `on_refusal` gets the address and the reason for each dialer that
     /// is rejected or uses another protocol.
     #[must_use]
     pub fn guarded(self, tls: Option<Arc<Tls>>, on_refusal: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
-        Self { guard: Guard { tls, on_refusal: Box::new(on_refusal) }, ..self }
+        Self { admission: Admission { tls, on_refusal: Box::new(on_refusal) }, ..self }
     }
 
     /// The address that others dial.
@@ -182,17 +182,17 @@ impl Listener {
     ) -> io::Result<ServingListener> {
         let handshakes = Arc::new(Handshakes {
             limits,
-            guard: self.guard,
+            admission: self.admission,
             on_hello: Box::new(on_hello),
             running: Mutex::new(Running::default()),
             ended: Condvar::new(),
         });
-        let door = Arc::new(self.door);
+        let endpoint = Arc::new(self.endpoint);
         let accepts = {
-            let (door, handshakes) = (Arc::clone(&door), Arc::clone(&handshakes));
-            thread::Builder::new().name("synod-accept".into()).spawn(move || accept_all(&door, &handshakes))?
+            let (endpoint, handshakes) = (Arc::clone(&endpoint), Arc::clone(&handshakes));
+            thread::Builder::new().name("synod-accept".into()).spawn(move || accept_all(&endpoint, &handshakes))?
         };
-        Ok(ServingListener { door, addr: self.addr, handshakes, accepts: Some(accepts) })
+        Ok(ServingListener { endpoint, addr: self.addr, handshakes, accepts: Some(accepts) })
     }
 }
 
@@ -215,7 +215,7 @@ fn explain_bind(addr: SocketAddr, error: &io::Error) -> io::Error {
 
 /// A port that is served until [`stop`](Self::stop) or drop.
 pub struct ServingListener {
-    door: Arc<Door>,
+    endpoint: Arc<Endpoint>,
     addr: SocketAddr,
     handshakes: Arc<Handshakes>,
     accepts: Option<JoinHandle<()>>,
@@ -233,12 +233,12 @@ impl ServingListener {
     pub fn stop(&mut self) {
         self.handshakes.stop();
         if let Some(accepts) = self.accepts.take() {
-            self.door.stop();
+            self.endpoint.stop();
             if accepts.join().is_err() {
                 tracing::error!(addr = %self.addr, "the accepting thread had panicked");
             }
         }
-        self.handshakes.wait_until_none_runs();
+        self.handshakes.wait_until_idle();
     }
 }
 
@@ -248,10 +248,10 @@ impl Drop for ServingListener {
     }
 }
 
-fn accept_all(door: &Door, handshakes: &Arc<Handshakes>) {
+fn accept_all(endpoint: &Endpoint, handshakes: &Arc<Handshakes>) {
     let mut failing = false;
     loop {
-        let accepted = door.accept();
+        let accepted = endpoint.accept();
         if handshakes.running().stopping {
             return;
         }
@@ -278,7 +278,7 @@ type OnHello = dyn Fn(Hello, Extension<'_>, Socket) + Send + Sync;
 /// State shared by the accepting thread and the handshake threads.
 struct Handshakes {
     limits: HandshakeLimits,
-    guard: Guard,
+    admission: Admission,
     on_hello: Box<OnHello>,
     running: Mutex<Running>,
     /// Notified when a handshake ends.
@@ -315,11 +315,11 @@ impl Handshakes {
         running.next_id += 1;
         running.sockets.insert(id, Some(Arc::clone(&stream)));
         drop(running);
-        let slot = Slot { handshakes: Arc::clone(self), id };
-        let stranger = from.clone();
-        let spawned = thread::Builder::new().name("synod-handshake".into()).spawn(move || slot.run(stream, &from));
+        let handshake = Handshake { handshakes: Arc::clone(self), id };
+        let remote = from.clone();
+        let spawned = thread::Builder::new().name("synod-handshake".into()).spawn(move || handshake.run(stream, &from));
         if let Err(error) = spawned {
-            tracing::warn!(%error, from = %stranger, "connection closed, no thread for its handshake: raise the limit of threads");
+            tracing::warn!(%error, from = %remote, "connection closed, no thread for its handshake: raise the limit of threads");
         }
     }
 
@@ -332,19 +332,19 @@ impl Handshakes {
         }
     }
 
-    fn wait_until_none_runs(&self) {
+    fn wait_until_idle(&self) {
         let running = self.running();
         drop(self.ended.wait_while(running, |running| !running.sockets.is_empty()));
     }
 }
 
 /// One handshake in progress. Dropping it, even in a panic, frees its share of the concurrency limit.
-struct Slot {
+struct Handshake {
     handshakes: Arc<Handshakes>,
     id: u64,
 }
 
-impl Slot {
+impl Handshake {
     fn run(self, stream: Arc<Socket>, from: &str) {
         match self.read_hello(&stream) {
             Ok((hello, body, encrypted)) => {
@@ -352,14 +352,15 @@ impl Slot {
                     (self.handshakes.on_hello)(hello, Hello::extension_in(&body), encrypted.unwrap_or(stream));
                 }
             }
-            Err(error) if error.is_denial() => (self.handshakes.guard.on_refusal)(from, &error.to_string()),
+            Err(error) if error.is_denial() => (self.handshakes.admission.on_refusal)(from, &error.to_string()),
             Err(error) => tracing::debug!(%error, %from, "connection closed before its hello"),
         }
     }
 
     /// The hello, its bytes and, with TLS, the encrypted stream to continue on.
     fn read_hello(&self, plain: &Socket) -> Result<(Hello, Vec<u8>, Option<Socket>), HandshakeError> {
-        let (deadline, tls) = (Instant::now() + self.handshakes.limits.timeout, self.handshakes.guard.tls.as_deref());
+        let (deadline, tls) =
+            (Instant::now() + self.handshakes.limits.timeout, self.handshakes.admission.tls.as_deref());
         plain.set_nodelay()?;
         let mut encrypted = opening::accept(plain, tls, deadline)?;
         let body = read_frame(encrypted.as_ref().unwrap_or(plain), KIND_HELLO, deadline)?;
@@ -384,7 +385,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for Handshake {
     fn drop(&mut self) {
         self.handshakes.running().sockets.remove(&self.id);
         self.handshakes.ended.notify_all();
@@ -488,7 +489,7 @@ pub fn dial_from(
     extension: Extension<'_>,
     timeout: Duration,
 ) -> Result<(HelloReply, Socket), DialError> {
-    let deadline = after(timeout);
+    let deadline = deadline_after(timeout);
     let dialled = match transport {
         Some(transport) => transport.dial(hello.target_node, addr, timeout).map(Socket::Own),
         None => TcpStream::connect_timeout(&addr, timeout).map(Socket::Tcp),
@@ -507,7 +508,7 @@ pub fn dial_tls(
     extension: Extension<'_>,
     timeout: Duration,
 ) -> Result<(HelloReply, Socket), DialError> {
-    let deadline = after(timeout);
+    let deadline = deadline_after(timeout);
     let failed = |error: io::Error| DialError::Handshake { addr, source: error.into() };
     let socket = TcpStream::connect_timeout(&addr, timeout).map_err(|source| DialError::Connect { addr, source })?;
     match opening::dial(socket, tls, hello.target_node, deadline).map_err(failed)? {
@@ -526,7 +527,7 @@ fn greet(
     extension: Extension<'_>,
     deadline: Instant,
 ) -> Result<(HelloReply, Socket), DialError> {
-    let reply = say_hello(&socket, &hello.encode_with(extension), deadline)
+    let reply = exchange_hello(&socket, &hello.encode_with(extension), deadline)
         .map_err(|source| DialError::Handshake { addr, source })?;
     if reply.status == HelloStatus::Ok {
         Ok((reply, socket))
@@ -536,12 +537,12 @@ fn greet(
 }
 
 /// The deadline for `timeout`, capped because a huge timeout would overflow `Instant`.
-fn after(timeout: Duration) -> Instant {
+fn deadline_after(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(DIAL_TIMEOUT_MAX)
 }
 
 /// The dialer's side of the handshake.
-fn say_hello(stream: &Socket, hello: &[u8], deadline: Instant) -> Result<HelloReply, HandshakeError> {
+fn exchange_hello(stream: &Socket, hello: &[u8], deadline: Instant) -> Result<HelloReply, HandshakeError> {
     stream.set_nodelay()?;
     stream.write_all_by(&encode_frame(KIND_HELLO, 0, hello), deadline)?;
     let body = read_frame(stream, KIND_HELLO_REPLY, deadline)?;

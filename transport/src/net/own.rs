@@ -12,20 +12,20 @@ use super::socket::{check_count, check_written};
 use super::transport::ByteStream;
 
 /// The stream, and the tasks that wait for it.
-pub(super) struct OwnStream {
+pub(super) struct CustomStream {
     stream: Box<dyn ByteStream>,
-    reader: Bell,
-    writer: Bell,
-    over: Cell<bool>,
+    reader: ProxyWaker,
+    writer: ProxyWaker,
+    closed: Cell<bool>,
 }
 
-impl OwnStream {
+impl CustomStream {
     pub(super) fn new(stream: Box<dyn ByteStream>) -> Self {
-        Self { stream, reader: Bell::default(), writer: Bell::default(), over: Cell::new(false) }
+        Self { stream, reader: ProxyWaker::default(), writer: ProxyWaker::default(), closed: Cell::new(false) }
     }
 
     pub(super) fn poll_read(&self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
-        if self.over.get() {
+        if self.closed.get() {
             return Poll::Ready(Ok(0));
         }
         let most = buf.len();
@@ -47,7 +47,7 @@ impl OwnStream {
 
     fn send(&self, context: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let most = slices.iter().map(|slice| slice.len()).sum();
-        if self.over.get() {
+        if self.closed.get() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         if most == 0 {
@@ -57,7 +57,7 @@ impl OwnStream {
     }
 
     pub(super) fn shutdown(&self) {
-        self.over.set(true);
+        self.closed.set(true);
         self.stream.shutdown();
         self.reader.close();
         self.writer.close();
@@ -65,7 +65,7 @@ impl OwnStream {
 }
 
 /// A waker that the stream may use from any thread, and that forwards to the waiting task.
-struct Bell {
+struct ProxyWaker {
     task: Arc<Task>,
     waker: Waker,
 }
@@ -73,14 +73,14 @@ struct Bell {
 #[derive(Default)]
 struct Task(Mutex<Option<Waker>>);
 
-impl Default for Bell {
+impl Default for ProxyWaker {
     fn default() -> Self {
         let task = Arc::<Task>::default();
         Self { waker: Waker::from(Arc::clone(&task)), task }
     }
 }
 
-impl Bell {
+impl ProxyWaker {
     fn poll<R>(&self, context: &Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> R) -> R {
         let mut task = self.task.lock();
         if !task.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {

@@ -43,14 +43,14 @@ impl PolledStream {
             if self.is_empty.get() {
                 let received = self.readable.poll_receive(context, &self.socket, buf, self.short_reads_due.get() > 0);
                 if let Some(bytes) = ready!(received)? {
-                    self.note_read(bytes);
+                    self.record_read(bytes);
                     return Poll::Ready(Ok(bytes));
                 }
                 self.is_empty.set(false);
             }
             match rustix::net::recv(&self.socket, &mut *buf, RecvFlags::DONTWAIT) {
                 Ok((bytes, _)) => {
-                    self.note_read(bytes);
+                    self.record_read(bytes);
                     // After a read that did not fill its buffer, the socket is most likely empty.
                     self.is_empty.set(0 < bytes && bytes < buf.len());
                     return Poll::Ready(Ok(bytes));
@@ -62,7 +62,7 @@ impl PolledStream {
         }
     }
 
-    fn note_read(&self, bytes: usize) {
+    fn record_read(&self, bytes: usize) {
         self.short_reads_due.set(if bytes >= BUFFER_BYTES {
             SHORT_READS
         } else {

@@ -53,7 +53,7 @@ pub(super) trait Readiness {
         context: &Context<'_>,
         _socket: &Rc<TcpStream>,
         _buf: &mut [u8],
-        _expects_much: bool,
+        _expects_long: bool,
     ) -> Poll<Result<Option<usize>, Errno>> {
         self.poll(context).map(|()| Ok(None))
     }

@@ -19,26 +19,26 @@ use super::{Principal, Settings, TlsError};
 /// Room for a system's whole bundle of CAs.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) fn wrong(file: &Path, why: impl ToString) -> TlsError {
+pub(super) fn file_error(file: &Path, why: impl ToString) -> TlsError {
     TlsError { file: file.to_owned(), why: why.to_string() }
 }
 
 /// Reads a text file, stripping byte order marks and the white space around each line.
 fn read(file: &Path) -> Result<String, TlsError> {
-    let unread = |error| wrong(file, format!("cannot be read: {error}"));
+    let unread = |error| file_error(file, format!("cannot be read: {error}"));
     let found = file.metadata().map_err(unread)?;
     if !found.is_file() {
-        return Err(wrong(
+        return Err(file_error(
             file,
             if found.is_dir() { "this is a directory: name a file" } else { "this is no regular file" },
         ));
     }
     if found.len() > FILE_BYTES_MAX {
-        return Err(wrong(file, "this is larger than 1 MiB: is it the right file?"));
+        return Err(file_error(file, "this is larger than 1 MiB: is it the right file?"));
     }
     let bytes = std::fs::read(file).map_err(unread)?;
     if bytes.contains(&0) {
-        return Err(wrong(file, "this is binary or UTF-16: save it as UTF-8 text, certificates and keys as PEM"));
+        return Err(file_error(file, "this is binary or UTF-16: save it as UTF-8 text, certificates and keys as PEM"));
     }
     Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "").lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
@@ -47,7 +47,8 @@ pub(super) fn read_revoked(settings: &Settings) -> Result<Vec<Revoked>, TlsError
     let Some(file) = &settings.revoked else { return Ok(Vec::new()) };
     let text = read(file)?.replace('\r', "\n");
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).zip(1..);
-    let parse = |(line, number): (&str, u32)| line.parse().map_err(|why| wrong(file, format!("line {number}: {why}")));
+    let parse =
+        |(line, number): (&str, u32)| line.parse().map_err(|why| file_error(file, format!("line {number}: {why}")));
     lines.filter(|(line, _)| !line.is_empty()).map(parse).collect()
 }
 
@@ -80,14 +81,14 @@ impl Credentials {
         let provider = Arc::new(provider);
         let mut roots = RootCertStore::empty();
         for ca in certificates(&settings.ca, &contents.ca)? {
-            roots.add(ca).map_err(|error| wrong(&settings.ca, error))?;
+            roots.add(ca).map_err(|error| file_error(&settings.ca, error))?;
         }
         let nodes = NodeVerifier { roots: Arc::new(roots), algorithms: provider.signature_verification_algorithms };
         let dialers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&nodes.roots), Arc::clone(&provider));
-        let dialers = dialers.clear_root_hint_subjects().build().map_err(|error| wrong(&settings.ca, error))?;
+        let dialers = dialers.clear_root_hint_subjects().build().map_err(|error| file_error(&settings.ca, error))?;
 
         let chain = certificates(&settings.certificate, &contents.certificate)?;
-        let unfit = |why| wrong(&settings.certificate, format!("this certificate {why}"));
+        let unfit = |why| file_error(&settings.certificate, format!("this certificate {why}"));
         let Proof { principal, expiry, .. } = Proof::of(&chain, settings).map_err(unfit)?;
         match (settings.node, principal) {
             (Some(node), named) if named != Principal::Node(node) => {
@@ -101,16 +102,17 @@ impl Credentials {
         let (own, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         let signed = dialers.verify_client_cert(own, intermediates, now);
         let signed = signed.and_then(|_| settings.node.map_or(Ok(()), |_| nodes.verify(own, intermediates, now)));
-        signed.map_err(|error| wrong(&settings.certificate, explain("this", &error)))?;
+        signed.map_err(|error| file_error(&settings.certificate, explain("this", &error)))?;
 
         let key = PrivateKeyDer::from_pem_slice(contents.key.as_bytes());
-        let key =
-            key.map_err(|_| wrong(&settings.key, "there is no private key in it: it must be PEM, without a password"))?;
+        let key = key.map_err(|_| {
+            file_error(&settings.key, "there is no private key in it: it must be PEM, without a password")
+        })?;
         let own = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             Error::InconsistentKeys(_) => {
-                wrong(&settings.key, format!("this key does not fit {}", settings.certificate.display()))
+                file_error(&settings.key, format!("this key does not fit {}", settings.certificate.display()))
             }
-            _ => wrong(
+            _ => file_error(
                 &settings.key,
                 "this key is weak or of an unknown kind: use P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits",
             ),
@@ -133,9 +135,9 @@ impl Credentials {
 fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     match CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(found) if found.is_empty() => {
-            Err(wrong(file, "there is no certificate in it: no line says BEGIN CERTIFICATE"))
+            Err(file_error(file, "there is no certificate in it: no line says BEGIN CERTIFICATE"))
         }
-        found => found.map_err(|_| wrong(file, "a certificate in it is cut short or damaged")),
+        found => found.map_err(|_| file_error(file, "a certificate in it is cut short or damaged")),
     }
 }
 

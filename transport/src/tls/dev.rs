@@ -12,7 +12,7 @@ use rcgen::{
     SanType,
 };
 
-use super::credentials::wrong;
+use super::credentials::file_error;
 use super::{Principal, TlsError};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
@@ -32,21 +32,22 @@ impl DevAuthority {
     /// If they cannot be read or written, or are another CA's.
     pub fn open(dir: &Path) -> Result<Self, TlsError> {
         let (file, key_file) = (dir.join("ca.pem"), dir.join("ca.key"));
-        fs::create_dir_all(dir).map_err(|error| wrong(dir, error))?;
+        fs::create_dir_all(dir).map_err(|error| file_error(dir, error))?;
         if !file.exists() && !key_file.exists() {
-            let key = KeyPair::generate().map_err(|error| wrong(&key_file, error))?;
+            let key = KeyPair::generate().map_err(|error| file_error(&key_file, error))?;
             write(&key_file, &format!("{MARK}{}", key.serialize_pem()), 0o600)?;
         }
-        let text = fs::read_to_string(&key_file).map_err(|error| wrong(&key_file, error))?;
+        let text = fs::read_to_string(&key_file).map_err(|error| file_error(&key_file, error))?;
         let key = text.strip_prefix(MARK).and_then(|pem| KeyPair::from_pem(pem).ok());
-        let key = key.ok_or_else(|| wrong(&key_file, "this is not the key of a trial's CA: name another directory"))?;
+        let key =
+            key.ok_or_else(|| file_error(&key_file, "this is not the key of a trial's CA: name another directory"))?;
         // Two CAs in one bundle need different names.
         let name = format!("Synod trial CA {:08x}", crc32c::crc32c(key.public_key_raw()));
         let mut params = params(&name, from_now(10 * YEAR));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         if !file.exists() {
-            write(&file, &params.self_signed(&key).map_err(|error| wrong(&file, error))?.pem(), 0o644)?;
+            write(&file, &params.self_signed(&key).map_err(|error| file_error(&file, error))?.pem(), 0o644)?;
         }
         Ok(Self { dir: dir.to_owned(), issuer: Issuer::new(params, key) })
     }
@@ -84,8 +85,8 @@ impl DevAuthority {
         params.subject_alt_names = names;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.extended_key_usages.extend(principal.access().is_none().then_some(ExtendedKeyUsagePurpose::ServerAuth));
-        let key = KeyPair::generate().map_err(|error| wrong(&file, error))?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| wrong(&file, error))?;
+        let key = KeyPair::generate().map_err(|error| file_error(&file, error))?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(|error| file_error(&file, error))?;
         write(&file.with_extension("key"), &key.serialize_pem(), 0o600)?;
         write(&file, &certificate.pem(), 0o644)
     }
@@ -115,5 +116,5 @@ fn write(file: &Path, text: &str, mode: u32) -> Result<(), TlsError> {
     let _ = fs::remove_file(&new);
     let out = OpenOptions::new().write(true).create_new(true).mode(mode).open(&new);
     let written = out.and_then(|mut out| out.write_all(text.as_bytes()).and_then(|()| out.sync_all()));
-    written.and_then(|()| fs::rename(&new, file)).map_err(|error| wrong(file, error))
+    written.and_then(|()| fs::rename(&new, file)).map_err(|error| file_error(file, error))
 }

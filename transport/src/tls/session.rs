@@ -127,8 +127,8 @@ impl Session {
 pub(super) fn explain(whose: &str, error: &Error) -> String {
     use {AlertDescription as Alert, CertificateError as Wrong};
     match error {
-        Error::InvalidCertificate(wrong) => {
-            let why = match wrong {
+        Error::InvalidCertificate(cause) => {
+            let why = match cause {
                 Wrong::UnknownIssuer | Wrong::BadSignature => "is not signed by a CA in the `ca` file here".into(),
                 Wrong::ExpiredContext { not_after, .. } => {
                     format!("expired on {}: renew it", date(not_after.as_secs()))

@@ -50,7 +50,7 @@ impl BlockingDisk {
 
 impl Disk for BlockingDisk {
     fn submit(&mut self, op: DiskOp) {
-        self.helper.note_end(&op);
+        self.helper.track_segment_end(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, .. } => {
                 let result = self

@@ -19,7 +19,7 @@ use crate::{
     ops::DiskError,
     platform::{self, DIRECT_FLAG, FileSystem, disable_copy_on_write},
     recover::SegmentSource,
-    segment::{SEGMENT_BYTES_MIN, SegmentHeader, held_bytes, segment_generation, segment_name},
+    segment::{SEGMENT_BYTES_MIN, SegmentHeader, sealed_disk_usage, segment_generation, segment_name},
 };
 
 /// Suffix of a file that is still being created.
@@ -79,15 +79,15 @@ impl SegmentFiles {
         let kind = platform::file_system(&directory).map_err(|error| failed(&error))?;
         let segment_bytes = config.segment_bytes;
         let files = Self { directory: directory.clone(), segment_bytes, direct: false, kind, reserves: true };
-        files.shorten_ended().map_err(|error| failed(&error))?;
+        files.shorten_sealed().map_err(|error| failed(&error))?;
         let reserves = !kind.copies_on_write
             || kind.has_nocow && files.probe(|path| disable_copy_on_write(&File::create(path)?)).is_ok();
-        let direct = !files.is_in_memory() && files.takes_direct_writes().map_err(|error| failed(&error))?;
+        let direct = !files.is_in_memory() && files.supports_direct_io().map_err(|error| failed(&error))?;
         Ok(Self { direct, reserves, ..files })
     }
 
     /// Frees the unused tails of sealed segments, in case a crash or an older release left them allocated.
-    fn shorten_ended(&self) -> io::Result<()> {
+    fn shorten_sealed(&self) -> io::Result<()> {
         let mut source = FileSource::new(&self.directory);
         let mut page = AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
@@ -125,7 +125,7 @@ impl SegmentFiles {
                 }
                 used = start;
             }
-            if held_bytes(size, used) < size {
+            if sealed_disk_usage(size, used) < size {
                 platform::punch_hole(&file, used, size - used)?;
             }
             Ok::<_, io::Error>(())
@@ -154,7 +154,7 @@ impl SegmentFiles {
         file.read_exact_at(&mut page, 0)?;
         let header = SegmentHeader::decode(&page).map_err(io::Error::other)?;
         let (full, wanted) = (header.segment_bytes, bytes.max(SEGMENT_BYTES_MIN));
-        let (size, has_rest) = (file.metadata()?.len(), held_bytes(full, bytes) < full && wanted < full);
+        let (size, has_rest) = (file.metadata()?.len(), sealed_disk_usage(full, bytes) < full && wanted < full);
         if size < bytes || (size >= full && !has_rest) {
             return Ok(());
         }
@@ -226,7 +226,7 @@ impl SegmentFiles {
         }
     }
 
-    fn takes_direct_writes(&self) -> io::Result<bool> {
+    fn supports_direct_io(&self) -> io::Result<bool> {
         let mut page = AlignedBuf::new(PAGE_BYTES);
         page.resize(PAGE_BYTES);
         let tried = self.probe(|path| {

@@ -58,7 +58,7 @@ pub(crate) struct Helper {
     backlog: VecDeque<Job>,
     /// The previous segment's end, held until the open segment's first frame proves that its header is durable.
     ended: Option<End>,
-    answers_due: usize,
+    completions_due: usize,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -92,11 +92,11 @@ impl Helper {
             files,
             stop: Arc::clone(&stop),
             jobs: jobs_out,
-            later: VecDeque::new(),
+            deferred: VecDeque::new(),
             done: done_in,
             signal,
             open: Vec::new(),
-            old_stay: false,
+            reclaim_failed: false,
         };
         let thread = std::thread::Builder::new().name("synod-wal-files".into()).spawn(move || {
             yield_to_shards();
@@ -107,7 +107,7 @@ impl Helper {
             done: Some(done),
             backlog: VecDeque::new(),
             ended: None,
-            answers_due: 0,
+            completions_due: 0,
             stop,
             thread: Some(thread),
         })
@@ -115,14 +115,14 @@ impl Helper {
 
     pub(crate) fn submit(&mut self, job: Job) {
         if !matches!(job, Job::Discard { .. } | Job::Shorten { .. }) {
-            self.answers_due += 1;
+            self.completions_due += 1;
         }
         self.backlog.push_back(job);
-        self.hand_over();
+        self.flush_backlog();
     }
 
     /// Shortens a segment when the first frame is written to its successor, whose header then durably records the end.
-    pub(crate) fn note_end(&mut self, op: &DiskOp) {
+    pub(crate) fn track_segment_end(&mut self, op: &DiskOp) {
         match op {
             DiskOp::Write { data: WriteData::Page(page), .. } => {
                 self.ended = SegmentHeader::decode(page).ok().and_then(|header| header.previous);
@@ -139,23 +139,23 @@ impl Helper {
     pub(crate) fn poll(&mut self, done: &mut Vec<DiskDone>) {
         loop {
             match self.done.as_ref().expect("the helper is not being dropped").try_recv() {
-                Ok(answer) => {
-                    self.answers_due -= 1;
-                    done.push(answer);
+                Ok(completion) => {
+                    self.completions_due -= 1;
+                    done.push(completion);
                 }
                 Err(TryRecvError::Empty) => break,
                 // The thread ends only by panicking: fail loudly instead of waiting forever.
                 Err(TryRecvError::Disconnected) => panic!("the log's file thread died"),
             }
         }
-        self.hand_over();
+        self.flush_backlog();
     }
 
     pub(crate) fn in_flight(&self) -> usize {
-        self.answers_due
+        self.completions_due
     }
 
-    fn hand_over(&mut self) {
+    fn flush_backlog(&mut self) {
         let jobs = self.jobs.as_ref().expect("the helper is not being dropped");
         while let Some(job) = self.backlog.pop_front() {
             match jobs.try_send(job) {
@@ -191,24 +191,24 @@ struct Worker {
     stop: Arc<AtomicBool>,
     jobs: Receiver<Job>,
     /// Jobs that reads have overtaken.
-    later: VecDeque<Job>,
+    deferred: VecDeque<Job>,
     done: Sender<DiskDone>,
     signal: Signal,
     /// Segments open for reads. Not memory-mapped, because a lost sector would then kill the process.
     open: Vec<(u64, File)>,
-    old_stay: bool,
+    reclaim_failed: bool,
 }
 
 impl Worker {
     fn run(mut self) {
-        while let Some(job) = self.later.pop_front().or_else(|| self.jobs.recv().ok()) {
+        while let Some(job) = self.deferred.pop_front().or_else(|| self.jobs.recv().ok()) {
             if self.stop.load(Ordering::Relaxed) {
                 return;
             }
             match job {
                 Job::Prepare { generation, recycle } => {
                     let result = self.prepare(generation, recycle);
-                    self.answer(DiskDone::Prepared { generation, result });
+                    self.complete(DiskDone::Prepared { generation, result });
                 }
                 Job::Read { request, places } => self.serve_read(request, &places),
                 Job::Discard { generation } => self.discard(generation),
@@ -218,15 +218,15 @@ impl Worker {
     }
 
     /// Sends a completion to the shard's thread. If the receiver is gone, no further jobs come either.
-    fn answer(&self, answer: DiskDone) {
-        if self.done.send(answer).is_ok() {
+    fn complete(&self, completion: DiskDone) {
+        if self.done.send(completion).is_ok() {
             self.signal.raise();
         }
     }
 
     fn serve_read(&mut self, request: u64, places: &[RecordPlace]) {
         let result = places.iter().map(|place| self.read(place)).collect();
-        self.answer(DiskDone::Read { request, result });
+        self.complete(DiskDone::Read { request, result });
     }
 
     /// Serves queued reads until they total `bytes_max` bytes. Returns the bytes read.
@@ -239,7 +239,7 @@ impl Worker {
                 bytes += places.iter().map(|place| u64::from(place.bytes)).sum::<u64>();
                 self.serve_read(request, &places);
             } else {
-                self.later.push_back(job);
+                self.deferred.push_back(job);
             }
         }
         bytes
@@ -251,9 +251,9 @@ impl Worker {
             recycle.into_iter().for_each(|old| self.discard(old));
             return Err(self.error("prepare", generation, &error));
         }
-        let recycled = match recycle.filter(|_| !self.old_stay) {
+        let recycled = match recycle.filter(|_| !self.reclaim_failed) {
             Some(old) => self.recycle(old, generation).map_err(|error| {
-                self.old_stay = true;
+                self.reclaim_failed = true;
                 self.error(DiskError::RECYCLE, old, &error)
             })?,
             None => false,
@@ -266,7 +266,7 @@ impl Worker {
             })?;
         }
         sync_directory(self.files.directory()).map_err(|error| {
-            self.old_stay = true;
+            self.reclaim_failed = true;
             self.error("prepare", generation, &error)
         })
     }
@@ -286,7 +286,7 @@ impl Worker {
         }
         let target = self.files.path(generation);
         if old != generation {
-            refuse_existing(&target)?;
+            ensure_absent(&target)?;
             std::fs::rename(&path, &target)?;
         }
         self.files.writer(&target, false)?.sync_all()?;
@@ -296,7 +296,7 @@ impl Worker {
     /// Creates a file whose blocks are all written, so that later writes change no metadata.
     fn create(&mut self, generation: u64) -> io::Result<()> {
         let target = self.files.path(generation);
-        refuse_existing(&target)?;
+        ensure_absent(&target)?;
         let unfinished = self.files.unfinished_path(generation);
         self.write_zeros(&unfinished)?;
         std::fs::rename(&unfinished, &target)
@@ -327,13 +327,13 @@ impl Worker {
 
     fn discard(&mut self, generation: u64) {
         self.close(generation);
-        if self.old_stay {
+        if self.reclaim_failed {
             return;
         }
         let removed =
             std::fs::remove_file(self.files.path(generation)).and_then(|()| sync_directory(self.files.directory()));
         if let Err(error) = removed {
-            self.old_stay = true;
+            self.reclaim_failed = true;
             let error = self.error("delete", generation, &error);
             tracing::warn!(%error, "an old segment stays; no later one is deleted or reused until the node restarts");
         }
@@ -400,7 +400,7 @@ fn huge_page(memory: &mut MmapMut) -> &[u8] {
     zeros
 }
 
-fn refuse_existing(path: &Path) -> io::Result<()> {
+fn ensure_absent(path: &Path) -> io::Result<()> {
     if path.try_exists()? {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a file of that name is there already"));
     }
@@ -422,11 +422,11 @@ mod tests {
             files: SegmentFiles::open(&config).unwrap(),
             stop: Arc::default(),
             jobs,
-            later: VecDeque::new(),
+            deferred: VecDeque::new(),
             done,
             signal: Signal::new().unwrap(),
             open: Vec::new(),
-            old_stay: false,
+            reclaim_failed: false,
         };
         let places = [RecordPlace { generation: 1, offset: PAGE_BYTES as u64, bytes: RECORD_HEADER_BYTES as u32 }];
         let read = |request| Job::Read { request, places: places.into() };
@@ -436,14 +436,14 @@ mod tests {
         worker.prepare(2, None).unwrap();
         let answered: Vec<u64> = answers
             .try_iter()
-            .map(|answer| match answer {
+            .map(|completion| match completion {
                 DiskDone::Read { request, .. } => request,
                 other => panic!("nothing else was asked for: {other:?}"),
             })
             .collect();
         assert_eq!(answered, [1, 2]);
         assert!(
-            matches!(worker.later.make_contiguous(), [Job::Discard { generation: 1 }]),
+            matches!(worker.deferred.make_contiguous(), [Job::Discard { generation: 1 }]),
             "nothing else is done sooner"
         );
     }

@@ -47,15 +47,15 @@ pub struct UringDisk {
     link_flags: squeue::Flags,
     pending: Vec<Pending>,
     /// Writes that ran within `submit`, or failed before reaching the ring.
-    answered: Vec<DiskDone>,
+    completed: Vec<DiskDone>,
     lone_writes: LoneWrites,
     open: OpenSegment,
     files: SegmentFiles,
     sync: SyncMode,
     /// The segment whose write was only partly submitted. Once set, the ring is no longer used.
-    given_up: Option<u64>,
+    abandoned_at: Option<u64>,
     #[cfg(test)]
-    takes_only: Option<u32>,
+    submit_limit: Option<u32>,
     helper: Helper,
     signal: Signal,
 }
@@ -118,14 +118,14 @@ impl UringDisk {
             ring,
             link_flags,
             pending: Vec::with_capacity(WRITES_MAX),
-            answered: Vec::new(),
+            completed: Vec::new(),
             lone_writes: LoneWrites::default(),
             open: OpenSegment::default(),
             files,
             sync: config.sync,
-            given_up: None,
+            abandoned_at: None,
             #[cfg(test)]
-            takes_only: None,
+            submit_limit: None,
             helper,
             signal,
         })
@@ -140,7 +140,7 @@ impl UringDisk {
 
     /// Whether a write runs as a blocking call.
     fn blocks(&self, alone: bool) -> bool {
-        self.given_up.is_some() || alone && self.lone_writes.block()
+        self.abandoned_at.is_some() || alone && self.lone_writes.block()
     }
 
     /// Submits a write to the ring.
@@ -149,7 +149,7 @@ impl UringDisk {
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
         self.pending.push(Pending { ticket, generation, offset, data, since: Instant::now(), file });
         self.push();
-        let taken = self.hand_over();
+        let taken = self.submit_queued();
         if taken.is_ok() && self.ring.submission().is_empty() {
             return Ok(());
         }
@@ -160,19 +160,19 @@ impl UringDisk {
             why,
             "io_uring did not take a write: plain calls write this log until the node starts again"
         );
-        self.given_up = Some(generation);
+        self.abandoned_at = Some(generation);
         let pending = self.pending.pop().expect("just added");
-        let result = self.write_at_once(generation, offset, &pending.data);
-        self.answered.push(DiskDone::Written { ticket, result });
+        let result = self.write_blocking(generation, offset, &pending.data);
+        self.completed.push(DiskDone::Written { ticket, result });
         // The kernel may have taken the write without its sync, and then never reports its completion.
         std::mem::forget(pending);
         Ok(())
     }
 
     /// Submits the queued entries. The kernel may take only some.
-    fn hand_over(&mut self) -> io::Result<usize> {
+    fn submit_queued(&mut self) -> io::Result<usize> {
         #[cfg(test)]
-        if let Some(most) = self.takes_only.take() {
+        if let Some(most) = self.submit_limit.take() {
             return self.enter(most, 0);
         }
         loop {
@@ -191,7 +191,7 @@ impl UringDisk {
     }
 
     /// Writes on the caller's thread.
-    fn write_at_once(&mut self, generation: u64, offset: u64, data: &WriteData) -> Result<(), DiskError> {
+    fn write_blocking(&mut self, generation: u64, offset: u64, data: &WriteData) -> Result<(), DiskError> {
         let file = self.open.file(&self.files, generation).map_err(|error| self.error(generation, &error))?;
         let since = Instant::now();
         self.write_to(&file, generation, offset, data)?;
@@ -254,18 +254,18 @@ impl UringDisk {
     }
 
     /// The outcome of a write, given the `result` of its completion or, with `of_sync`, of its sync's.
-    fn outcome(&self, pending: &Pending, told: i32, of_sync: bool) -> Result<(), DiskError> {
+    fn outcome(&self, pending: &Pending, result: i32, of_sync: bool) -> Result<(), DiskError> {
         let is_done = match self.sync {
-            SyncMode::Durable => of_sync && told == 0,
-            SyncMode::Os => told == pending.data.bytes().len() as i32,
+            SyncMode::Durable => of_sync && result == 0,
+            SyncMode::Os => result == pending.data.bytes().len() as i32,
         };
         if is_done {
             return Ok(());
         }
-        let error = if told < 0 {
-            io::Error::from_raw_os_error(-told)
+        let error = if result < 0 {
+            io::Error::from_raw_os_error(-result)
         } else {
-            short_write(told as usize, pending.data.bytes())
+            short_write(result as usize, pending.data.bytes())
         };
         // A failed sync may have dropped other writes' pages too, so it is never retried.
         if error.kind() == io::ErrorKind::StorageFull && !of_sync {
@@ -283,26 +283,27 @@ impl UringDisk {
 
 impl Disk for UringDisk {
     fn submit(&mut self, op: DiskOp) {
-        self.helper.note_end(&op);
+        self.helper.track_segment_end(&op);
         match op {
             DiskOp::Write { ticket, generation, offset, data, alone }
                 if self.blocks(alone && self.pending.is_empty()) =>
             {
-                let result = self.write_at_once(generation, offset, &data);
-                self.answered.push(DiskDone::Written { ticket, result });
+                let result = self.write_blocking(generation, offset, &data);
+                self.completed.push(DiskDone::Written { ticket, result });
             }
             DiskOp::Write { ticket, generation, offset, data, .. } => {
                 if let Err(error) = self.write(ticket, generation, offset, data) {
-                    self.answered.push(DiskDone::Written { ticket, result: Err(error) });
+                    self.completed.push(DiskDone::Written { ticket, result: Err(error) });
                 }
             }
             DiskOp::Prepare { generation, recycle } => {
                 // A partly submitted write may still land, so its file must not be recycled.
-                let strayed = recycle.filter(|old| self.given_up == Some(*old));
-                if let Some(generation) = strayed {
+                let unsafe_to_recycle = recycle.filter(|old| self.abandoned_at == Some(*old));
+                if let Some(generation) = unsafe_to_recycle {
                     self.helper.submit(Job::Discard { generation });
                 }
-                self.helper.submit(Job::Prepare { generation, recycle: recycle.filter(|_| strayed.is_none()) });
+                self.helper
+                    .submit(Job::Prepare { generation, recycle: recycle.filter(|_| unsafe_to_recycle.is_none()) });
             }
             DiskOp::Discard { generation } => self.helper.submit(Job::Discard { generation }),
             DiskOp::Read { request, places } => {
@@ -312,7 +313,7 @@ impl Disk for UringDisk {
     }
 
     fn poll(&mut self, done: &mut Vec<DiskDone>) {
-        done.append(&mut self.answered);
+        done.append(&mut self.completed);
         self.reap(done);
         self.helper.poll(done);
     }
@@ -326,7 +327,7 @@ impl Disk for UringDisk {
     }
 
     fn in_flight(&self) -> usize {
-        self.pending.len() + self.answered.len() + self.helper.in_flight()
+        self.pending.len() + self.completed.len() + self.helper.in_flight()
     }
 
     fn lone_write(&self) -> &'static str {
@@ -383,7 +384,7 @@ mod tests {
     use super::*;
     use crate::{PAGE_BYTES, segment::segment_name};
 
-    fn carry_out(disk: &mut UringDisk, op: DiskOp) {
+    fn execute(disk: &mut UringDisk, op: DiskOp) {
         disk.submit(op);
         let mut done = Vec::new();
         disk.wait(&mut done);
@@ -418,7 +419,7 @@ mod tests {
             let segment_bytes = 8 * PAGE_BYTES as u64;
             let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
             let mut disk = UringDisk::new(config).unwrap().blocking_alone(set);
-            carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+            execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
             disk.lone_writes.record(PAGE_BYTES, speed);
             assert_eq!(disk.lone_write().starts_with("blocking"), blocks);
             disk.submit(DiskOp::Write { ticket: 1, generation: 1, offset: 0, data: page(1), alone: true });
@@ -436,9 +437,9 @@ mod tests {
         let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
         let mut disk = UringDisk::new(config).unwrap();
         disk.link_flags = squeue::Flags::IO_LINK;
-        carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+        execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         for ticket in 1..=3 {
-            carry_out(&mut disk, DiskOp::Write { ticket, generation: 1, offset: 0, data: page(1), alone: false });
+            execute(&mut disk, DiskOp::Write { ticket, generation: 1, offset: 0, data: page(1), alone: false });
             assert!(disk.pending.is_empty() && disk.ring.completion().is_empty());
         }
     }
@@ -452,7 +453,7 @@ mod tests {
         let segment_bytes = 8 * PAGE_BYTES as u64;
         let config = DiskConfig { directory: directory.path().into(), segment_bytes, sync: SyncMode::Durable };
         let mut disk = UringDisk::new(config).unwrap();
-        carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+        execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
         let (offset, since) = (PAGE_BYTES as u64, Instant::now());
         let file = disk.open.file(&disk.files, 1).unwrap();
         let pending = Pending { ticket: 1, generation: 1, offset, data: page(7), since, file };
@@ -485,12 +486,12 @@ mod tests {
                 data: page(ticket),
                 alone: false,
             };
-            carry_out(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
-            carry_out(&mut disk, write(1));
-            disk.takes_only = Some(taken);
-            carry_out(&mut disk, write(2));
-            assert_eq!(disk.given_up, Some(1));
-            carry_out(&mut disk, write(3));
+            execute(&mut disk, DiskOp::Prepare { generation: 1, recycle: None });
+            execute(&mut disk, write(1));
+            disk.submit_limit = Some(taken);
+            execute(&mut disk, write(2));
+            assert_eq!(disk.abandoned_at, Some(1));
+            execute(&mut disk, write(3));
             let path = |generation| directory.path().join(segment_name(generation));
             let file = File::open(path(1)).unwrap();
             for number in 1..=3 {
@@ -498,7 +499,7 @@ mod tests {
                 file.read_exact_at(&mut bytes, u64::from(number) * PAGE_BYTES as u64).unwrap();
                 assert!(bytes == [number; PAGE_BYTES], "page {number} when the ring took {taken}");
             }
-            carry_out(&mut disk, DiskOp::Prepare { generation: 2, recycle: Some(1) });
+            execute(&mut disk, DiskOp::Prepare { generation: 2, recycle: Some(1) });
             assert!(!path(1).exists() && path(2).exists());
             let is_same = file.metadata().unwrap().ino() == path(2).metadata().unwrap().ino();
             assert!(!is_same, "the stray write may still come to the old file");

@@ -10,7 +10,7 @@ use crate::{
     PAGE_BYTES,
     buf::AlignedBuf,
     frame::{FRAME_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader},
-    planted::keeps_shut,
+    planted::unreadable_page_is_fatal,
     record::RecordHeader,
     segment::SegmentHeader,
 };
@@ -103,7 +103,7 @@ pub fn is_lost(error: &io::Error) -> bool {
 }
 
 /// Whether a page far from the lost one is readable. If not, the disk may be merely unavailable, with all data intact.
-fn answers_elsewhere(source: &mut dyn SegmentSource, generation: u64, file_bytes: u64, lost: u64) -> bool {
+fn is_readable_elsewhere(source: &mut dyn SegmentSource, generation: u64, file_bytes: u64, lost: u64) -> bool {
     let last = file_bytes.saturating_sub(1) / PAGE * PAGE;
     let far = if lost < file_bytes / 2 { last } else { 0 };
     let mut page = AlignedBuf::new(PAGE_BYTES);
@@ -169,7 +169,9 @@ impl Window {
                     continue;
                 }
                 Err(error)
-                    if is_lost(&error) && answers_elsewhere(source, generation, file_bytes, at) && !keeps_shut() =>
+                    if is_lost(&error)
+                        && is_readable_elsewhere(source, generation, file_bytes, at)
+                        && !unreadable_page_is_fatal() =>
                 {
                     tracing::warn!(file = source.name(generation), offset = at, %error, "a page cannot be read: it is damaged");
                     self.buf[have..end].fill(UNREADABLE);

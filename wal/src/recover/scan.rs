@@ -66,21 +66,22 @@ impl Scan<'_, '_> {
             match self.step(self.header.segment_bytes, visit)? {
                 Ok(()) => {}
                 // A torn write never leaves an intact frame that belongs elsewhere in the chain.
-                Err(bad @ (Bad::Chain | Bad::Sequence(_))) => return self.damaged(bad.to_string()),
-                Err(bad) => return self.judge(&bad),
+                Err(bad @ (BadFrame::Chain | BadFrame::Sequence(_))) => return self.damaged(bad.to_string()),
+                Err(bad) => return self.classify(&bad),
             }
         }
     }
 
     /// Classifies the bad frame at `offset`: corruption if a later frame proves that it was acknowledged, otherwise a
     /// torn tail.
-    fn judge(&mut self, bad: &Bad) -> Result<Verdict, RecoverError> {
+    fn classify(&mut self, bad: &BadFrame) -> Result<Verdict, RecoverError> {
         let generation = self.header.generation;
         let sequence = self.chain.sequence + 1;
         let file_bytes = self.files.len(generation)?;
         let head = self.files.page(generation, self.offset)?;
         // The header may be torn before its checksum: magic and generation show that something was written here.
-        let mut torn = matches!(bad, Bad::Body(_)) || (u32_at(head, 0) == FRAME_MAGIC && u64_at(head, 8) == generation);
+        let mut torn =
+            matches!(bad, BadFrame::Body(_)) || (u32_at(head, 0) == FRAME_MAGIC && u64_at(head, 8) == generation);
         let mut at = self.offset;
         while at < file_bytes.min(self.header.segment_bytes) {
             let tag = self.files.tag;
@@ -118,7 +119,7 @@ impl Scan<'_, '_> {
     }
 
     /// Reads the frame at `offset`, which must end by `limit`, and visits its records. The inner error is a bad frame.
-    fn step(&mut self, limit: u64, visit: &mut Visit<'_>) -> Result<Result<(), Bad>, RecoverError> {
+    fn step(&mut self, limit: u64, visit: &mut Visit<'_>) -> Result<Result<(), BadFrame>, RecoverError> {
         let generation = self.header.generation;
         let head = self.files.page(generation, self.offset)?;
         let frame = match FrameHeader::decode(head, generation) {
@@ -126,26 +127,26 @@ impl Scan<'_, '_> {
             Err(FrameError::Version(version)) => {
                 return Err(RecoverError::UnknownVersion { file: self.files.name(generation), version });
             }
-            Err(error) => return Ok(Err(Bad::Header(error))),
+            Err(error) => return Ok(Err(BadFrame::Header(error))),
         };
         if frame.tag != self.files.tag {
-            return Ok(Err(Bad::Tag));
+            return Ok(Err(BadFrame::Tag));
         }
         let end = self.offset + frame.frame_bytes() as u64;
         if limit < end {
-            return Ok(Err(Bad::Long));
+            return Ok(Err(BadFrame::Long));
         }
         if frame.sequence != self.chain.sequence + 1 && !is(Bug::FramesCountAnywhere) {
-            return Ok(Err(Bad::Sequence(frame.sequence)));
+            return Ok(Err(BadFrame::Sequence(frame.sequence)));
         }
         let bytes = self.files.bytes(generation, self.offset, frame.frame_bytes())?;
         if let Err(error) = check_frame(&frame, bytes)
             && !is(Bug::BodiesAreNotChecked)
         {
-            return Ok(Err(Bad::Body(error)));
+            return Ok(Err(BadFrame::Body(error)));
         }
         if frame.prev_crc != self.chain.crc && !is(Bug::FramesCountAnywhere) {
-            return Ok(Err(Bad::Chain));
+            return Ok(Err(BadFrame::Chain));
         }
         let body = &bytes[FRAME_HEADER_BYTES..][..frame.body_len as usize];
         for record in Records::checked(body) {
@@ -179,7 +180,7 @@ impl Scan<'_, '_> {
 
 /// Why the next frame cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-enum Bad {
+enum BadFrame {
     #[error("no intact frame stands there ({0})")]
     Header(FrameError),
     #[error("a frame of another log stands there")]

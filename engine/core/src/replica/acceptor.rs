@@ -37,7 +37,7 @@ impl<P: Payload> Acceptor<P> {
     fn run_up_to(&mut self, ballot: Ballot, first: Slot) -> Slot {
         assert!(self.log.chosen().next() >= first);
         let mut up_to = match self.run {
-            Some((of, up_to)) if of == ballot => up_to.max(self.log.chosen()),
+            Some((cached, up_to)) if cached == ballot => up_to.max(self.log.chosen()),
             _ => self.log.chosen(),
         };
         // A slot held from an older ballot breaks the run.
@@ -148,7 +148,7 @@ impl<P: Payload> Replica<P> {
         {
             return;
         }
-        let value = self.kept(value);
+        let value = self.stored_form(value);
         if ballot < self.promised() {
             mark(Mark::AcceptBelowPromise);
             let promised = self.promised();

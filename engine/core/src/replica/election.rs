@@ -212,8 +212,8 @@ impl<P: Payload> Replica<P> {
     ) {
         let index = self.electorate.index_of(from);
         let Role::Candidate(candidate) = &mut self.role else { return };
-        let Stage::Phase1 { attempt: now, promises, .. } = &mut candidate.stage else { return };
-        if (candidate.ballot != ballot || *now != attempt) && !is(Bug::StalePromisesCount) {
+        let Stage::Phase1 { attempt: current, promises, .. } = &mut candidate.stage else { return };
+        if (candidate.ballot != ballot || *current != attempt) && !is(Bug::StalePromisesCount) {
             mark(Mark::PromiseStale);
             return;
         }
@@ -234,8 +234,8 @@ impl<P: Payload> Replica<P> {
     ) {
         let index = self.electorate.index_of(from);
         let Role::Candidate(candidate) = &mut self.role else { return };
-        let Stage::Phase1 { attempt: now, promises, .. } = &mut candidate.stage else { return };
-        let stale = (candidate.ballot != ballot || *now != attempt) && !is(Bug::StalePromisesCount);
+        let Stage::Phase1 { attempt: current, promises, .. } = &mut candidate.stage else { return };
+        let stale = (candidate.ballot != ballot || *current != attempt) && !is(Bug::StalePromisesCount);
         if stale || accepted >= ballot || value.origin > accepted {
             mark(Mark::ReportStale);
             return;
@@ -258,7 +258,7 @@ impl<P: Payload> Replica<P> {
         let prefix = self.log().chosen();
         // The candidate's own promise, which is durable.
         let mut counted = if is(Bug::SamePromiseCountsTwice) { 2 } else { 1 };
-        let mut of_witnesses = 0;
+        let mut witness_promises = 0;
         let mut behind = None;
         for (index, promise) in promises.iter().enumerate() {
             let Some(promise) = promise else { continue };
@@ -273,7 +273,7 @@ impl<P: Payload> Replica<P> {
                 }
             } else {
                 counted += 1;
-                of_witnesses += usize::from(self.electorate.is_witness(self.electorate.voters[index]));
+                witness_promises += usize::from(self.electorate.is_witness(self.electorate.voters[index]));
             }
         }
         let Quorums { phase_1, phase_2 } = self.electorate.quorums;
@@ -282,7 +282,7 @@ impl<P: Payload> Replica<P> {
         let full = |index: usize| !self.electorate.is_witness(self.electorate.voters[index]);
         let adopted = (counted >= needed).then(|| self.adopt(promises, prefix, all)).flatten();
         // If the non-witnesses are a quorum by themselves, a value that none of them holds was never chosen.
-        let enough = counted - of_witnesses >= needed && of_witnesses > 0;
+        let enough = counted - witness_promises >= needed && witness_promises > 0;
         let adopted = adopted.or_else(|| enough.then(|| self.adopt(promises, prefix, full)).flatten());
         // If only witnesses report a value, wait for its payload from another promise or from catch-up.
         let Some(adopted) = adopted else {
@@ -328,9 +328,10 @@ impl<P: Payload> Replica<P> {
             if value.is_stub() && is(Bug::StubIsTakenForEmpty) {
                 continue;
             }
-            let better = best.get(slot).is_none_or(|(of, _)| (of < accepted) != is(Bug::LowestBallotIsAdopted));
+            let better =
+                best.get(slot).is_none_or(|(highest, _)| (highest < accepted) != is(Bug::LowestBallotIsAdopted));
             // One ballot has one value in a slot.
-            if value.is_stub() && best.get(slot).is_some_and(|(of, held)| of == accepted && !held.is_stub()) {
+            if value.is_stub() && best.get(slot).is_some_and(|(highest, held)| highest == accepted && !held.is_stub()) {
                 mark(Mark::StubMadeWhole);
             }
             if *slot > prefix && better {
@@ -352,8 +353,8 @@ impl<P: Payload> Replica<P> {
         if let Some(at) = adopted.iter().position(|(_, value)| matches!(value.body, Body::Configuration(_))) {
             adopted.truncate(at + 1);
         }
-        let whole = adopted.into_iter().map(|(slot, value)| self.completed(promises, slot, value).cloned());
-        whole.collect()
+        let complete = adopted.into_iter().map(|(slot, value)| self.completed(promises, slot, value).cloned());
+        complete.collect()
     }
 
     /// Finds the payload of a slot's value. (slot, origin) identifies a value, so any copy will do, whatever its
@@ -368,10 +369,10 @@ impl<P: Payload> Replica<P> {
             return Some(value);
         }
         let reports = promises.iter().flatten().flat_map(|promise| &promise.reports);
-        let reported = reports.filter(|(of, ..)| *of == slot).map(|(.., value)| value);
+        let reported = reports.filter(|(reported, ..)| *reported == slot).map(|(.., value)| value);
         let held = self.log().get(slot).map(|entry| &entry.value);
-        let whole = held.into_iter().chain(reported).find(|other| other.completes(value));
-        mark(if whole.is_some() { Mark::StubMadeWhole } else { Mark::OnlyAStub });
-        whole
+        let complete = held.into_iter().chain(reported).find(|other| other.completes(value));
+        mark(if complete.is_some() { Mark::StubMadeWhole } else { Mark::OnlyAStub });
+        complete
     }
 }

@@ -45,7 +45,7 @@ struct Peer {
     flow: Flow,
     witness: bool,
     /// The leader does not wait for this full voter: witnesses substitute for it.
-    away: bool,
+    unavailable: bool,
 }
 
 /// A leader's state.
@@ -57,15 +57,15 @@ pub(crate) struct Leader {
     first: Slot,
     epoch_start: Slot,
     /// The configuration to propose when nothing is in flight.
-    pub(crate) next: Option<Box<Configuration>>,
+    pub(crate) next_configuration: Option<Box<Configuration>>,
     /// Nothing may follow a configuration at the same ballot.
-    pub(crate) last: bool,
+    pub(crate) configuration_proposed: bool,
     /// The last slot proposed at this ballot. While adopted values are being re-proposed, the log may hold later slots
     /// from older ballots, which must not be sent yet.
     proposed: Slot,
     peers: Vec<Peer>,
     /// The leader's own votes that are not durable yet: record, slot, and the chosen prefix that the record carries.
-    own: VecDeque<(RecordSeq, Slot, Slot)>,
+    pending_votes: VecDeque<(RecordSeq, Slot, Slot)>,
     unchosen_bytes: u64,
     announced: (Slot, Slot),
     chosen_at_timeout: Slot,
@@ -81,18 +81,18 @@ impl Leader {
             next: first,
             flow: Flow::Streaming,
             witness: electorate.is_witness(*member),
-            away: false,
+            unavailable: false,
         };
         Self {
             ballot,
             open: false,
             first,
             epoch_start: first,
-            next: None,
-            last: false,
+            next_configuration: None,
+            configuration_proposed: false,
             proposed: first.prev(),
             peers: electorate.voters.iter().map(peer).collect(),
-            own: VecDeque::new(),
+            pending_votes: VecDeque::new(),
             unchosen_bytes: 0,
             announced: (Slot::ZERO, Slot::ZERO),
             chosen_at_timeout: first.prev(),
@@ -107,17 +107,17 @@ impl Leader {
     /// See [`Replica::visit_heap`].
     pub(crate) fn visit_heap(&self, mut visit: impl FnMut(*const u8, usize)) {
         visit(self.peers.as_ptr().cast(), size_of_val(&self.peers[..]));
-        visit(self.own.as_slices().0.as_ptr().cast(), 1);
+        visit(self.pending_votes.as_slices().0.as_ptr().cast(), 1);
     }
 
     /// Whether the epoch start is chosen and no configuration change is in progress.
     pub(crate) fn takes_proposals(&self) -> bool {
-        self.open && self.next.is_none() && !self.last
+        self.open && self.next_configuration.is_none() && !self.configuration_proposed
     }
 
     pub(crate) fn pause(&mut self, index: usize) {
         self.peers[index].flow = Flow::Paused;
-        self.peers[index].away = true;
+        self.peers[index].unavailable = true;
     }
 
     /// The highest slot that a quorum has acknowledged.
@@ -130,7 +130,7 @@ impl Leader {
             return acked.max(self.acked_by(1, |peer| peer.witness));
         }
         // Without witnesses, every acknowledgement implies a stored payload.
-        if self.peers.iter().any(|peer| peer.witness) { acked.min(self.borne(quorum)) } else { acked }
+        if self.peers.iter().any(|peer| peer.witness) { acked.min(self.payloads_stored_through(quorum)) } else { acked }
     }
 
     /// The highest slot acknowledged by `voters` of the peers that `counts` selects.
@@ -147,15 +147,15 @@ impl Leader {
 
     /// The highest slot whose payload enough full voters store (see the module docs). Nothing above it is chosen or
     /// sent to witnesses.
-    fn borne(&self, quorum: usize) -> Slot {
-        let here = self.peers.iter().filter(|peer| !peer.witness && !peer.away).count();
-        self.acked_by(here.clamp(1, quorum), |peer| !peer.witness)
+    fn payloads_stored_through(&self, quorum: usize) -> Slot {
+        let available = self.peers.iter().filter(|peer| !peer.witness && !peer.unavailable).count();
+        self.acked_by(available.clamp(1, quorum), |peer| !peer.witness)
     }
 
     /// The last proposed slot that a peer may be sent.
     fn to_send(&self, peer: &Peer, quorum: usize) -> Slot {
         if peer.witness && !is(Bug::WitnessesAloneChoose) {
-            self.proposed.min(self.borne(quorum))
+            self.proposed.min(self.payloads_stored_through(quorum))
         } else {
             self.proposed
         }
@@ -173,10 +173,10 @@ impl<P: Payload> Replica<P> {
         let mut slot = self.log().chosen();
         for value in adopted {
             slot = slot.next();
-            self.leader_mut().last = matches!(value.body, Body::Configuration(_));
+            self.leader_mut().configuration_proposed = matches!(value.body, Body::Configuration(_));
             self.propose_at(slot, value, out);
         }
-        if self.leader_mut().last {
+        if self.leader_mut().configuration_proposed {
             // The epoch start is proposed under the new configuration, once that is chosen.
             return;
         }
@@ -225,7 +225,7 @@ impl<P: Payload> Replica<P> {
         self.acceptor.accept(ballot, slot, value.clone());
         let seq = self.persist(Record::Accept { slot, ballot, first, value }, out);
         let chosen = self.log().chosen();
-        self.leader_mut().own.push_back((seq, slot, chosen));
+        self.leader_mut().pending_votes.push_back((seq, slot, chosen));
         if is(Bug::OwnVoteCountsEarly) {
             let me = self.electorate.index_of(self.electorate.own());
             self.leader_mut().peers[me].acked = slot;
@@ -253,7 +253,7 @@ impl<P: Payload> Replica<P> {
         if peer.next < first || peer.next <= log.floor() {
             mark(Mark::PeerCatchesUp);
             // Send the commit index; the peer then requests the missing slots.
-            (peer.flow, peer.away) = (Flow::CatchingUp, true);
+            (peer.flow, peer.unavailable) = (Flow::CatchingUp, true);
             out.push(Action::Send { to, message: leader.commit_message(chosen, low) });
             return;
         }
@@ -309,7 +309,7 @@ impl<P: Payload> Replica<P> {
         let peer = &mut leader.peers[index];
         peer.acked = peer.acked.max(up_to);
         peer.stable = peer.stable.max(stable.min(chosen));
-        peer.away &= peer.acked < chosen;
+        peer.unavailable &= peer.acked < chosen;
         let resume = peer.flow == Flow::CatchingUp;
         let next = peer.acked.next();
         self.update_low();
@@ -324,18 +324,18 @@ impl<P: Payload> Replica<P> {
         let index = self.electorate.index_of(self.electorate.own());
         let leader = self.leader_mut();
         let mut advanced = false;
-        while let Some((of, slot, chosen)) = leader.own.front().copied()
-            && of <= seq
+        while let Some((record, slot, chosen)) = leader.pending_votes.front().copied()
+            && record <= seq
         {
-            leader.own.pop_front();
+            leader.pending_votes.pop_front();
             let own = &mut leader.peers[index];
             own.acked = own.acked.max(slot);
             own.stable = own.stable.max(chosen);
             advanced = true;
         }
-        if leader.own.is_empty() {
+        if leader.pending_votes.is_empty() {
             // Rewinds the ring buffer, so that the next vote reuses the same cache line.
-            leader.own.clear();
+            leader.pending_votes.clear();
         }
         if advanced {
             self.update_low();
@@ -374,7 +374,7 @@ impl<P: Payload> Replica<P> {
         self.leader_mut().unchosen_bytes -= bytes;
         self.choose(up_to, out);
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.open |= up_to >= leader.epoch_start && !leader.last;
+        leader.open |= up_to >= leader.epoch_start && !leader.configuration_proposed;
         self.propose_configuration(out);
     }
 
@@ -428,7 +428,7 @@ impl<P: Payload> Replica<P> {
             for (index, member) in self.electorate.voters.iter().enumerate() {
                 let Role::Leader(leader) = &mut self.role else { break };
                 let peer = &mut leader.peers[index];
-                peer.away |= Some(*member) != own && peer.acked <= chosen && !peer.witness;
+                peer.unavailable |= Some(*member) != own && peer.acked <= chosen && !peer.witness;
             }
             self.count_votes(out);
             let (chosen, low) = (self.log().chosen(), self.low);
@@ -479,7 +479,7 @@ impl<P: Payload> Replica<P> {
             let seq = self.persist(Record::Chosen, out);
             // The leader's own votes are durable up to here once this record is.
             let leader = self.leader_mut();
-            leader.own.push_back((seq, leader.proposed, chosen));
+            leader.pending_votes.push_back((seq, leader.proposed, chosen));
         }
         low == chosen && self.log().last() == chosen
     }

@@ -20,10 +20,10 @@ use crate::value::{Body, Payload, Value};
 /// A learner that lags by fewer slots counts as caught up: the pipeline alone can be this long.
 const CAUGHT_UP_SLOTS: u64 = 256;
 /// A response below both of these sizes may be all that its sender has.
-const LITTLE_SLOTS: u64 = 32;
-const LITTLE_BYTES: u64 = 64 << 10;
+const SMALL_RESPONSE_SLOTS: u64 = 32;
+const SMALL_RESPONSE_BYTES: u64 = 64 << 10;
 /// With large values, a learner switches peers at multiples of this many slots, so that the leader sees its progress.
-const ROUND_SLOTS: u64 = 16;
+const SOURCE_SWITCH_SLOTS: u64 = 16;
 
 impl<P: Payload> Replica<P> {
     /// The configuration in effect for the slot after the chosen prefix.
@@ -50,7 +50,7 @@ impl<P: Payload> Replica<P> {
     /// Sets the group's initial configuration, unless the replica already has one.
     pub fn found(&mut self, genesis: Configuration, out: Out<'_, P>) {
         if self.configuration == Configuration::default() {
-            self.govern(genesis, Slot::ZERO, out);
+            self.activate_configuration(genesis, Slot::ZERO, out);
         }
     }
 
@@ -63,7 +63,7 @@ impl<P: Payload> Replica<P> {
         assert!(next.is_legal() && next.follows(&self.configuration) && !self.configuration.is_end());
         match &mut self.role {
             Role::Leader(leader) if leader.takes_proposals() => {
-                leader.next = Some(Box::new(next));
+                leader.next_configuration = Some(Box::new(next));
                 self.propose_configuration(out);
                 true
             }
@@ -75,8 +75,8 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn propose_configuration(&mut self, out: Out<'_, P>) {
         let drained = self.log().last() == self.log().chosen() || is(Bug::ConfigurationOvertakes);
         let Role::Leader(leader) = &mut self.role else { return };
-        if drained && let Some(next) = leader.next.take() {
-            leader.last = true;
+        if drained && let Some(next) = leader.next_configuration.take() {
+            leader.configuration_proposed = true;
             let origin = leader.ballot;
             let slot = self.log().last().next();
             self.propose_at(slot, Value { origin, body: Body::Configuration(next) }, out);
@@ -92,12 +92,12 @@ impl<P: Payload> Replica<P> {
             }
         });
         if let Some((configuration, slot)) = newest {
-            self.govern(configuration, slot, out);
+            self.activate_configuration(configuration, slot, out);
         }
     }
 
     /// Puts a chosen configuration into effect. A leader that remains a voter campaigns under it with a new ballot.
-    fn govern(&mut self, configuration: Configuration, slot: Slot, out: Out<'_, P>) {
+    fn activate_configuration(&mut self, configuration: Configuration, slot: Slot, out: Out<'_, P>) {
         let newer =
             configuration.version > self.configuration.version || self.configuration == Configuration::default();
         if !newer || !configuration.is_legal() {
@@ -126,7 +126,7 @@ impl<P: Payload> Replica<P> {
             }
         }
         out.push(Action::Reconfigured);
-        self.told_leader = None;
+        self.known_leader = None;
         if self.following.is_some_and(|f| !self.electorate.is_voter(f.ballot.member)) {
             self.following = None;
         }
@@ -163,8 +163,8 @@ impl<P: Payload> Replica<P> {
     }
 
     pub(crate) fn on_behind(&mut self, from: MemberId, chosen: Slot, ballot: Ballot, out: Out<'_, P>) {
-        if !self.votes() && ballot.member == from && self.told_leader.is_none_or(|told| told < ballot) {
-            self.told_leader = Some(ballot);
+        if !self.votes() && ballot.member == from && self.known_leader.is_none_or(|known| known < ballot) {
+            self.known_leader = Some(ballot);
             out.push(Action::Follows { ballot });
         }
         if ballot != Ballot::ZERO {
@@ -176,7 +176,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// Handles a message when the sender or this replica is not a voter: it can only trigger catch-up.
-    pub(crate) fn receive_without_vote(&mut self, from: MemberId, message: &Message<P>, out: Out<'_, P>) {
+    pub(crate) fn receive_as_non_voter(&mut self, from: MemberId, message: &Message<P>, out: Out<'_, P>) {
         match message {
             Message::PreVote { version, .. } => drop(self.same_configuration(from, *version, out)),
             Message::Accept { chosen, .. } | Message::Commit { chosen, .. } => self.learn(from, *chosen, out),
@@ -185,7 +185,7 @@ impl<P: Payload> Replica<P> {
     }
 
     /// On the leader: reports a learner whose request shows that it has caught up.
-    pub(crate) fn note_progress(&mut self, from: MemberId, wants: Slot, out: Out<'_, P>) {
+    pub(crate) fn report_caught_up(&mut self, from: MemberId, wants: Slot, out: Out<'_, P>) {
         if let Role::Leader(leader) = &self.role
             && leader.takes_proposals()
             && from.learner_peer().is_some()
@@ -208,21 +208,21 @@ impl<P: Payload> Replica<P> {
         }
         self.acceptor.skip_to(slot);
         self.persist(Record::Installed { slot }, out);
-        self.govern(configuration, slot, out);
+        self.activate_configuration(configuration, slot, out);
         if let Some(learning) = self.learning.take() {
             // That peer is up and likely has the following slots, so a learner keeps asking it.
             let further = if self.votes() { Slot::ZERO } else { self.log().chosen().next() };
             self.learn(learning.from, learning.target.max(further), out);
         }
         if self.learning.is_none() {
-            self.learn_on(out);
+            self.resume_learning(out);
         }
         self.conclude_phase_1(out);
         true
     }
 
     /// A learner never stops catching up: starts its next request.
-    pub(crate) fn learn_on(&mut self, out: Out<'_, P>) {
+    pub(crate) fn resume_learning(&mut self, out: Out<'_, P>) {
         if !self.votes() && self.config.peers > 0 {
             self.learn_from_next(out);
         }
@@ -230,9 +230,9 @@ impl<P: Payload> Replica<P> {
 
     /// Requests chosen values from the next peer, round-robin.
     pub(crate) fn learn_from_next(&mut self, out: Out<'_, P>) {
-        let source = self.sources.iter().filter(|peer| **peer >= self.peer_to_ask).min().or(self.sources.iter().min());
-        let peer = source.copied().unwrap_or(self.peer_to_ask % self.config.peers.max(1));
-        self.peer_to_ask = peer + 1;
+        let source = self.sources.iter().filter(|peer| **peer >= self.next_source).min().or(self.sources.iter().min());
+        let peer = source.copied().unwrap_or(self.next_source % self.config.peers.max(1));
+        self.next_source = peer + 1;
         self.learn(MemberId::learner(peer), self.log().chosen().next(), out);
     }
 
@@ -253,18 +253,18 @@ impl<P: Payload> Replica<P> {
     /// Whether to switch peers after a response with the slots after `since`: it was small, and its sender is not known
     /// to have much more. With large values even a full response has few slots, so the learner then switches only when
     /// it crosses a multiple of `SOURCE_SWITCH_SLOTS`.
-    pub(crate) fn asks_another(&self, since: Slot) -> bool {
+    pub(crate) fn should_switch_source(&self, since: Slot) -> bool {
         let chosen = self.log().chosen();
         let left = self.sender_chosen.0.saturating_sub(chosen.0);
-        if chosen.0.saturating_sub(since.0) >= LITTLE_SLOTS || left > CAUGHT_UP_SLOTS {
+        if chosen.0.saturating_sub(since.0) >= SMALL_RESPONSE_SLOTS || left > CAUGHT_UP_SLOTS {
             return false;
         }
-        if chosen.0 / ROUND_SLOTS != since.0 / ROUND_SLOTS {
+        if chosen.0 / SOURCE_SWITCH_SLOTS != since.0 / SOURCE_SWITCH_SLOTS {
             return true;
         }
         // Values that have already left memory may have been large.
-        let bytes = |slot| self.log().get(Slot(slot)).map_or(LITTLE_BYTES, |entry| entry.value.bytes());
-        left == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < LITTLE_BYTES
+        let bytes = |slot| self.log().get(Slot(slot)).map_or(SMALL_RESPONSE_BYTES, |entry| entry.value.bytes());
+        left == 0 && (since.0 + 1..=chosen.0).map(bytes).sum::<u64>() < SMALL_RESPONSE_BYTES
     }
 
     /// The peer to which a catch-up request is in flight, if any.

@@ -29,7 +29,7 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    pub(crate) fn on_order(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
+    pub(crate) fn on_campaign(&mut self, from: MemberId, ballot: Ballot, out: Out<'_, P>) {
         // A newer ballot makes the transfer stale.
         let follows = ballot.member == from && ballot == self.promised() && matches!(self.role, Role::Follower);
         if follows && !self.is_witness() {

@@ -33,7 +33,7 @@ impl Wake for Count {
 fn a_stream_that_is_shut_down_wakes_nobody_any_more() {
     let silent = Silent::default();
     let given = Arc::clone(&silent.0);
-    let stream = OwnStream::new(Box::new(silent));
+    let stream = CustomStream::new(Box::new(silent));
     let (reads, writes) = (Arc::<Count>::default(), Arc::<Count>::default());
     let woken = || [&reads, &writes].map(|count| count.0.load(Ordering::SeqCst));
     let (reader, writer) = (Waker::from(Arc::clone(&reads)), Waker::from(Arc::clone(&writes)));

@@ -34,9 +34,9 @@ const RING_ENTRIES: u32 = 256;
 const COMPLETIONS: u32 = 4096;
 /// A call that yields this many completions may have left more: the kernel runs only about twenty deferred polls per
 /// call.
-const MANY: usize = 8;
+const FULL_BATCH: usize = 8;
 /// The `user_data` of completions to ignore.
-const NOBODY: u64 = u64::MAX;
+const IGNORED: u64 = u64::MAX;
 
 /// The receives and polls of one thread.
 struct Ring {
@@ -75,7 +75,7 @@ struct Wait {
     /// The error that ended the receive, after the `received` bytes. The socket will not report it again.
     error: Option<Errno>,
     /// The [`Readiness`] was dropped: free this entry at the final completion.
-    is_gone: bool,
+    is_dropped: bool,
     waker: Option<Waker>,
 }
 
@@ -141,7 +141,7 @@ impl Backend for Ring {
         loop {
             let before = ring.completion().len();
             Self::enter_once(&mut ring, if before == 0 { wait } else { Duration::ZERO })?;
-            if ring.completion().len() < before + MANY {
+            if ring.completion().len() < before + FULL_BATCH {
                 return Ok(());
             }
         }
@@ -156,14 +156,14 @@ impl Backend for Ring {
     fn wake(&self) {
         let (mut ring, mut waits) = (self.ring.borrow_mut(), self.waits.borrow_mut());
         let Waits { all, free, buffers } = &mut *waits;
-        for entry in ring.completion().filter(|entry| entry.user_data() != NOBODY) {
-            let of = entry.user_data() as usize;
-            let wait = &mut all[of];
+        for entry in ring.completion().filter(|entry| entry.user_data() != IGNORED) {
+            let index = entry.user_data() as usize;
+            let wait = &mut all[index];
             if let Some(buffers) = buffers
                 && let Some(filled) = buffers.take(&entry)
             {
-                if wait.is_gone || filled.len() == 0 {
-                    buffers.give_back(filled);
+                if wait.is_dropped || filled.len() == 0 {
+                    buffers.release(filled);
                 } else {
                     wait.received.push_back(filled);
                 }
@@ -174,8 +174,8 @@ impl Backend for Ring {
                     let error = Errno::from_raw_os_error(-entry.result());
                     wait.error = Some(error).filter(|error| !matches!(*error, Errno::NOBUFS | Errno::CANCELED));
                 }
-                if wait.is_gone {
-                    free.push(of);
+                if wait.is_dropped {
+                    free.push(index);
                 }
             }
             // The end of a receive or an error also counts as ready: the next read reports the details.
@@ -240,7 +240,7 @@ impl Registration {
     fn cancel(&self, wait: &mut Wait) {
         if wait.is_armed && !wait.is_cancelled {
             // If the push fails, the request ends with the connection.
-            wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(NOBODY));
+            wait.is_cancelled = self.reactor.push(&opcode::AsyncCancel::new(self.at as u64).build().user_data(IGNORED));
         }
     }
 }
@@ -273,7 +273,7 @@ impl Readiness for Registration {
         context: &Context<'_>,
         socket: &Rc<TcpStream>,
         buf: &mut [u8],
-        expects_much: bool,
+        expects_long: bool,
     ) -> Poll<Result<Option<usize>, Errno>> {
         let mut waits = self.reactor.waits.borrow_mut();
         let Waits { all, buffers, .. } = &mut *waits;
@@ -284,7 +284,7 @@ impl Readiness for Registration {
             let is_long = filled.len() == BUFFER_BYTES;
             bytes += buffers.read(filled, &mut buf[bytes..]);
             if filled.len() == 0 {
-                buffers.give_back(wait.received.pop_front().expect("it is the front"));
+                buffers.release(wait.received.pop_front().expect("it is the front"));
             }
             if is_long {
                 self.cancel(wait);
@@ -297,7 +297,7 @@ impl Readiness for Registration {
             return Poll::Ready(Err(error));
         }
         let entry = |wait: &mut Wait| {
-            if expects_much || buffers.as_ref().is_none_or(Buffers::are_all_held) {
+            if expects_long || buffers.as_ref().is_none_or(Buffers::are_all_held) {
                 return self.poll_entry().build();
             }
             wait.socket = Some(Rc::clone(socket));
@@ -312,9 +312,9 @@ impl Drop for Registration {
         let mut waits = self.reactor.waits.borrow_mut();
         let Waits { all, free, buffers } = &mut *waits;
         let wait = &mut all[self.at];
-        (wait.is_gone, wait.waker) = (true, None);
+        (wait.is_dropped, wait.waker) = (true, None);
         if let Some(buffers) = buffers {
-            wait.received.drain(..).for_each(|filled| buffers.give_back(filled));
+            wait.received.drain(..).for_each(|filled| buffers.release(filled));
         }
         self.cancel(wait);
         if !wait.is_armed {

@@ -58,7 +58,7 @@ impl Buffers {
         // SAFETY: the layout is not empty, and zeros are a valid `Memory`.
         let memory = NonNull::new(unsafe { std::alloc::alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
         let mut buffers = Self { memory: memory.cast(), tail: 0, held: BUFFERS };
-        (0..BUFFERS).for_each(|id| buffers.give_back(Filled { id, unread: 0..0 }));
+        (0..BUFFERS).for_each(|id| buffers.release(Filled { id, unread: 0..0 }));
         let address = memory.as_ptr().expose_provenance() as u64;
         // SAFETY: the offers are at the start of the memory, which stays until they are unregistered.
         match unsafe { ring.submitter().register_buf_ring_with_flags(address, BUFFERS, GROUP, 0) } {
@@ -107,7 +107,7 @@ impl Buffers {
     }
 
     /// Offers a buffer to the kernel again.
-    pub(super) fn give_back(&mut self, filled: Filled) {
+    pub(super) fn release(&mut self, filled: Filled) {
         let memory = self.memory.as_ptr();
         // SAFETY: the memory lives as long as `self`. There are as many offers as buffers, so the one at the tail is not in use.
         // The kernel reads offers only while this thread is in a system call, and only those before the tail.
