@@ -287,6 +287,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(crate) fn new(parts: Parts<'_>) -> Self {
+        assert!(parts.shard.0 < parts.shard.1, "the shard number is below the shard count");
         let by_uid = parts.groups.iter().enumerate().map(|(at, g)| (g.names.uid, at as u32)).collect();
         let shards = parts.shard.1 as u64;
         let (mut by_id, mut moves) = (Vec::new(), Moves::default());
@@ -441,6 +442,7 @@ impl Shard {
             return;
         }
         let mut actions = std::mem::take(&mut self.actions);
+        debug_assert!(actions.is_empty(), "the previous event's actions were all performed");
         event(&mut self.groups[at as usize].replica, &mut actions);
         let mut rearm = false;
         for action in actions.drain(..) {
@@ -530,6 +532,7 @@ impl Shard {
     ) {
         self.guard_record(at, record, received);
         let group = &mut self.groups[at as usize];
+        debug_assert!(seq > group.durable, "a new record cannot be durable already");
         let (header, mut own) = match record {
             synod_core::Record::Installed { .. } => group.summary(),
             _ => (record_header(group.names.uid, chosen, record), Vec::new()),
@@ -846,11 +849,13 @@ impl Shard {
     }
 
     fn on_durable(&mut self, through: u64) {
+        assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
         while let Some(flying) = self.frames.flying.front()
             && flying.sequence <= through
         {
             let Flying { id, submitted_ns, waits, .. } =
                 self.frames.flying.pop_front().expect("the queue is not empty");
+            assert!(self.frames.flying.front().is_none_or(|next| next.id == id + 1), "frames complete in id order");
             self.made.note_durable(id);
             let wal_us = ((self.now_ns - submitted_ns.min(self.now_ns)) / 1000) as u32;
             self.elections.write_ns = self.now_ns.saturating_sub(submitted_ns);

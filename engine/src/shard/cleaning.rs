@@ -129,6 +129,7 @@ impl Shard {
 
     /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
     pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, stay: &[u32], window: Window) {
+        assert!(oldest.sealed, "only sealed segments are compacted");
         if self.cleaning.is_any() || self.now_ns < self.cleaning.again_ns || self.moves.is_any() || self.stopping {
             return;
         }
@@ -154,6 +155,7 @@ impl Shard {
             // The group has no summary at the start of its log.
             None => (group.gone, group.first_index(), group.beginning().1),
         };
+        assert!((group.gone..=to).contains(&base.0), "copies start within the retained log");
         let next = base.0.next();
         let has_copies = self.index.get(uid, next.0).is_some_and(|place| place.generation > generation);
         let from = if has_copies { group.kept_to.max(base.0) } else { base.0 };
@@ -229,6 +231,7 @@ impl Shard {
     }
 
     fn begin_lot(&mut self) {
+        assert!(self.cleaning.lot.is_none(), "one compaction batch at a time");
         let generation = self.cleaning.generation;
         let (mut items, mut places, mut ended, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         while let Some(mut of) = self.cleaning.queue.pop_front() {
@@ -276,6 +279,10 @@ impl Shard {
         if items.is_empty() {
             return;
         }
+        debug_assert_eq!(
+            places.len(),
+            items.iter().filter(|item| !matches!(item, Item::Base { is_read: false, .. })).count()
+        );
         self.cleaning.credit -= COST * bytes as i64;
         self.cleaning.lot = Some(Lot { items, ended, since_ns: self.now_ns, frame: None });
         if places.is_empty() {
@@ -315,6 +322,7 @@ impl Shard {
             }
         }
         if let Some(lot) = &mut self.cleaning.lot {
+            assert!(lot.frame.is_none(), "a batch is read once");
             lot.frame = Some(frame);
         }
     }

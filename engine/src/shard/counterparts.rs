@@ -53,6 +53,7 @@ impl Shard {
     /// Adds a node. Until it connects, it is assumed to have this node's shard count.
     pub(super) fn add_node(&mut self, node: NodeId, granted: Granted) {
         let place = self.nodes.len();
+        assert_eq!(place, self.nodes.spare.len());
         self.nodes.places.insert(node, place);
         self.nodes.peers.push(vec![self.peers.len()]);
         self.nodes.spare.push(Vec::new());
@@ -106,6 +107,7 @@ impl Shard {
             }
             self.resize_node(node, place, shard.shards);
         }
+        debug_assert!(self.peers_on(node).all(|peer| peer.shard.is_some_and(|other| other.shards == shard.shards)));
         self.nodes.peers(place).iter().copied().find(|peer| self.peers[*peer].shard == Some(shard))
     }
 
@@ -118,6 +120,7 @@ impl Shard {
             let mut peer = Peer::new((node, place), shard, granted);
             peer.needed = needed;
             let at = self.nodes.spare[place].pop().unwrap_or(self.peers.len());
+            assert!(self.peers.get(at).is_none_or(|spare| spare.shard.is_none()), "only retired peers are reused");
             match self.peers.get_mut(at) {
                 Some(spare) => *spare = peer,
                 None => self.peers.push(peer),

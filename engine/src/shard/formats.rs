@@ -96,6 +96,7 @@ impl Shard {
 
     fn guard_entries(&mut self, at: u32, payload: &Payload, received: &[u8]) {
         let group = &mut self.groups[at as usize];
+        debug_assert!(!group.unused_formats.is_empty(), "`has_unused_formats` is up to date");
         let (unused, mut needed) = (&mut group.unused_formats, Vec::new());
         payload.with_parts(received, |parts| match (payload.header().part, parts) {
             (Some(part), [bytes]) if part.number == 0 => unused.take_needed(bytes, &mut needed),

@@ -161,6 +161,7 @@ impl Frames {
             self.next_id += 1;
         }
         let filling = self.filling.back_mut().expect("a frame is open");
+        debug_assert_eq!(filling.id + 1, self.next_id, "only the newest frame accepts records");
         if filling.frame.remaining() < need {
             let used = filling.frame.with_bytes(<[u8]>::len);
             let bytes = (used + need).max(4 * used).min(self.frame_bytes_max);
@@ -180,6 +181,7 @@ impl Frames {
 
     /// Queues an empty marker frame, which records how far the WAL was durable before it.
     pub(crate) fn push_mark(&mut self) {
+        assert!(self.filling.is_empty(), "a marker frame has no records");
         self.room(0).mark = true;
     }
 
@@ -203,6 +205,7 @@ impl Frames {
 
     /// The work that waits for frame `id`; `None` once the frame is durable.
     pub(crate) fn waits(&mut self, id: u64) -> Option<&mut Waits> {
+        debug_assert!(id < self.next_id, "a future frame would be mistaken for a durable one");
         if let Some(flying) = self.flying.iter_mut().find(|f| f.id == id) {
             return Some(&mut flying.waits);
         }

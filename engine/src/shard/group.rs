@@ -406,6 +406,7 @@ impl Group {
             sent_here: _,
             told_leader: _,
         } = self;
+        debug_assert!(durable <= appended);
         UnderWay {
             proposals: !open.is_empty() || !pending.is_empty() || !held.is_empty(),
             reads: !waiters.is_empty() || !points.is_empty(),
@@ -606,7 +607,9 @@ impl Group {
             rewind(&mut self.open);
             self.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
         }
-        self.open.back_mut().expect("a batch is open")
+        let batch = self.open.back_mut().expect("a batch is open");
+        debug_assert!(batch.session == session && batch.large.is_none());
+        batch
     }
 }
 

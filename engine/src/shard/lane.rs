@@ -92,6 +92,7 @@ impl Shard {
     pub(super) fn offer_lane(&mut self, peer: usize) {
         let Some((port, draw_token)) = &mut self.lanes.socket else { return };
         if self.peers[peer].lane.is_none() {
+            assert!(self.peers[peer].connection.is_some(), "a UDP channel needs a connection");
             let offer = LaneOffer { port: *port, token: draw_token() };
             self.peers[peer].lane = Some(PeerLane { lane: Lane::new(offer.token), streamed_ns: 0, told: false });
             self.push_frame(peer, LANE, &offer.encode());
@@ -122,6 +123,7 @@ impl Shard {
     fn take_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
         let of_peer = |peer: &super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.token() == datagram.token);
         let peer = self.peers.iter().position(of_peer)?;
+        debug_assert!(self.peers[peer].connection.is_some(), "a UDP channel ends with its connection");
         let of = self.peers[peer].lane.as_mut().expect("the peer was found by its token");
         if !of.lane.take(datagram.sequence) {
             mark(Mark::DatagramStale);

@@ -269,6 +269,7 @@ impl Peer {
     }
 
     fn flush_bulk(&mut self, now_us: u64) -> bool {
+        debug_assert_eq!(self.bulk_bytes, self.bulk.iter().map(Part::len).sum::<usize>());
         if self.bulk.is_empty() {
             return true;
         }
@@ -289,6 +290,10 @@ impl Peer {
     /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
     pub(crate) fn flush(&mut self, now_us: u64, log_end: u64) -> bool {
         if self.connection.is_none() {
+            assert!(
+                self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty(),
+                "nothing is queued without a connection"
+            );
             return true;
         }
         self.flush_acks(log_end, now_us);

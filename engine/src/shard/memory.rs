@@ -68,6 +68,9 @@ const UNWANTED_BYTES_MAX: usize = 4 << 20;
 /// How long the full cache size applies after a log read.
 const WANTED_NS: u64 = 10_000_000_000;
 
+// The pool must hold `full_bytes` plus the reserve.
+const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
+
 impl Shard {
     /// Whether proposals are rejected for lack of memory.
     pub(super) fn memory_full(&self) -> bool {
@@ -146,6 +149,7 @@ impl Shard {
         for (step, (at, slot)) in held.iter().enumerate() {
             self.prefetch(Work::Release, step, |step| held.get(step).map(|(at, _)| *at));
             let group = &mut self.groups[*at as usize];
+            debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
             if let Some((lowest, frame)) = group.recorded_again
                 && *slot >= lowest
             {

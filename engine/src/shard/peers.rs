@@ -108,6 +108,7 @@ impl Shard {
 
     /// Marks a peer as down.
     pub(super) fn lose_peer(&mut self, at: usize) {
+        assert!(!self.peers[at].lost, "a peer is marked down once per outage");
         mark(Mark::PeerLost);
         let was_whole = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
         self.peers[at].lost = true;

@@ -108,6 +108,7 @@ impl Shard {
             return Err(format!("too many readers hold the log of group {}", group.names.id));
         }
         pins.insert(name, Pin { index, until_ns, is_noted: true, is_hold: true });
+        debug_assert!(pins.values().filter(|pin| pin.is_hold).count() <= HOLDS_MAX);
         Ok(())
     }
 
@@ -211,6 +212,7 @@ impl Shard {
         group.checkpoints.pins.retain(|name, pin| {
             let stays = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
             if pin.is_hold {
+                debug_assert!(pin.until_ns.is_some(), "every hold expires");
                 return stays && has_room;
             }
             if !stays {

@@ -24,6 +24,7 @@ const BATCH_BYTES_MAX: usize = 256;
 /// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
 const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
 const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
+const _: () = assert!(offset_of!(Group, names) < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
 
 /// What a loop does with each group, which determines the fields to prefetch.
 #[derive(Clone, Copy)]

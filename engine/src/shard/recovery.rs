@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - Only values above the apply state are held in memory.
-//! - A malformed record is reported in [`Recoverer::malformed`]; it never causes a panic.
+//! - A malformed record is reported in [`Recoverer::malformed`], and replay continues.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -175,6 +175,7 @@ impl Recoverer {
         let RecoveredGroup { gone, indexes, anchors, bases, .. } = &mut recovered;
         recovered.kept_to = kept.restore(uid, Beginning { gone, indexes, anchors, bases }, &mut self.index);
         let floor = recovered.apply.slot;
+        debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
         let mut entries = Vec::new();
         let mut next = floor.next();
         let mut hole = None;

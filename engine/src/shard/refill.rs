@@ -4,7 +4,7 @@
 //! for the next, and from then on each round would carry only half of them. So the shard waits for them, for at most
 //! half the latency of their last proposals. Waits that time out back off exponentially.
 //!
-//! Invariant: `missing <= CALLERS_MAX` and `skips <= backoff <= BACKOFF_MAX` when a wait times out.
+//! Invariant: a wait is bounded by [`WAIT_NS_MAX`] and [`CALLERS_MAX`], and a lone caller never starts one.
 
 /// This many callers are enough to amortize a WAL frame.
 const CALLERS_MAX: u32 = 512;
@@ -43,6 +43,7 @@ impl Refill {
 
     /// Ends a wait that has timed out. Called after the turn's proposals.
     pub(super) fn expire(&mut self, now_ns: u64) {
+        debug_assert!(self.missing <= CALLERS_MAX && self.skips <= BACKOFF_MAX);
         if self.missing > 0 && now_ns >= self.until_ns {
             (self.missing, self.skips) = (0, self.backoff);
             self.backoff = (2 * self.backoff + 1).min(BACKOFF_MAX);

@@ -105,6 +105,7 @@ impl Shard {
 
     /// Reclaims the oldest segment: deletes its file, or keeps it for reuse.
     pub(super) fn release_segment(&mut self, oldest: SegmentInfo) {
+        assert!(oldest.sealed, "only sealed segments are reclaimed");
         if self.is_shrinking() {
             self.writer.shrink(oldest.generation, &mut self.disk_ops);
         } else {

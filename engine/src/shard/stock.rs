@@ -81,6 +81,7 @@ impl Shard {
             Some(_) => None,
             None => self.stock.closed_since_ns.or(Some(self.now_ns)),
         };
+        assert!(self.stock.asked <= self.stock.wanted, "no more spare segments are requested than configured");
         if self.stock.asked < self.stock.wanted && self.now_ns >= self.stock.next_ns {
             (self.stock.asked, self.stock.next_ns) = (self.stock.asked + 1, self.now_ns + SPARE_EVERY_NS);
             self.writer.prepare_ahead(self.stock.asked, &mut self.disk_ops);

@@ -209,6 +209,7 @@ impl Shard {
     /// Advances the start of a group's log to the slot after `gone`.
     fn forget_entries(&mut self, at: u32, gone: Slot) {
         let group = &mut self.groups[at as usize];
+        assert!(gone > group.gone, "the start of a log only advances");
         let first_before = group.first_index();
         self.index.trim(group.names.uid, gone.0);
         group.gone = gone;
@@ -294,6 +295,7 @@ impl Shard {
     /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
     /// removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
+        debug_assert!(group.gone < to && to <= group.kept_to);
         if let Some(found) = group.old_copy.get().filter(|(of, up_to, _)| (*of, *up_to) == (generation, to)) {
             return found.2;
         }
@@ -448,6 +450,7 @@ impl Shard {
         let Unread { lost: (first, end), told_ns, .. } = group.unread;
         if end > 0 && (told_ns == 0 || now_ns >= told_ns + UNREAD_AGAIN_NS) {
             (group.unread.lost, group.unread.told_ns) = ((0, 0), now_ns);
+            assert!(first < end, "the range of unread entries is not empty");
             let (id, last): (GroupId, u64) = (group.names.id, end - 1);
             tracing::warn!(
                 group = id,

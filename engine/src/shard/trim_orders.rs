@@ -8,7 +8,7 @@
 use synod_core::Slot;
 
 use super::Shard;
-use super::group::Group;
+use super::group::{Group, GroupKind};
 use super::trim::Keeps;
 use crate::api::outcome::GroupId;
 use crate::client::protocol::ReplyV1;
@@ -49,6 +49,7 @@ impl Shard {
                 mark(Mark::TrimOrdered);
                 let trimmed = &mut self.groups[at as usize].trimmed;
                 *trimmed = before.max(*trimmed);
+                assert!(self.trim_orders.len() < ORDERS_MAX);
                 self.trim_orders.push(TrimOrder { at, before, until_ns, reply });
                 self.look_soon();
                 self.step_trims();
@@ -105,6 +106,7 @@ impl Shard {
 
     fn step_trim(&self, order: &TrimOrder) -> Option<Result<u64, String>> {
         let group = &self.groups[order.at as usize];
+        assert!(group.kind != GroupKind::Gone, "trim requests end with their group");
         let first_index = group.first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
         let Some(oldest) = oldest.filter(|oldest| self.is_ordered_by(order, oldest.generation)) else {

@@ -25,6 +25,7 @@ impl Fences {
             self.0.remove(0);
         }
         self.0.push(Fence { node, token, until_ns });
+        assert!(self.0.len() <= FENCES_MAX);
     }
 
     /// The tokens of a node's unexpired fences.
