@@ -1,4 +1,4 @@
-//! The files of a node's directory besides its logs: who the node is, whom it has met, and what its readers have pinned.
+//! The files of a data directory other than the WALs: the node's identity, its known peers, and its readers' pins.
 
 pub(crate) mod bootstrap;
 pub(crate) mod error;

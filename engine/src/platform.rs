@@ -1,4 +1,4 @@
-//! Everything that differs between systems. The two files of each module have the same items.
+//! Platform-specific code. Each module has two implementations with the same items.
 
 #[cfg_attr(target_os = "linux", path = "platform/linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "platform/unix.rs")]

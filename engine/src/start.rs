@@ -1,4 +1,4 @@
-//! What happens to the logs when a node starts.
+//! Startup and offline work on a node's WALs: recovery, resharding, repair and inspection.
 
 pub(crate) mod assemble;
 pub mod inspect;

@@ -1,8 +1,9 @@
-//! Which data directory a node with an empty volume creates, by the answers of its peers. Sans-IO.
+//! Decides, from its peers' responses, which kind of data directory a node with an empty volume creates. Sans-IO.
 //!
-//! Votes do not depend on this decision: a founder votes only after mutual contact with all others ([`peers`](super::peers)),
-//! and any other directory only once a quorum has chosen it. A wrong decision would leave a directory that never gets a vote,
-//! or retire one that is still needed. `peers/tests/bootstrap.rs` checks every schedule of three nodes.
+//! Safety does not depend on this decision: an initial member votes only after mutual contact with all others
+//! ([`peers`](super::peers)), and any other replica only once a quorum has added it. A wrong decision would leave a
+//! node that never becomes a voter, or retire a data directory that is still needed. `peers/tests/bootstrap.rs`
+//! model-checks three nodes.
 
 use synod_transport::hello::{Hello, HelloReply, HelloStatus, Identity, Role, judge};
 
@@ -14,37 +15,38 @@ use crate::config::Config;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Origin {
-    /// It founds a new cluster with the other members.
+    /// The node is an initial member of a new cluster.
+    #[doc(alias = "InitialMember")]
     Founder,
-    /// It joins an existing cluster, under a new node number.
+    /// The node joins an existing cluster, with a new node id.
     Joiner,
-    /// It replaces a lost directory.
+    /// The data directory replaces a lost one.
     Replacement,
 }
 
-/// A peer's answer to an inquiry.
+/// A peer's response to a bootstrap inquiry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Answer {
-    /// It has no data directory either.
+    /// The peer has no data directory either.
     Empty,
-    /// It is a founder that still waits to meet this node.
+    /// The peer is an initial member, still waiting for first contact with this node.
     Founding,
-    /// It has never met this node, and does not wait for it as a founder.
+    /// The peer has never seen this node, and does not expect it as an initial member.
     Established,
-    /// It has met an earlier directory of this node.
+    /// The peer has seen an earlier data directory of this node.
     KnowsNode,
 }
 
-/// Why no directory can be created yet.
+/// Why no data directory can be created yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Undecided {
-    /// A peer that has not answered may know this node.
+    /// A peer that has not responded may know this node.
     Unanswered,
-    /// Too few peers run to give a replacement its vote. Until they do, the old volume may still save the cluster.
+    /// Too few peers are running to make a replacement a voter. Until enough are, the old volume may still be needed.
     NoMajority,
 }
 
-/// Decides by the answer of each other member, if it gave one.
+/// Decides from the other members' responses; `None` stands for no response.
 pub(crate) fn decide(answers: &[Option<Answer>]) -> Result<Origin, Undecided> {
     if answers.contains(&Some(Answer::KnowsNode)) {
         let running = answers.iter().flatten().filter(|answer| **answer != Answer::Empty).count();
@@ -104,9 +106,10 @@ impl Inquirer {
         }
     }
 
-    /// The meaning of the reply to an inquiry; `None` if the peer is busy, or the two configs contradict each other.
+    /// Interprets the reply to an inquiry; `None` if the peer is busy or the two configs conflict.
     ///
-    /// Peers check the directory before the shape of the cluster, and the number of groups last.
+    /// This relies on the order of the peer's checks: the incarnation, then the cluster's shape, and the group count
+    /// last.
     pub(crate) fn interpret(&self, reply: &HelloReply) -> Option<Answer> {
         use HelloStatus::{Empty, FirstShardsDiffer, GroupsDiffer, OtherFounders, OtherIncarnation, UnknownNode};
         match reply.status {

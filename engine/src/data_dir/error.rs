@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use crate::data_dir::sealed::Broken;
 
-/// Why a directory cannot be used.
+/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[doc(alias = "DataDirError")]
 pub enum DirectoryError {
-    /// It does not exist, or was never initialised.
+    /// The data directory does not exist, or was never initialized.
     #[error(
         "{0} holds no node: run `synod init` for a new one. If this node has voted before, its votes are lost with \
          the directory; do not start it empty: put the directory back, or, if it is lost for good, run `synod init \
@@ -18,46 +19,48 @@ pub enum DirectoryError {
     /// The directory is not empty.
     #[error("{0} is not empty: a node is only initialised in a new or empty directory")]
     NotEmpty(PathBuf),
-    /// Another process is using it.
+    /// Another process is using the data directory.
     #[error("{0} is in use by another process: two nodes must never share a directory")]
     InUse(PathBuf),
-    /// It belongs to another node or cluster, or has another number of shards in a place where that cannot change.
+    /// The data directory belongs to another node or cluster, or has a different shard count where resharding is not
+    /// possible.
     #[error("{path} belongs to {theirs}, but the configuration says {ours}: correct `dir` or the configuration")]
     Foreign {
         /// The directory.
         path: PathBuf,
-        /// What it says.
+        /// The identity stored in the data directory.
         theirs: String,
-        /// What the configuration says.
+        /// The identity in the config.
         ours: String,
     },
-    /// The cluster began with another number of groups.
+    /// The cluster was created with a different number of static groups.
     #[error(
-        "{path} was made with `groups = {theirs}`, but the configuration says {ours}: put {theirs} back. A cluster keeps the \
-         number that it began with; more groups are made with `synod group create`, and dropped with `synod group drop`"
+        "{path} was made with `groups = {theirs}`, but the configuration says {ours}: put {theirs} back. The number \
+         of static groups cannot change; dynamic groups are created with `synod group create`, and dropped with \
+         `synod group drop`"
     )]
     Groups {
         /// The directory.
         path: PathBuf,
-        /// What the directory was created with.
+        /// The value that the data directory was created with.
         theirs: u64,
-        /// What the configuration says.
+        /// The value in the config.
         ours: u64,
     },
-    /// Its groups began with quorums of another size.
+    /// The static groups were created with a different phase-2 quorum.
     #[error(
-        "{path} was made with `phase_2 = {theirs}`, but the configuration says {ours}: correct the configuration. \
-         The quorums of a group that is there are changed with `synod member quorum`"
+        "{path} was made with `phase_2 = {theirs}`, but the configuration says {ours}: correct the configuration. The \
+         quorums of an existing group are changed with `synod member quorum`"
     )]
     Quorum {
         /// The directory.
         path: PathBuf,
-        /// What the directory was created with.
+        /// The value that the data directory was created with.
         theirs: u16,
-        /// What the configuration says.
+        /// The value in the config.
         ours: u16,
     },
-    /// It belongs to a witness and the node is not one, or the other way round.
+    /// The data directory and the config disagree on whether the node is a witness.
     #[error(
         "{path} {}, and the configuration says otherwise: correct its `witnesses`. A node changes its kind only with a new \
          directory: set this one aside and run `synod init --replace`",
@@ -66,48 +69,48 @@ pub enum DirectoryError {
     Kind {
         /// The directory.
         path: PathBuf,
-        /// Whether it is a witness's.
+        /// Whether the data directory belongs to a witness.
         witness: bool,
     },
-    /// One of its own files is damaged or missing.
+    /// A metadata file is damaged or missing.
     #[error(
         "{0} is damaged or gone, and with it what this node must not forget: put it back, or, if it is lost for good, \
          set the directory aside and run `synod init --replace`"
     )]
     Damaged(PathBuf),
-    /// The file of introduced nodes is damaged; other nodes know its contents too.
+    /// The file of registered nodes is damaged. The other nodes have the same data.
     #[error(
-        "{0} is damaged: remove it and start the node, which is told again by the others whom they know. Should nobody else \
-         know one, introduce it again (`synod member introduce`)"
+        "{0} is damaged: remove it and start the node; its peers resend the node registrations. Register any node \
+         that no peer knows again (`synod member introduce`)"
     )]
     IntroducedDamaged(PathBuf),
-    /// One of its own files was written by another release.
+    /// A metadata file has the format of another release.
     #[error(
         "{0} has the format of another release: run the release that wrote it (`synod meta show` lists the formats that a \
          directory uses). Nothing was changed"
     )]
     Format(PathBuf),
-    /// It was repaired: its groups continue elsewhere.
+    /// The data directory was retired by a repair: its groups continue elsewhere.
     #[error(
-        "{path} was repaired: {text}. It must not be started again, or there would be two histories. Should what came of \
-         the repair be lost as well, remove {path}/repaired"
+        "{path} was repaired: {text}. It must not be started again, or there would be two histories. If the repaired \
+         node is lost as well, remove {path}/repaired"
     )]
     Repaired {
         /// The directory.
         path: PathBuf,
-        /// Where they continue.
+        /// Where the groups continue.
         text: String,
     },
-    /// There is nothing in it that could be repaired.
+    /// The node never ran, so there is nothing to repair.
     #[error("{0} was never started, so there is nothing in it: use `synod serve`")]
     NeverStarted(PathBuf),
-    /// A start was interrupted in the middle of a step, so the directory must not be examined.
-    #[error("{0} was about to set a damaged log aside when it stopped: start its node once, so that this is done")]
+    /// The node stopped while quarantining a WAL, so the data directory cannot be examined.
+    #[error("{0} was about to set a damaged log aside when it stopped: start its node once to finish that")]
     HalfDone(PathBuf),
-    /// One of its own files belongs to another directory.
+    /// A metadata file belongs to another data directory.
     #[error("{0} belongs to another directory: files were mixed up; put this directory's own file back")]
     MixedUp(PathBuf),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{path}: {error}{}", hint(error))]
     Io {
         /// The file.
@@ -118,7 +121,7 @@ pub enum DirectoryError {
 }
 
 impl DirectoryError {
-    /// What is wrong with a sealed file.
+    /// The error for an invalid sealed file.
     pub(crate) fn broken(file: PathBuf, broken: Broken) -> Self {
         match broken {
             Broken::Damaged => Self::Damaged(file),

@@ -1,4 +1,4 @@
-//! The file `introduced` in a node's directory: an introduction is durable before the node acts on it.
+//! The `introduced` file of a data directory: node registrations, which are persisted before they take effect.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ const INTRODUCED: &str = "introduced";
 
 #[derive(Archive, Serialize, Deserialize)]
 struct IntroducedV1 {
-    /// The incarnation of the directory that this belongs to.
+    /// The incarnation of the data directory that owns this file.
     owner: u128,
-    /// In the encoding of the frame between nodes.
+    /// The registrations, in their wire encoding.
     list: Vec<u8>,
 }
 
-/// What a node knows of introduced nodes, and the file that stores it.
+/// The registrations that a node knows, and the file that stores them.
 #[derive(Debug)]
 pub(crate) struct IntroductionsFile {
     dir: PathBuf,
@@ -33,7 +33,7 @@ pub(crate) struct IntroductionsFile {
 }
 
 impl IntroductionsFile {
-    /// Reads a directory's file. If there is none, no node was introduced; if it was lost, the other nodes send it all again.
+    /// Loads the file. A missing file means no registrations; if it was lost, the other nodes resend them.
     pub(crate) fn open(dir: &Path, owner: u128) -> Result<Self, DirectoryError> {
         let file = dir.join(INTRODUCED);
         let known = match sealed::read(&file) {
@@ -50,15 +50,15 @@ impl IntroductionsFile {
         Ok(Self { dir: dir.to_owned(), owner, known: Mutex::new(known) })
     }
 
-    /// All that is known now.
+    /// A copy of the current registrations.
     pub(crate) fn now(&self) -> Introductions {
         self.known().clone()
     }
 
-    /// Changes what is known; the result is durable. Returns what `change` returned, and whether anything has changed.
+    /// Applies `change` and persists the result. Returns the closure's result, and whether anything changed.
     ///
     /// # Errors
-    /// When it cannot be written: then nothing has changed.
+    /// When the write fails; nothing has changed then.
     pub(crate) fn change<R>(&self, change: impl FnOnce(&mut Introductions) -> R) -> io::Result<(R, bool)> {
         let mut known = self.known();
         let mut next = known.clone();
@@ -76,7 +76,7 @@ impl IntroductionsFile {
     }
 }
 
-/// Damage to this file can always be repaired, because the other nodes know its contents too.
+/// Damage to this file is always recoverable, because the other nodes have the same data.
 fn broken_file(file: &Path, broken: Broken) -> DirectoryError {
     match broken {
         Broken::Damaged => DirectoryError::IntroducedDamaged(file.to_owned()),

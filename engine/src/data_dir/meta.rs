@@ -1,14 +1,15 @@
-//! A node's directory: whose it is, which replicas its logs are, and the guarantee that only one process uses it.
+//! The `meta` file and the lock of a data directory: the node's identity, its WAL and replica ids, and exclusive
+//! access.
 //!
-//! `init` draws the directory's incarnation; a start never does, so an empty directory never bootstraps itself. Every start
-//! increments the boot count and makes it durable before anything is sent.
+//! Only `init` generates the data directory's random id, its *incarnation*, so an empty directory never bootstraps
+//! itself. Every start persists an incremented boot count before anything is sent.
 //!
-//! Each shard's log has a 128-bit id that is durable before the log's first frame, and the groups that begin in it are
-//! *replicas* with this id. A log that can no longer be trusted is set aside, and a new one, with a new id, takes its place:
-//! whoever counts votes can tell the two apart.
+//! Each shard's WAL has a 128-bit id, persisted before its first WAL frame. Groups created in that WAL use it as their
+//! replica id. A WAL that can no longer be trusted is quarantined ("set aside") and *renewed*: replaced by an empty one
+//! with a new id, so that votes of the two are never confused.
 //!
-//! The logs for one number of shards are an *era*. Changing the number begins a new era ([`crate::start::reshard`]): its logs
-//! have new ids, but the groups in them remain the replicas that they were.
+//! The WALs for one shard count form an *era*. Resharding ([`crate::start::reshard`]) starts a new era: the WALs get
+//! new ids, but the groups keep their replica ids.
 
 mod formats;
 
@@ -45,62 +46,62 @@ pub(super) const META: &str = "meta";
 const LOCK: &str = "lock";
 const REPAIRED: &str = "repaired";
 const ERA: &str = "era-";
-/// How long to wait for a directory's lock.
+/// How long to wait for the data directory's lock.
 const LOCK_PATIENCE: Duration = Duration::from_secs(3);
 
-/// How many logs of earlier eras are remembered; beyond that the oldest are forgotten.
+/// How many WALs of earlier eras are remembered; the oldest are evicted first.
 const PAST_LOGS_MAX: usize = 1 << 14;
 
-/// What a directory says about itself.
+/// The content of the `meta` file.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MetaV8 {
     pub(crate) cluster: u128,
     pub(crate) node: u64,
     pub(crate) incarnation: u128,
     pub(crate) boot: u64,
-    /// How many groups the cluster began with: those of the config.
+    /// The number of static groups.
     pub(crate) groups: u64,
-    /// How many voters choose a value in the initial groups of the config; 0 means a majority.
+    /// The initial phase-2 quorum of the static groups; 0 means a majority.
     pub(crate) phase_2: u16,
-    /// Its replicas are witnesses.
+    /// The node's replicas are witnesses.
     pub(crate) witness: bool,
-    /// How often the number of shards has changed: only the logs of this era are valid.
+    /// The number of reshardings so far. Only this era's WALs are valid.
     pub(crate) era: u64,
     /// By shard.
     pub(crate) logs: Vec<LogIds>,
-    /// The replicas that this directory began with, one for each shard that the cluster began with.
+    /// The initial replica ids, one for each of the cluster's original shards.
     pub(crate) first: Vec<u128>,
-    /// Replicas drawn since then; later ones take precedence.
+    /// The replica ids from renewals; later ones take precedence.
     pub(crate) renewed: Vec<Renewed>,
-    /// The logs of earlier eras, oldest first.
+    /// The WALs of earlier eras, oldest first.
     pub(crate) past: Vec<PastLog>,
-    /// It was created to replace a lost directory: its replicas are not founders.
+    /// The data directory replaces a lost one, so its replicas are not initial members.
     pub(crate) replacement: bool,
-    /// Groups that were moved between shards while the node ran, and where they are now.
+    /// The groups that have migrated between shards, and where they are now.
     pub(crate) moved: Vec<MovedGroup>,
     /// Stored beside the other fields, in [`FORMAT_MARKED`].
     #[rkyv(with = rkyv::with::Skip)]
     pub(crate) formats: FormatsInUse,
 }
 
-/// A group that was moved to another shard, or back.
+/// A group that has migrated to another shard, or back.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub(crate) struct MovedGroup {
     pub(crate) group: GroupId,
-    /// For a group created at run time: the slot of the order, and what the group began with.
+    /// For a dynamic group: the slot of its create command, and its initial configuration.
     pub(crate) made: Option<(u64, Birth)>,
-    /// Which move that was, counted from 1. The group's log has the same number, unless it is an older copy.
+    /// The migration's number, starting at 1. The WAL records the same number, unless it is an older copy.
     pub(crate) number: u64,
-    /// Whether it has begun anew there since, with an empty log.
+    /// Whether the shard's WAL was renewed after the migration.
     pub(crate) anew: bool,
-    /// Where it is.
+    /// The group's current shard.
     pub(crate) shard: u32,
-    /// The replica that it is.
+    /// The group's replica id.
     pub(crate) replica: u128,
 }
 
 impl MovedGroup {
-    /// The slot of the order that created it; 0 for a group of the config.
+    /// The slot of the group's create command; 0 for a static group.
     pub(crate) fn made(&self) -> Slot {
         Slot(self.made.as_ref().map_or(0, |(slot, _)| *slot))
     }
@@ -114,7 +115,7 @@ impl MovedGroup {
     }
 }
 
-/// Records it in a list of moved groups, which has each group only once.
+/// Applies a change to the list of migrated groups, which has one entry per group.
 pub(crate) fn note_moved(moved: &mut Vec<MovedGroup>, noted: Noted) {
     match noted {
         Noted::Moved(new) => {
@@ -125,13 +126,13 @@ pub(crate) fn note_moved(moved: &mut Vec<MovedGroup>, noted: Noted) {
     }
 }
 
-/// The groups on a shard whose replica is set regardless of its rules, as pairs of uid and replica.
+/// The (uid, replica id) of each migrated group on a shard. These override the shard's replica rules.
 pub(crate) fn named_on(moved: &[MovedGroup], config: &Config, shard: usize) -> impl Iterator<Item = (u128, u128)> {
     moved.iter().filter(move |moved| moved.is_on(shard)).map(|moved| (moved.uid(config), moved.replica))
 }
 
-/// The groups created at run time that are guests on a shard, each with the slot of the order that created it, and what it
-/// began with.
+/// The dynamic groups that migrated to `shard` from their default shard, each with the slot of its create command and
+/// its initial configuration.
 pub(crate) fn made_guests(
     moved: &[MovedGroup],
     shard_map: ShardMap,
@@ -144,20 +145,20 @@ pub(crate) fn made_guests(
     })
 }
 
-/// A change of where groups are, to be recorded in a node's directory.
+/// A change to the list of migrated groups.
 pub(crate) enum Noted {
-    /// From now on the group is there.
+    /// The group has migrated.
     Moved(MovedGroup),
-    /// The group created by the order in this slot no longer exists.
+    /// The group created in this slot was dropped.
     Gone { group: GroupId, made: Slot },
 }
 
-/// A shard's log.
+/// The ids of a shard's WAL.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LogIds {
-    /// The current log.
+    /// The current WAL.
     pub(crate) log: u128,
-    /// A log that is being set aside, 0 for none.
+    /// The WAL that is being quarantined, or 0.
     aside: u128,
 }
 
@@ -167,29 +168,28 @@ impl LogIds {
     }
 }
 
-/// The replica that all groups of a shard became when its log was begun anew.
+/// The replica id that all groups of a shard got when its WAL was renewed.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Renewed {
-    /// How many shards there were then.
+    /// The shard count at that time.
     shards: u32,
-    /// Which one.
     shard: u32,
     replica: u128,
 }
 
-/// A log whose records were copied into those of the next era.
+/// A WAL whose records were copied into the next era.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct PastLog {
     pub(crate) log: u128,
-    /// How many shards there were, and which one it was of.
+    /// The shard count of that era.
     shards: u32,
     shard: u32,
-    /// The sequence of its last frame, 0 for none.
+    /// The sequence number of the last WAL frame, or 0.
     pub(crate) end: u64,
 }
 
 impl MetaV8 {
-    /// A valid one, always the same.
+    /// A fixed, valid sample value.
     #[cfg(feature = "simulation")]
     pub(crate) fn specimen() -> Self {
         Self {
@@ -224,7 +224,7 @@ impl MetaV8 {
         }
     }
 
-    /// A new directory, with newly drawn ids.
+    /// The `meta` of a new data directory, with random ids.
     pub(crate) fn draw(
         cluster: u128,
         node: u64,
@@ -253,12 +253,12 @@ impl MetaV8 {
         }
     }
 
-    /// The version of the file that holds it.
+    /// The format version to write.
     pub(crate) fn file_format(&self) -> u32 {
         if self.formats.is_empty() { FORMAT } else { FORMAT_MARKED }
     }
 
-    /// The rules for which replica each group is.
+    /// The rules that map groups to replica ids.
     fn all_rules(&self) -> Vec<ReplicaRule> {
         let shards = self.first.len() as u32;
         let first =
@@ -270,18 +270,17 @@ impl MetaV8 {
         rules
     }
 
-    /// What the handshake says about the replicas of a shard, if there are `shards` shards.
+    /// A shard's replica rules for the handshake, given `shards` shards.
     pub(crate) fn rules_of(&self, shard: usize, shards: usize) -> Vec<ReplicaRule> {
         shard_map::rules_of_shard(&self.all_rules(), (shard, shards))
     }
 
-    /// The replica of a group with this home, if it was never moved.
+    /// The replica id of a group with this home that has never migrated.
     pub(crate) fn replica_at(&self, home: u64) -> u128 {
         shard_map::named(&self.all_rules(), home)
     }
 
-    /// The directory's next state when the logs are copied for another number of shards. `ends` are the sequences of the
-    /// current logs' last frames.
+    /// The `meta` after resharding to `shards`. `ends` has the last WAL frame's sequence number for each current WAL.
     pub(crate) fn next_era(&self, shards: usize, ends: &[u64]) -> Self {
         let of = self.logs.len() as u32;
         let now = (0..of).zip(&self.logs).zip(ends);
@@ -289,19 +288,19 @@ impl MetaV8 {
         let mut past: Vec<PastLog> = self.past.iter().copied().chain(now).collect();
         past.drain(..past.len().saturating_sub(PAST_LOGS_MAX));
         let logs = (0..shards).map(|_| LogIds::new(draw_replica(self.witness))).collect();
-        // The copy brings all groups home.
+        // Resharding returns all groups to their default shards.
         let home = |moved: &MovedGroup| MovedGroup { shard: self.home_shard(moved, shards), ..moved.clone() };
         let moved = self.moved.iter().map(home).collect();
         Self { era: self.era + 1, logs, past, moved, ..self.clone() }
     }
 
-    /// Whether a shard's log has replaced one that was set aside.
+    /// Whether a shard's WAL replaced a quarantined one.
     pub(crate) fn is_anew(&self, shard: usize) -> bool {
         self.renewed.iter().any(|renewed| renewed.replica == self.logs[shard].log)
     }
 
-    /// Makes a log that was set aside the shard's log again. Its groups are the replica `renewed`, if that is given, and
-    /// otherwise those that they were before the shard's first renewal.
+    /// Reinstates a quarantined WAL. Its groups get the replica id `renewed` if that is given, or else the ids that
+    /// they had before the shard's first renewal.
     pub(crate) fn undo_renewal(&mut self, shard: usize, log: u128, renewed: Option<u128>) {
         self.logs[shard] = LogIds::new(log);
         let (shards, shard) = (self.logs.len() as u32, shard as u32);
@@ -309,30 +308,31 @@ impl MetaV8 {
         self.renewed.extend(renewed.map(|replica| Renewed { shards, shard, replica }));
     }
 
-    /// The home shard of a group when there are `shards` shards.
+    /// A group's default shard, given `shards` shards.
     fn home_shard(&self, moved: &MovedGroup, shards: usize) -> u32 {
         let home = if moved.made.is_some() { moved.group % self.first.len() as u64 } else { moved.group };
         (home % shards as u64) as u32
     }
 
-    /// The groups of the config that are on a shard, in order.
+    /// The static groups on a shard, sorted.
     pub(crate) fn groups_of(&self, config: &Config, shard: usize) -> Vec<GroupId> {
         groups_on(&self.moved, config.groups, (shard, self.logs.len()))
     }
 
-    /// The groups that are not at home, and where they are.
+    /// The groups that are not on their default shard, and where they are.
     pub(crate) fn places(&self, config: &Config) -> Vec<(GroupId, Away)> {
         places(&self.moved, config)
     }
 
-    /// Fails if the directory at `path` uses a format of a later release.
+    /// Fails if the data directory uses a format of a later release.
     fn check_formats(&self, path: &Path) -> Result<(), DirectoryError> {
         let Some(reason) = self.formats.refusal_by_engine(path) else { return Ok(()) };
         tracing::error!("{reason}");
         Err(DirectoryError::Format(path.join(META)))
     }
 
-    /// Fails unless the directory at `path` is the one that the config means; `shards` is checked if given.
+    /// Fails unless the data directory belongs to this cluster and, if they are given, has this node id and shard
+    /// count.
     fn check_owner(
         &self,
         path: &Path,
@@ -352,8 +352,8 @@ impl MetaV8 {
         })
     }
 
-    /// Fails unless the directory at `path` was created with this many groups: a group that is in the logs but not known
-    /// would be taken for a dropped one and discarded, together with its votes.
+    /// Fails unless the data directory was created with this many static groups. An unknown group in the WAL would be
+    /// treated as dropped, and discarded with its votes.
     fn check_groups(&self, path: &Path, groups: u64) -> Result<(), DirectoryError> {
         if self.groups == groups {
             return Ok(());
@@ -362,7 +362,7 @@ impl MetaV8 {
     }
 }
 
-/// The groups that are not at home, and where they are.
+/// The groups that are not on their default shard, and where they are.
 pub(crate) fn places(moved: &[MovedGroup], config: &Config) -> Vec<(GroupId, Away)> {
     let shard_map = config.shard_map();
     let is_known = |moved: &&MovedGroup| moved.made.is_some() == (moved.group > shard_map.groups);
@@ -371,7 +371,7 @@ pub(crate) fn places(moved: &[MovedGroup], config: &Config) -> Vec<(GroupId, Awa
     moved.iter().filter(is_known).filter(is_away).map(place).collect()
 }
 
-/// The groups on a shard, in order, of a config that has `groups` groups.
+/// The static groups on a shard, sorted, given `groups` static groups.
 pub(crate) fn groups_on(moved: &[MovedGroup], groups: u64, (shard, shards): (usize, usize)) -> Vec<GroupId> {
     let of_these = |moved: &&MovedGroup| moved.made.is_none() && moved.group <= groups;
     let is_moved = |group: &GroupId| moved.iter().filter(of_these).any(|moved| moved.group == *group);
@@ -382,25 +382,25 @@ pub(crate) fn groups_on(moved: &[MovedGroup], groups: u64, (shard, shards): (usi
     on
 }
 
-/// A new replica's id.
+/// A random replica id.
 fn draw_replica(witness: bool) -> u128 {
     ReplicaId(random_u128()).of_kind(witness).0
 }
 
-/// Keeps other processes out of a directory until it is dropped.
+/// The exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
 pub(crate) struct DirectoryLock {
     _file: File,
 }
 
-/// A directory in use by this process.
+/// A data directory opened by this process.
 #[derive(Debug)]
 pub(crate) struct Directory {
     path: PathBuf,
     meta: Arc<Mutex<MetaV8>>,
 }
 
-/// Records formats in a directory that is in use, from any thread.
+/// Records the formats that an open data directory uses, from any thread.
 #[derive(Clone, Debug)]
 pub(crate) struct Marker {
     path: PathBuf,
@@ -408,7 +408,7 @@ pub(crate) struct Marker {
 }
 
 impl Marker {
-    /// Durably records that the directory uses a format. Call it before anything is written in that format.
+    /// Persists that the data directory uses `format`. Call it before writing anything in that format.
     pub(crate) fn require(&self, format: Format) -> Result<(), DirectoryError> {
         let mut meta = self.meta.lock().expect("no holder panics");
         if meta.formats.contains(format) {
@@ -424,7 +424,7 @@ impl Marker {
 }
 
 impl Directory {
-    /// Creates a new node's directory. `founding`: see [`peers::init`].
+    /// Creates a new data directory. For `founding`, see [`peers::init`].
     pub(crate) fn init(path: &Path, meta: &MetaV8, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
         fs::create_dir_all(path).map_err(io_error(path))?;
         for entry in fs::read_dir(path).map_err(io_error(path))? {
@@ -432,12 +432,12 @@ impl Directory {
                 return Err(DirectoryError::NotEmpty(path.to_owned()));
             }
         }
-        // The meta file comes last: it makes the directory a node's, which then has everything it needs.
+        // Write `meta` last: it marks the data directory as complete.
         peers::init(path, meta.incarnation, founding)?;
         write_meta(path, meta)
     }
 
-    /// Takes the directory for this process and increments its boot count.
+    /// Locks the data directory and increments its boot count.
     pub(crate) fn open(
         path: &Path,
         cluster: u128,
@@ -463,12 +463,12 @@ impl Directory {
         }
         let logs = era_dir(path, meta.era);
         if !logs.try_exists().map_err(io_error(&logs))? {
-            // Each of its logs has been opened, so none is new.
+            // Resharding has opened all of this era's WALs, so they are lost, not new.
             return Err(DirectoryError::Damaged(logs));
         }
         meta.boot += 1;
         write_meta(path, &meta)?;
-        // Finish what a crash interrupted.
+        // Finish any renewal that a crash interrupted.
         for shard in 0..meta.logs.len() {
             if meta.logs[shard].aside != 0 {
                 RENEWAL[1..].iter().try_for_each(|step| step(path, &mut meta, shard))?;
@@ -479,8 +479,7 @@ impl Directory {
         Ok((directory, lock))
     }
 
-    /// Deletes the remains of other eras: earlier ones, and one whose creation was interrupted. They are never read, so
-    /// anything that cannot be deleted only takes up space.
+    /// Deletes earlier eras and any incomplete new one. They are never read, so a failure only wastes space.
     pub(crate) fn remove_other_eras(&self) {
         if let Err(error) = remove_other_eras(&self.path, self.meta().era) {
             tracing::warn!(%error, "what is left of another number of shards cannot be deleted");
@@ -491,7 +490,6 @@ impl Directory {
         Marker { path: self.path.clone(), meta: Arc::clone(&self.meta) }
     }
 
-    /// The directory's path.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -508,17 +506,16 @@ impl Directory {
         self.meta().replacement
     }
 
-    /// How many shards it has.
     pub(crate) fn shards(&self) -> usize {
         self.meta().logs.len()
     }
 
-    /// The replicas that it began with, one for each shard that the cluster began with.
+    /// The initial replica ids, one for each of the cluster's original shards.
     pub(crate) fn first(&self) -> Vec<u128> {
         self.meta().first.clone()
     }
 
-    /// Where the logs are.
+    /// The directory of the current era's WALs.
     pub(crate) fn logs(&self) -> PathBuf {
         era_dir(&self.path, self.meta().era)
     }
@@ -530,26 +527,26 @@ impl Directory {
         std::iter::once(self.path.join(LOCK)).chain(shards).collect()
     }
 
-    /// The id of a shard's log.
+    /// The id of a shard's WAL.
     pub(crate) fn log_id(&self, shard: usize) -> u128 {
         self.meta().logs[shard].log
     }
 
-    /// What the handshake says about a shard's replicas: nothing if all of them have the log's own id.
+    /// A shard's replica rules for the handshake; empty if all its replicas use the WAL's id.
     pub(crate) fn rules(&self, shard: usize) -> Vec<ReplicaRule> {
         let meta = self.meta();
         let rules = meta.rules_of(shard, meta.logs.len());
         if rules.iter().all(|rule| rule.replica == meta.logs[shard].log) { Vec::new() } else { rules }
     }
 
-    /// Which replicas the groups of a shard are.
+    /// The replica ids of a shard's groups.
     pub(crate) fn names(&self, config: &Config, shard: usize) -> Names {
         let meta = self.snapshot();
         let names = Names::of_shard((shard, meta.logs.len()), meta.logs[shard].log, &self.rules(shard));
         names.with(named_on(&meta.moved, config, shard))
     }
 
-    /// Durably records where a group is. **This is the switch** of a move.
+    /// Persists a group's shard. **This is the commit point** of a migration.
     pub(crate) fn note_moved(&self, noted: Noted) -> Result<(), DirectoryError> {
         let mut meta = self.meta();
         let mut next = meta.clone();
@@ -559,35 +556,36 @@ impl Directory {
         Ok(())
     }
 
-    /// The remembered end of a log of an earlier era.
+    /// The last sequence number of an earlier era's WAL, if it is remembered.
     pub(crate) fn past_end(&self, log: u128) -> Option<u64> {
         self.meta().past.iter().find(|past| past.log == log).map(|past| past.end)
     }
 
-    /// Whether a shard's log was begun anew, and so has nothing of an earlier era.
+    /// Whether a shard's WAL was renewed, and so holds nothing from an earlier era.
     pub(crate) fn is_anew(&self, shard: usize) -> bool {
         self.meta().is_anew(shard)
     }
 
-    /// Whether a shard's log may be a founder.
+    /// Whether a shard's WAL can be an initial member.
     pub(crate) fn is_founder(&self, shard: usize) -> bool {
         let meta = self.meta();
         !meta.replacement && meta.logs.len() == meta.first.len() && meta.logs[shard].log == meta.first[shard]
     }
 
-    /// Sets a shard's log aside, in whatever state it is, and draws the id of the new one. The log must not be in use.
+    /// Quarantines a shard's WAL, whatever its state, and returns the id of its replacement. The WAL must not be in
+    /// use.
     pub(crate) fn renew_replica(&self, shard: usize) -> Result<u128, DirectoryError> {
         let mut meta = self.meta();
         RENEWAL.iter().try_for_each(|step| step(&self.path, &mut meta, shard))?;
         Ok(meta.logs[shard].log)
     }
 
-    /// What the directory currently says about itself.
+    /// A copy of the current `meta`.
     pub(crate) fn snapshot(&self) -> MetaV8 {
         self.meta().clone()
     }
 
-    /// Switches to another era, whose logs must be durable.
+    /// Switches to the next era, whose WALs must be durable.
     pub(crate) fn begin_era(&self, next: &MetaV8) -> Result<(), DirectoryError> {
         let mut meta = self.meta();
         assert_eq!(meta.era + 1, next.era, "eras follow each other");
@@ -601,8 +599,7 @@ impl Directory {
     }
 }
 
-/// Whether a file in a directory belongs to the volume, or to the platform that mounted it: even an empty directory has
-/// those.
+/// Whether a file was created by the file system or the platform, and so may appear in an empty directory.
 pub(crate) fn is_of_volume(name: &OsStr) -> bool {
     let Some(name) = name.to_str() else { return false };
     // ext4; snapshots of NetApp, btrfs and ZFS; quotas; a projected Kubernetes volume; a network mount; macOS.
@@ -610,7 +607,7 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
     whole.contains(&name) || ["aquota.", "..", ".nfs"].iter().any(|begin| name.starts_with(begin))
 }
 
-/// Takes the lock, waiting for a process that was just killed: it holds the lock until its last write has ended.
+/// Takes the lock, with retries: a process that was just killed holds it until its last write completes.
 fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
     let end = Instant::now() + LOCK_PATIENCE;
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
@@ -622,8 +619,8 @@ fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
     Ok(DirectoryLock { _file: file })
 }
 
-/// Opens the directory of a stopped node for reading, and keeps other processes out of it. It may be any node of the cluster,
-/// unless `node` names one, which must then have so many shards. Nothing in the directory is changed.
+/// Locks a stopped node's data directory and reads its `meta`, without changing anything. It may belong to any node of
+/// the cluster, unless `node` is given; then the shard count must match too.
 pub(crate) fn look_into(
     path: &Path,
     (cluster, node, shards): (u128, Option<u64>, usize),
@@ -651,21 +648,20 @@ pub(crate) fn look_into(
     Ok((meta, lock))
 }
 
-/// What a directory says about itself, and whether a node runs in it. It is neither changed nor held.
+/// Reads `meta` and whether a node is running, without changing anything or keeping the lock.
 pub(crate) fn peek(path: &Path) -> Result<(MetaV8, bool), DirectoryError> {
     let meta = read_meta(path)?;
-    // A node that starts just now waits for this lock.
+    // A node that is starting right now retries until this lock is released.
     let is_held =
         File::open(path.join(LOCK)).is_ok_and(|lock| flock(&lock, FlockOperation::NonBlockingLockShared).is_err());
     Ok((meta, is_held))
 }
 
-/// Whether a directory is a node's.
 pub(crate) fn is_initialised(path: &Path) -> Result<bool, DirectoryError> {
     path.join(META).try_exists().map_err(io_error(path))
 }
 
-/// Closes a directory for good: its groups continue elsewhere, as `text` says.
+/// Retires a data directory after a repair. `text` says where its groups continue.
 pub(crate) fn mark_repaired(path: &Path, text: &str) -> Result<(), DirectoryError> {
     sealed::replace(path, REPAIRED, text.as_bytes()).map_err(io_error(&path.join(REPAIRED)))
 }
@@ -684,9 +680,9 @@ fn refuse_repaired(path: &Path) -> Result<(), DirectoryError> {
 
 type RenewalStep = fn(&Path, &mut MetaV8, usize) -> Result<(), DirectoryError>;
 
-/// How a log is set aside. Each step is durable before the next begins, and can be repeated; a start after a crash resumes
-/// with the second. The first makes the old log foreign, so that nothing votes with it any more. A new log can only exist
-/// after the last step, so a new one is never set aside.
+/// The steps of a WAL renewal. Each is idempotent, and durable before the next begins; recovery after a crash resumes
+/// at the second. The first makes the old WAL foreign, so that it can never vote again. The new WAL is created only
+/// after the last step, so it is never quarantined by mistake.
 const RENEWAL: [RenewalStep; 4] = [
     |path, meta, shard| {
         let mut next = meta.clone();
@@ -695,8 +691,8 @@ const RENEWAL: [RenewalStep; 4] = [
         let new = Renewed { shards: next.logs.len() as u32, shard: shard as u32, replica };
         next.renewed.retain(|old| (old.shards, old.shard) != (new.shards, new.shard));
         next.renewed.push(new);
-        // All groups of this log are other replicas now, so nobody asks any more what it held.
-        // Guests have forgotten their votes like the others.
+        // All groups on this shard, including migrated ones, get a new replica id, so the ends of the shard's earlier
+        // WALs no longer matter.
         begin_anew(&mut next.moved, shard, replica);
         next.past.retain(|past| !(past.shards.is_multiple_of(new.shards) && past.shard % new.shards == new.shard));
         write_meta(path, &next)?;
@@ -732,14 +728,14 @@ const RENEWAL: [RenewalStep; 4] = [
     },
 ];
 
-/// From now on all groups on a shard are another replica, which begins empty.
+/// Gives all migrated groups on a shard the replica id of its renewed WAL.
 pub(crate) fn begin_anew(moved: &mut [MovedGroup], shard: usize, replica: u128) {
     for moved in moved.iter_mut().filter(|moved| moved.is_on(shard)) {
         (moved.replica, moved.anew) = (replica, true);
     }
 }
 
-/// Where an era's logs are.
+/// The directory of an era's WALs.
 pub(crate) fn era_dir(path: &Path, era: u64) -> PathBuf {
     if era == 0 { path.to_owned() } else { path.join(format!("{ERA}{era}")) }
 }
@@ -760,7 +756,7 @@ fn remove_other_eras(path: &Path, era: u64) -> Result<(), DirectoryError> {
     if removed { sealed::sync_dir(path).map_err(io_error(path)) } else { Ok(()) }
 }
 
-/// The era that a file name in a directory belongs to, if any. Logs that were set aside belong to none.
+/// The era that an entry of the data directory belongs to, if any. Quarantined WALs belong to none.
 fn era_of(name: &str) -> Option<u64> {
     if let Some(era) = name.strip_prefix(ERA) {
         return era.parse().ok();
@@ -770,17 +766,17 @@ fn era_of(name: &str) -> Option<u64> {
     shard.parse::<usize>().ok().map(|_| 0)
 }
 
-/// The directory of a shard's log within its era.
+/// The directory of a shard's WAL within its era's directory.
 pub(crate) fn log_dir(path: &Path, shard: usize) -> PathBuf {
     path.join(format!("shard-{shard}"))
 }
 
-/// Where a shard's log is once it is set aside, within the node's directory.
+/// The path of a quarantined WAL within the data directory.
 pub(crate) fn aside_dir(path: &Path, shard: usize, log: u128) -> PathBuf {
     path.join(format!("{}{:016x}", aside_prefix(shard), log as u64))
 }
 
-/// All logs of a shard that are set aside.
+/// All quarantined WALs of a shard.
 pub(crate) fn aside_dirs(path: &Path, shard: usize) -> io::Result<Vec<PathBuf>> {
     let mut dirs = Vec::new();
     for entry in fs::read_dir(path)? {
@@ -809,7 +805,7 @@ fn suspect_name(shard: usize) -> String {
     format!("shard-{shard}.suspect")
 }
 
-/// Permanently records that a shard's log was opened: from now on, an empty log counts as lost.
+/// Persists that a shard's WAL was opened: from now on, an empty WAL counts as lost.
 pub(crate) fn note_opened(path: &Path, shard: usize) -> io::Result<()> {
     let file = opened_file(path, shard);
     if !file.try_exists()? {
@@ -819,17 +815,17 @@ pub(crate) fn note_opened(path: &Path, shard: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a shard's log was ever opened.
+/// Whether a shard's WAL was ever opened.
 pub(crate) fn was_opened(path: &Path, shard: usize) -> io::Result<bool> {
     opened_file(path, shard).try_exists()
 }
 
-/// Permanently records that a shard's log must not be voted with again, and why.
+/// Marks a shard's WAL as *suspect*: it must never vote again, for this reason.
 pub(crate) fn mark_suspect(path: &Path, shard: usize, reason: &str) -> io::Result<()> {
     sealed::replace(path, &suspect_name(shard), reason.as_bytes())
 }
 
-/// Why a shard's log must not be voted with, if so.
+/// The reason why a shard's WAL is suspect, if it is.
 pub(crate) fn suspect_reason(path: &Path, shard: usize) -> io::Result<Option<String>> {
     match sealed::read(&suspect_file(path, shard)) {
         Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),

@@ -1,20 +1,20 @@
-//! What a node remembers of its peers for good: whose directory is whose, and which replicas a shard began with.
+//! The `peers` file of a data directory: each peer's identity, and each shard's initial members.
 //!
-//! The initial voters of a shard's groups are the cluster's *founding members*. Every founding node's directory names them
-//! from its creation on. The replicas that they had at their first contact are the shard's *founders*. Members that are added
-//! to the config later are not founders, and neither is a node that was created to join. A replica may vote in a shard
-//! only after *mutual* contact with every other member: each of the two has stored the other's replica id durably. So a
-//! replica that has ever voted is known to all other members, and the replica of an emptied directory, which has another id,
-//! gets no mutual contact: it never votes.
+//! The cluster's initial members are recorded in each of their data directories at creation. The replicas that they had
+//! at first contact, the *founders*, are the initial voters of a shard's groups. Nodes that join or are added to the
+//! config later have no founders. A founder may vote only after *mutual* contact with every other initial member: each
+//! of the two has persisted the other's replica id. So all of them know any founder that has ever voted, and a wiped
+//! data directory, which has new replica ids, never gets mutual contact and never votes.
 //!
 //! Invariants:
-//! - A founder is never forgotten or exchanged for another, whatever happens to its node or to the config.
-//! - Two nodes that name different founding members have no contact: they belong to two clusters, even if the ids are equal.
-//! - Contact is mutual only between founders, both with their current ids.
-//! - A peer is told what is known about it only once that is durable.
-//! - A directory is accepted as its node's only until a replacement has appeared, and never again after that.
+//! - A founder is never forgotten or replaced, whatever happens to its node or to the config.
+//! - Nodes with different initial members reject each other: they belong to two clusters, even if the cluster ids are
+//!   equal.
+//! - Contact is mutual only between founders that both present their current ids.
+//! - Facts about a peer are persisted before they are reported to it.
+//! - Once a data directory's replacement has appeared, the old one is never accepted again.
 //!
-//! Two nodes may disagree on a third member's founder if that member's directory was emptied before it had met both. Then
+//! Two nodes may disagree on a third member's founder if that member was wiped after contacting only one of them. Then
 //! neither of its replicas can vote, as each lacks contact with one of the two; only a replacement can.
 
 use std::path::{Path, PathBuf};
@@ -31,18 +31,18 @@ use crate::data_dir::sealed::{self, Broken};
 const MAGIC: [u8; 8] = *b"SYNODPRS";
 const FORMAT: u32 = 2;
 pub(super) const PEERS: &str = "peers";
-/// How many replaced directories are remembered per peer; beyond that the oldest is forgotten.
+/// How many replaced incarnations are remembered per peer; the oldest are evicted first.
 const RETIRED_MAX: usize = 64;
 
-/// The replicas that a shard began with, one per member, sorted by node.
+/// A shard's initial members as (node, replica id), sorted by node.
 pub(crate) type Genesis = Vec<(NodeId, u128)>;
 
-/// Everything that a node knows about its peers.
+/// The content of the `peers` file.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Hash, Debug)]
 struct PeersV2 {
-    /// The incarnation of the directory that this belongs to.
+    /// The incarnation of the data directory that owns this file.
     owner: u128,
-    /// The founding members, in order, if this node was created as one of them; empty if it was created later.
+    /// The initial members, sorted; empty if this node is not one of them.
     founding: Vec<NodeId>,
     peers: Vec<PeerV1>,
 }
@@ -59,25 +59,25 @@ struct PeerV1 {
     founders: Vec<FounderV1>,
 }
 
-/// What is known about a peer's founder in one shard.
+/// A peer's initial replica in one shard.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct FounderV1 {
     /// 0 until the first contact.
     replica: u128,
-    /// Whether the founder knows this node's founder, too.
+    /// Whether the peer has persisted this node's initial replica too.
     mutual: bool,
 }
 
-/// One end of a contact: this node's shard.
+/// The local end of a handshake.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Me {
     pub(crate) shard: usize,
     pub(crate) replica: u128,
-    /// Whether that replica may be a founder.
+    /// Whether this replica can be an initial member.
     pub(crate) founder: bool,
 }
 
-/// The other end: what a peer said about itself, in a hello or in the answer to one.
+/// The identity that a peer claims in its hello or reply.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Said {
     pub(crate) node: NodeId,
@@ -85,7 +85,7 @@ pub(crate) struct Said {
     pub(crate) boot: u64,
     pub(crate) founder: bool,
     pub(crate) replica: u128,
-    /// Our replica that the peer has durably stored as a founder; 0 for none.
+    /// The id of this node's initial replica that the peer has persisted, or 0.
     pub(crate) knows: u128,
 }
 
@@ -102,14 +102,15 @@ impl From<&Hello> for Said {
     }
 }
 
-/// The result of a contact.
+/// The result of a handshake with a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Met {
-    /// The peer's founder as this node knows it from now on; 0 for none.
+    /// The peer's initial replica as now recorded, or 0.
     pub(crate) founder: u128,
-    /// Whether to greet the peer: it is that founder, and has not yet said that it knows this node's.
+    /// Whether another handshake round is needed: the peer is an initial member, and has not yet confirmed this node's
+    /// replica id.
     pub(crate) greet: bool,
-    /// The shard's founders, if this contact was with the last of them.
+    /// The shard's initial members, if this handshake was with the last of them.
     pub(crate) genesis: Option<Genesis>,
 }
 
@@ -126,7 +127,7 @@ impl PeersV2 {
         })
     }
 
-    /// Records a peer that was accepted; returns what is known about its founder.
+    /// Records an accepted peer, and returns the state of its initial replica.
     fn meet(&mut self, me: &Me, said: &Said, shards: usize) -> FounderV1 {
         let at = self.peers.iter().position(|peer| peer.node == said.node).unwrap_or_else(|| {
             self.peers.push(PeerV1 {
@@ -142,14 +143,14 @@ impl PeersV2 {
         if peer.incarnation == said.incarnation {
             peer.boot = peer.boot.max(said.boot);
         } else {
-            assert!(!peer.retired.contains(&said.incarnation), "who was replaced is not let in");
+            assert!(!peer.retired.contains(&said.incarnation), "a replaced incarnation is never accepted");
             if peer.retired.len() == RETIRED_MAX {
                 peer.retired.remove(0);
             }
             peer.retired.push(std::mem::replace(&mut peer.incarnation, said.incarnation));
             peer.boot = said.boot;
         }
-        // A shard that the cluster did not begin with has no founders of its own.
+        // A shard added by resharding has no initial members of its own.
         let Some(known) = peer.founders.get_mut(me.shard) else { return FounderV1::default() };
         if me.founder && said.founder && known.replica == 0 {
             known.replica = said.replica;
@@ -159,7 +160,7 @@ impl PeersV2 {
         *known
     }
 
-    /// A whole contact: what is known after it, and its result.
+    /// Processes a handshake without side effects. Returns the new state and the result.
     fn contact(
         &self,
         owner: &Owner,
@@ -176,7 +177,7 @@ impl PeersV2 {
         Ok((next, Met { founder: known.replica, greet: founders && said.knows == 0, genesis }))
     }
 
-    /// A shard's founders, once contact with all of them has been mutual.
+    /// A shard's initial members, once contact with all of them is mutual.
     fn genesis(&self, owner: &Owner, shard: usize) -> Option<Genesis> {
         if self.founding.is_empty() {
             return None;
@@ -198,9 +199,9 @@ impl PeersV2 {
 pub(crate) struct Owner {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u128,
-    /// The replica of each shard's first log; `None` if this node is not a founder.
+    /// The initial replica id of each shard; `None` if this node cannot be an initial member.
     pub(crate) founders: Option<Vec<u128>>,
-    /// How many shards the cluster began with: only those have founders.
+    /// The cluster's original shard count. Only those shards have initial members.
     pub(crate) shards: usize,
 }
 
@@ -212,20 +213,20 @@ pub(crate) struct Peers {
     book: Mutex<PeersV2>,
 }
 
-/// Creates the file of a new directory, which knows nobody yet. `founding`: the members that found the cluster together with
-/// this node, in order; empty if the cluster exists already.
+/// Creates the file for a new data directory. `founding` lists the initial members, sorted; it is empty if the cluster
+/// already exists.
 pub(crate) fn init(dir: &Path, incarnation: u128, founding: Vec<NodeId>) -> Result<(), DirectoryError> {
     write(dir, &PeersV2 { owner: incarnation, founding, peers: Vec::new() }).map_err(io_error(&dir.join(PEERS)))
 }
 
-/// A number that two different lists of founding members share only with a probability of 2^-32; 0 for an empty list.
+/// A 32-bit hash of the initial members; 0 only for an empty list.
 pub(super) fn digest(founding: &[NodeId]) -> u32 {
     let bytes: Vec<u8> = founding.iter().flat_map(|node| node.to_le_bytes()).collect();
     if founding.is_empty() { 0 } else { crc32c::crc32c(&bytes).max(1) }
 }
 
 impl Peers {
-    /// Reads a directory's file. Without it the node does not start: it would treat peers that it has met as new.
+    /// Loads the file. Without it the node refuses to start, because it would treat known peers as new.
     pub(crate) fn open(dir: &Path, owner: Owner) -> Result<Self, DirectoryError> {
         let file = dir.join(PEERS);
         let bytes = match sealed::read(&file) {
@@ -242,37 +243,37 @@ impl Peers {
         Ok(Self { dir: dir.to_owned(), owner, book: Mutex::new(book) })
     }
 
-    /// Whether this node is one of the founding members.
+    /// Whether this node is an initial member.
     pub(crate) fn founds(&self) -> bool {
         !self.book().founding.is_empty()
     }
 
-    /// The founding members; empty if this node was created later.
+    /// The initial members; empty if this node is not one of them.
     pub(crate) fn founding_members(&self) -> Vec<NodeId> {
         self.book().founding.clone()
     }
 
-    /// Identifies the founding members in the handshake; 0 if this node is not one of them.
+    /// The hash of the initial members for the handshake; 0 if this node is not one of them.
     pub(crate) fn founding(&self) -> u32 {
         digest(&self.book().founding)
     }
 
-    /// What is known about a peer.
+    /// A peer's recorded identity.
     pub(crate) fn known(&self, node: NodeId) -> Option<KnownPeer> {
         self.book().known(node)
     }
 
-    /// The known founder of a peer's shard, 0 for none.
+    /// The initial replica id of a peer's shard, or 0 if it is unknown.
     pub(crate) fn founder(&self, node: NodeId, shard: usize) -> u128 {
         self.book().peer(node).and_then(|peer| peer.founders.get(shard)).map_or(0, |founder| founder.replica)
     }
 
-    /// A shard's founders, once they are all known; at a replacement, never.
+    /// A shard's initial members, once all are known. Always `None` for a replacement.
     pub(crate) fn genesis(&self, shard: usize) -> Option<Genesis> {
         self.book().genesis(&self.owner, shard)
     }
 
-    /// The members with which this node has had no mutual contact in a shard yet.
+    /// The initial members with which a shard has had no mutual contact yet.
     pub(crate) fn missing(&self, shard: usize) -> Vec<NodeId> {
         let book = self.book();
         let met =
@@ -280,10 +281,10 @@ impl Peers {
         book.founding.iter().copied().filter(|node| *node != self.owner.node && !met(node)).collect()
     }
 
-    /// Judges a peer by what is known about it and, if it is accepted, records what it said. What is returned is durable.
+    /// Validates a peer against its recorded identity and, if it is accepted, persists its claims before returning.
     ///
     /// # Errors
-    /// The judge's refusal, or a refusal because nothing can be stored now.
+    /// When `judge` rejects the peer, or the file cannot be written.
     pub(crate) fn meet(
         &self,
         me: &Me,
@@ -295,7 +296,7 @@ impl Peers {
         if next != *book {
             write(&self.dir, &next).map_err(|error| {
                 let file = self.dir.join(PEERS);
-                tracing::error!(file = %file.display(), %error, "what was learned of a peer cannot be kept");
+                tracing::error!(file = %file.display(), %error, "cannot persist a peer's identity");
                 Refusal {
                     status: HelloStatus::Busy,
                     text: format!("node {} cannot write down who you are ({error}): see its log", self.owner.node),

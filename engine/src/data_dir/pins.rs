@@ -1,9 +1,8 @@
-//! The file `pins` in a node's directory: the readers that have pinned a group's log. A start restores their pins.
+//! The `pins` file of a data directory: readers' pins and cursors, which are restored at startup.
 //!
-//! Renewing a pin does not write it again: after a start, the log is held from where the pin was first stored, until its
-//! reader pins it again. A reader's *place* is a pin that never expires, and is written whenever it changes. A thread of the
-//! node does that, for all waiting places together, and rests before the next write: readers that advance all the time cost
-//! two writes a second.
+//! Renewing a pin does not rewrite the file: after a restart, the log is retained from the pin's first stored index
+//! until the reader renews it. A *cursor* is a pin that never expires, and is persisted whenever it moves. One thread
+//! writes all queued cursor updates together, at most twice a second.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,64 +19,63 @@ use crate::data_dir::sealed::{self, Broken};
 const MAGIC: [u8; 8] = *b"SYNODPIN";
 const FORMAT: u32 = 1;
 const PINS: &str = "pins";
-/// A longer file would be refused when it is read.
+/// Keeps the file below the read limit for sealed files.
 const FILE_BYTES_MAX: usize = 8 << 20;
-/// An age with these upper bits, 584 years, marks a place; its lower bits identify the group that the place is in. The file
-/// has no other room for that, and a release that does not know places still keeps the log for such a pin.
+/// An age with these upper bits (584 years) marks a cursor; the lower bits identify its group. The format has no other
+/// field for this, and a release without cursors still treats it as a pin and retains the log.
 const PLACE: u64 = 0xfffe << 48;
 const PLACE_BITS: u64 = 0xffff << 48;
-/// The pause between two writes of places.
+/// The minimum interval between two writes of cursors.
 const PLACES_PAUSE: Duration = Duration::from_millis(500);
-/// How many places may wait to be written.
+/// The most cursor updates that may be queued.
 const PLACES_MAX: usize = 4096;
 
-/// A reader's pin of a group's log, from an index on.
+/// A stored pin or cursor: retains a group's log from `index` on.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct NotedPin {
     pub(crate) group: GroupId,
     pub(crate) name: String,
     pub(crate) index: u64,
-    /// How long it lasts unless it is renewed.
+    /// The time to live, unless renewed.
     pub(crate) age_ns: u64,
 }
 
 impl NotedPin {
-    /// The place of a reader in the group with this uid.
+    /// A cursor in the group with this uid.
     fn place(group: GroupId, uid: u128, name: &str, index: u64) -> Self {
         Self { group, name: name.to_owned(), index, age_ns: place_age(uid) }
     }
 
-    /// Whether it is a reader's place.
     pub(crate) fn is_place(&self) -> bool {
         self.age_ns & PLACE_BITS == PLACE
     }
 
-    /// Whether a place is in the group with this uid, and not in an earlier group with the same number.
+    /// Whether this is a cursor in the group with this uid, and not in an earlier group with the same id.
     pub(crate) fn is_of(&self, uid: u128) -> bool {
         self.age_ns == place_age(uid)
     }
 }
 
-/// The age that marks the places in a group. Groups that have had the same number differ in the upper half of their uids.
+/// The age that marks a group's cursors. Successive groups with the same id differ in the upper half of their uids.
 fn place_age(uid: u128) -> u64 {
     PLACE | (uid >> 64) as u64 & !PLACE_BITS
 }
 
-/// A request to set the place of a reader, or to forget it.
+/// A request to set or delete a reader's cursor.
 pub(crate) struct Placing {
     pub(crate) group: GroupId,
     pub(crate) name: String,
-    /// The first index that it has not read; `None` to forget the reader.
+    /// The first unread index; `None` deletes the cursor.
     pub(crate) index: Option<u64>,
-    /// Called once the change is durable, or with the reason why it is not.
+    /// Called once the change is durable, or has failed.
     pub(crate) reply: Box<dyn FnOnce(Result<(), String>) + Send>,
 }
 
-/// The work of the thread that writes places.
+/// The queue of the cursor writer thread.
 #[derive(Default)]
 struct Waiting {
     placings: Vec<Placing>,
-    /// When it last took work.
+    /// When the thread last took a batch.
     taken: Option<Instant>,
     /// The node is stopping.
     over: bool,
@@ -91,21 +89,21 @@ struct PinsV1 {
 /// The pins of a node's readers, and the file that stores them.
 pub(crate) struct Pins {
     dir: PathBuf,
-    /// Each with the time at which it expires.
+    /// Each pin with its expiry time.
     noted: Mutex<Vec<(NotedPin, u64)>>,
     waiting: Mutex<Waiting>,
-    /// Signalled when `waiting` changes.
+    /// Signaled when the queue changes.
     woken: Condvar,
 }
 
 impl Pins {
-    /// Reads a directory's file. If it is damaged, readers lose their pins, but the node still starts.
+    /// Loads the file. If it is damaged, readers lose their pins, but the node still starts.
     pub(crate) fn open(dir: &Path) -> Self {
         let file = dir.join(PINS);
         let pins = match sealed::read(&file) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read.map_err(|error| error.to_string()).and_then(|bytes| decode(&bytes)).unwrap_or_else(|reason| {
-                tracing::error!(file = %file.display(), reason, "readers' pins are lost: the log is not held for them");
+                tracing::error!(file = %file.display(), reason, "readers' pins are lost: the log is no longer retained for them");
                 Vec::new()
             }),
         };
@@ -121,10 +119,7 @@ impl Pins {
         noted.iter().map(|(pin, _)| pin.clone()).collect()
     }
 
-    /// Stores durably that a reader has pinned a log, and forgets expired pins.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Persists a pin, and removes expired ones.
     pub(crate) fn note(&self, pin: NotedPin) -> io::Result<()> {
         let now_ns = now_ns();
         let until_ns = now_ns.saturating_add(pin.age_ns);
@@ -144,10 +139,7 @@ impl Pins {
         })
     }
 
-    /// Forgets a reader, durably.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Durably removes a reader's pin.
     pub(crate) fn forget(&self, group: GroupId, name: &str) -> io::Result<()> {
         self.change(|noted| {
             let before = noted.len();
@@ -156,10 +148,7 @@ impl Pins {
         })
     }
 
-    /// Stores places durably, with the uids of their groups, all at once; those without an index are forgotten.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Persists cursors in one write, each as (group, uid, reader, index). An index of `None` deletes the cursor.
     pub(crate) fn place<'a>(
         &self,
         places: impl IntoIterator<Item = (GroupId, u128, &'a str, Option<u64>)>,
@@ -179,13 +168,13 @@ impl Pins {
         })
     }
 
-    /// Queues a place for the thread that writes them.
+    /// Queues a cursor update for the writer thread.
     pub(crate) fn take(&self, mut placing: Placing) {
         placing.index = placing.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
         let refusal = match &*waiting {
             Waiting { over: true, .. } => "the node is stopping",
-            Waiting { placings, .. } if placings.len() == PLACES_MAX => "too many readers note their places at once",
+            Waiting { placings, .. } if placings.len() == PLACES_MAX => "too many cursor updates are queued",
             _ => {
                 waiting.placings.push(placing);
                 return self.woken.notify_all();
@@ -195,7 +184,7 @@ impl Pins {
         (placing.reply)(Err(refusal.into()));
     }
 
-    /// The next work for that thread, once it has rested; `None` when it should end.
+    /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
     pub(crate) fn next_placings(&self) -> Option<Vec<Placing>> {
         let idle = |waiting: &mut Waiting| waiting.placings.is_empty() && !waiting.over;
         let waiting = self.woken.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
@@ -207,7 +196,7 @@ impl Pins {
         (!placings.is_empty()).then_some(placings)
     }
 
-    /// Ends that thread, once it has done what is waiting.
+    /// Stops the writer thread once it has drained the queue.
     pub(crate) fn stop(&self) {
         self.waiting().over = true;
         self.woken.notify_all();
@@ -218,14 +207,14 @@ impl Pins {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies `change`, and writes the file if `change` says that it must be.
+    /// Applies `change`, and rewrites the file if it returns true.
     fn change(&self, change: impl FnOnce(&mut Vec<(NotedPin, u64)>) -> bool) -> io::Result<()> {
         let mut noted = self.noted.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = noted.clone();
         if change(&mut next) {
             let bytes = encode(next.iter().map(|(pin, _)| pin.clone()).collect());
             if bytes.len() > FILE_BYTES_MAX && next.len() > noted.len() {
-                return Err(io::Error::other("this node has too many readers: drop those that are gone"));
+                return Err(io::Error::other("this node has too many readers: drop the unused ones"));
             }
             sealed::replace(&self.dir, PINS, &bytes)?;
         }
@@ -290,7 +279,7 @@ mod tests {
         assert_eq!(Pins::open(dir.path()).all(), []);
     }
 
-    /// The uid of the group with number 1 that was made by the order in this slot.
+    /// The uid of a group with id 1 that was created in this slot.
     fn uid(slot: u128) -> u128 {
         slot << 64 | 1
     }

@@ -1,7 +1,7 @@
-//! Small files that are only ever replaced as a whole, with a checksum.
+//! *Sealed* files: small, checksummed, and replaced atomically.
 //!
-//! `[magic 8 bytes][crc32c of the archive u32][format u32][archive]`. A replacement is written beside the file, synced,
-//! and renamed over it: whatever happens in between, the file is the old one or the new one.
+//! `[magic 8 bytes][crc32c of the archive u32][format u32][archive]`. A replacement is written next to the file,
+//! synced, and renamed over it, so a crash leaves either the old or the new version.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -10,19 +10,19 @@ use std::path::Path;
 use rkyv::util::AlignedVec;
 
 const HEAD_BYTES: usize = 16;
-/// Far more than the largest node needs: a longer file is not read.
+/// The read limit, far above what the largest node needs.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// Why bytes are not a sealed file.
+/// Why a sealed file is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Broken {
-    /// They are damaged.
+    /// The magic, the checksum or the archive is wrong.
     Damaged,
-    /// They have another format, written by another release.
+    /// Another release wrote it, in a different format.
     Format,
 }
 
-/// Puts the head before an archive.
+/// Prepends the header to an archive.
 pub(crate) fn seal(magic: [u8; 8], format: u32, archive: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES + archive.len());
     bytes.extend_from_slice(&magic);
@@ -32,7 +32,7 @@ pub(crate) fn seal(magic: [u8; 8], format: u32, archive: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// The archive after an intact head.
+/// Verifies the header and returns the archive.
 pub(crate) fn unseal(magic: [u8; 8], format: u32, bytes: &[u8]) -> Result<AlignedVec<16>, Broken> {
     let (head, archive) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(Broken::Damaged)?;
     if head[..8] != magic || head[8..12] != crc32c::crc32c(archive).to_le_bytes() {
@@ -46,25 +46,24 @@ pub(crate) fn unseal(magic: [u8; 8], format: u32, bytes: &[u8]) -> Result<Aligne
     Ok(aligned)
 }
 
-/// Reads a file.
 pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(file)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Replaces a file of a directory, durably.
+/// Atomically and durably replaces the file `name` in `dir`.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = dir.join(format!("{name}.new"));
     let mut new = File::create(&temporary)?;
     new.write_all(bytes)?;
     new.sync_all()?;
     fs::rename(&temporary, dir.join(name))?;
-    // The rename is durable only with its directory.
+    // The rename is durable only once the directory is synced.
     sync_dir(dir)
 }
 
-/// Makes the names in a directory durable.
+/// Makes a directory's entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }

@@ -1,7 +1,7 @@
-//! How far the votes of the peers' replicas have been seen: the highest sequence of its log that each one's votes rest on.
+//! Watermarks that detect lost votes: for each peer's WAL, the highest sequence number that its votes have depended on.
 //!
-//! A peer whose log ends before what others have seen of it has lost votes. Shards record what comes in, and every handshake
-//! tells the peer.
+//! A peer whose WAL ends before this watermark has lost votes. Shards update the watermarks, and every handshake sends
+//! them to the peer.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 
-/// By this node's shard and the other node: that node's shards, each with a log and a sequence. The last was seen last.
+/// By local shard and peer node: the peer's shards, each with its WAL id and watermark, most recently seen last.
 type Highest = HashMap<(usize, NodeId), Vec<(ShardOf, u128, u64)>>;
 
 /// The table, shared by the node and its shards.
@@ -19,18 +19,18 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
-    /// A vote has arrived at a shard that rests on this sequence of a peer's log.
+    /// Records that a shard received a vote that depends on this sequence number of a peer's WAL.
     pub(crate) fn note(&self, shard: usize, (node, peer): (NodeId, ShardOf), log: u128, sequence: u64) {
         let mut highest = self.highest();
         let all = highest.entry((shard, node)).or_default();
         let before = all.iter().position(|(of, ..)| *of == peer).map(|at| all.remove(at));
-        // A new log has sequences of its own.
+        // A new WAL restarts its sequence numbers.
         let before = before.filter(|(_, of, _)| *of == log).map_or(0, |(.., sequence)| sequence);
         all.push((peer, log, before.max(sequence)));
     }
 
-    /// The log of a peer that a shard has seen last, and up to which sequence. If the node had another number of shards
-    /// then, it is a log that the peer's was copied from.
+    /// The peer WAL that a shard saw last, and its watermark. If the peer has resharded since, this is a WAL that its
+    /// current one was copied from.
     pub(crate) fn of(&self, shard: usize, (node, peer): (NodeId, ShardOf)) -> Option<(u128, u64)> {
         let highest = self.highest();
         let (_, log, sequence) = highest.get(&(shard, node))?.iter().rfind(|(of, ..)| of.overlaps(peer))?;

@@ -12,13 +12,13 @@ use super::error::{DirectoryError, io_error};
 use super::meta::{META, is_of_volume};
 use super::peers::PEERS;
 
-/// Keeps other processes from bootstrapping on the same volume, until it is dropped.
+/// A lock that keeps other processes from bootstrapping on the same volume, released on drop.
 pub(crate) struct EmptyVolume {
     _lock: File,
 }
 
 impl EmptyVolume {
-    /// `None` if the directory holds a node. Otherwise it must be mounted, writable and empty.
+    /// Returns `None` if the directory is already initialized. Otherwise it must be mounted, writable and empty.
     pub(crate) fn claim(dir: &Path, allow_root_disk: bool) -> Result<Option<Self>, DirectoryError> {
         let has_node = || dir.join(META).try_exists().map_err(io_error(dir));
         if has_node()? {
@@ -32,7 +32,8 @@ impl EmptyVolume {
         if has_node()? {
             return Ok(None);
         }
-        // An interrupted creation leaves only these. A directory that was ever started also has a lock file and logs.
+        // An interrupted initialization leaves only these. A data directory that was ever started also has a lock file
+        // and WALs.
         let leftovers = [format!("{META}.new"), format!("{PEERS}.new"), PEERS.to_owned()].map(|name| dir.join(name));
         for entry in fs::read_dir(dir).map_err(io_error(dir))? {
             let entry = entry.map_err(io_error(dir))?;
@@ -48,7 +49,7 @@ impl EmptyVolume {
     }
 }
 
-/// A missing mount looks like a lost volume, and a replacement would shut the real volume out of the cluster.
+/// A missing mount looks like a lost volume, and a replacement would lock the real volume out of the cluster.
 fn open_mounted(dir: &Path, allow_root_disk: bool) -> io::Result<File> {
     let file = File::open(dir).map_err(|error| match error.kind() {
         ErrorKind::NotFound => {

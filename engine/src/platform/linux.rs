@@ -1,4 +1,4 @@
-//! Linux's own calls.
+//! Linux-specific system calls.
 
 use std::io;
 
@@ -17,7 +17,7 @@ pub(crate) fn allowed_cpus() -> Vec<usize> {
     sched_getaffinity(None).map(|set| (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).collect()).unwrap_or_default()
 }
 
-/// glommio's own pinning would first ask for the host's topology, which containers often hide.
+/// Pins this thread to a CPU. glommio's own pinning needs the host's topology, which containers often hide.
 pub(crate) fn pin_thread(cpu: usize) -> io::Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu);

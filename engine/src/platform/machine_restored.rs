@@ -1,5 +1,5 @@
-//! Learns from the system that its virtual machine was resumed from a snapshot, or is a copy of another one: hypervisors then
-//! give their guests a new *generation id*, and newer kernels announce that to everyone who listens for device events.
+//! Detects that this virtual machine was restored from a snapshot or cloned. The hypervisor then changes the VM
+//! generation id, and newer kernels announce that in a uevent.
 
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::io::Errno;
@@ -9,10 +9,10 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv,
 /// The kernel's own events, not those processed by `udev`.
 const KERNEL_EVENTS: u32 = 1;
 const EVENT_BYTES_MAX: usize = 4096;
-/// The line that the event contains, among others that each end with a zero byte.
+/// The field that marks the event. Fields are NUL-terminated.
 const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
 
-/// Listens for device events. Where that is not permitted, none ever arrive.
+/// Subscribes to uevents; `None` if that is not permitted.
 pub(crate) fn listen() -> Option<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, flags, Some(KOBJECT_UEVENT)).ok()?;
@@ -20,13 +20,13 @@ pub(crate) fn listen() -> Option<OwnedFd> {
     Some(socket)
 }
 
-/// Whether one of the events since the last check says so.
+/// Drains the pending events, and returns whether any announces a new generation.
 pub(crate) fn is_told(events: impl AsFd) -> bool {
     let (mut event, mut told) = ([0; EVENT_BYTES_MAX], false);
     loop {
         match recv(&events, &mut event, RecvFlags::DONTWAIT) {
             Ok((bytes, _)) => told |= event[..bytes].split(|byte| *byte == 0).any(|line| line == NEW_GENERATION),
-            // More events came than could be buffered, or a signal.
+            // The receive buffer overflowed, or a signal interrupted the call.
             Err(Errno::NOBUFS | Errno::INTR) => {}
             Err(_) => return told,
         }

@@ -1,6 +1,6 @@
-//! Looks into a node's directory, whether the node runs or not. Nothing is changed, and no lock is kept.
+//! Read-only inspection of a data directory, whether its node is running or not. No lock is held.
 //!
-//! Logs are read by the code of recovery, so the verdict here is the one that a start would come to.
+//! WALs are read by the recovery code, so the verdict is the one that a starting node would reach.
 
 mod record;
 
@@ -19,74 +19,74 @@ use crate::data_dir::error::DirectoryError;
 use crate::data_dir::meta::{self, MetaV8};
 use crate::shard::recovery::Recoverer;
 
-/// How often a log is read at most, while its node writes.
+/// The most attempts to read a WAL while its node is writing.
 const TRIES: usize = 3;
 
-/// A node's directory.
+/// A read-only view of a data directory.
 pub struct Inspector {
     path: PathBuf,
     meta: MetaV8,
     is_running: bool,
 }
 
-/// What is in a shard's log.
+/// The result of scanning a shard's WAL.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct LogSurvey {
     /// The shard.
     pub shard: usize,
-    /// The sequence of the last frame with records that was read.
+    /// The sequence number of the last non-empty WAL frame that was read.
     pub last_frame: u64,
-    /// Records and their bytes, by kind.
+    /// Usage by record kind.
     pub kinds: BTreeMap<&'static str, Usage>,
-    /// The same by the uid of their group.
+    /// Usage by group uid.
     pub groups: BTreeMap<u128, Usage>,
-    /// How far each segment is filled, in bytes, by generation.
+    /// The bytes used in each segment, by generation.
     pub segments: BTreeMap<u64, u64>,
-    /// Why it must not be voted with, or cannot be read.
+    /// Why the WAL is unreadable or must not vote, if so.
     pub damage: Option<String>,
-    /// What is to be said about its end, though it is no damage.
+    /// A remark about the WAL's tail that does not indicate damage.
     pub note: Option<String>,
     numbers: HashMap<u128, GroupId>,
 }
 
-/// Some records.
+/// A count and total size of records.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Usage {
-    /// How many.
+    /// The number of records.
     pub records: u64,
-    /// Their bytes, with headers.
+    /// Their size in bytes, including headers.
     pub bytes: u64,
 }
 
 impl LogSurvey {
-    /// The group or directory with this uid; `None` if it was dropped.
+    /// The group or catalog with this uid; `None` if it was dropped.
     pub fn group(&self, uid: u128) -> Option<GroupId> {
         self.numbers.get(&uid).copied()
     }
 
-    /// The same in words.
+    /// A human-readable name for the group with this uid.
     pub fn name(&self, uid: u128) -> String {
         self.group(uid).map_or_else(|| format!("dropped {uid:032x}"), name_of)
     }
 }
 
 impl Inspector {
-    /// Reads what the directory says about itself.
+    /// Reads the data directory's `meta` file.
     ///
     /// # Errors
-    /// If it is not a node's, or that file is damaged.
+    /// If `path` is not a data directory, or the file is damaged.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         meta::peek(path).map(|(meta, is_running)| Self { path: path.to_owned(), meta, is_running })
     }
 
-    /// How many shards it has.
+    /// The shard count.
     pub fn shards(&self) -> usize {
         self.meta.logs.len()
     }
 
-    /// Whose it is: names and values, for people.
+    /// The data directory's identity and settings, as human-readable names and values.
     pub fn facts(&self) -> Vec<(&'static str, String)> {
         let meta = &self.meta;
         let mut facts = vec![
@@ -123,19 +123,19 @@ impl Inspector {
         if dir.try_exists().is_ok_and(|is_there| !is_there) {
             return Ok(Recovery::empty());
         }
-        // The size only says which unused files could serve again.
+        // The segment size only determines which unused files can be recycled.
         let expect = Expect { shard: shard as u32, incarnation: self.meta.logs[shard].log, segment_bytes: 0 };
         recover(&mut FileSource::new(dir), expect, visit)
     }
 
-    /// Reads and checks a shard's whole log. `progress` hears how many bytes of records were read.
+    /// Reads and verifies a shard's whole WAL. Calls `progress` with the record bytes read so far.
     ///
     /// # Panics
     /// If there is no such shard.
     pub fn survey(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> LogSurvey {
         let mut tries: Vec<(LogSurvey, String)> = Vec::new();
         for _ in 0..TRIES {
-            // What is written or freed while it is read looks like damage too, but never twice at one place.
+            // Concurrent writes and reclamation look like damage too, but never twice at the same location.
             match self.survey_once(shard, progress) {
                 (survey, Some(place)) if self.is_running && tries.iter().all(|(_, before)| *before != place) => {
                     tries.push((survey, place))
@@ -144,11 +144,11 @@ impl Inspector {
             }
         }
         let (furthest, _) = tries.into_iter().max_by_key(|(survey, _)| survey.last_frame).expect("there were tries");
-        let note = "the node is writing, so what comes after that frame is not checked: stop it to check all";
+        let note = "the node is writing, so later WAL frames are not checked: stop it to check them all";
         LogSurvey { damage: None, note: Some(note.into()), ..furthest }
     }
 
-    /// Also returns where the reading failed, if it did.
+    /// Also returns the location at which reading failed, if it did.
     fn survey_once(&self, shard: usize, progress: &mut dyn FnMut(u64)) -> (LogSurvey, Option<String>) {
         let (mut survey, mut recoverer, mut bytes) =
             (LogSurvey { shard, ..LogSurvey::default() }, Recoverer::default(), 0);
@@ -194,7 +194,7 @@ impl Inspector {
         (survey, None)
     }
 
-    /// Finds the numbers of the groups. Returns which slot is missing, if one of them lacks any.
+    /// Maps uids to group ids. Returns a description of the first missing slot, if any.
     fn name_groups(&self, survey: &mut LogSurvey, recoverer: &mut Recoverer) -> Option<String> {
         let meta = &self.meta;
         let config = Config {
@@ -215,7 +215,7 @@ impl Inspector {
                 left.extend(
                     found.apply.directory.iter().map(|(slot, made)| (config.uid_of_group(made.id, slot), made.id)),
                 );
-                // What is left of a group that is on another shard or node counts for nothing.
+                // Ignore the leftover records of a group that is now on another shard or node.
                 let moved = meta.moved.iter().find(|moved| moved.group == group);
                 if moved.map_or_else(|| config.shard_map().shard(group), |moved| moved.shard as usize) == survey.shard
                     && !absent.contains(&uid)
@@ -227,10 +227,10 @@ impl Inspector {
         missing
     }
 
-    /// Shows `visit` the records of a log in their order, as far as they were surveyed.
+    /// Calls `visit` with each record of a WAL, in order, up to where `survey` ended.
     ///
     /// # Errors
-    /// If they can no longer be read that far.
+    /// If the WAL can no longer be read that far.
     pub fn records(&self, survey: &LogSurvey, visit: &mut dyn FnMut(&Record<'_>)) -> Result<(), String> {
         let mut reached = 0;
         let scanned = self.scan(survey.shard, &mut |place, frame, header, body| {

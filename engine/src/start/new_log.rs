@@ -1,4 +1,4 @@
-//! A shard's log written from scratch while no shard runs: for a repair, and when the number of shards changes.
+//! Writes a shard's WAL from scratch while no shard runs, for repair and resharding.
 
 use std::rc::Rc;
 
@@ -12,22 +12,19 @@ use synod_wal::writer::{WalEvent, Writer, WriterConfig};
 
 use crate::api::limits::SUMMARY_SPACING;
 
-/// A new log, written frame by frame; each is durable before the next.
+/// A new WAL. Each WAL frame is durable before the next is written.
 pub(crate) struct NewLog {
     disk: Box<dyn Disk>,
     writer: Writer,
     frame: Rc<SharedFrame>,
     rolled: bool,
-    /// Bytes of the records so far, and from how many on the next summaries are due.
+    /// The record bytes written so far, and the total at which the next summaries are due.
     bytes: u64,
     summaries_from: u64,
 }
 
 impl NewLog {
-    /// Opens the first segment of a shard's log on an empty disk.
-    ///
-    /// # Errors
-    /// When that fails, here and below.
+    /// Opens the WAL's first segment on an empty disk.
     pub(crate) fn create(disk: Box<dyn Disk>, shard: usize, log: u128, segment_bytes: u64) -> Result<Self, String> {
         let config = WriterConfig { segment_bytes, spare_segments: 1, ..WriterConfig::new(shard as u32, log) };
         let writer = Writer::new(config, &Recovery::empty());
@@ -50,7 +47,7 @@ impl NewLog {
         result
     }
 
-    /// Waits until everything is durable and the next frame may start.
+    /// Waits until all writes are durable and the next WAL frame may start.
     fn settle(&mut self) -> Result<(), String> {
         let ready = |writer: &Writer| writer.frames_in_flight() == 0 && writer.may_start_frame(0);
         while !ready(&self.writer) {
@@ -58,7 +55,7 @@ impl NewLog {
                 return Err(error.to_string());
             }
             if self.disk.in_flight() == 0 {
-                return Err(format!("a bug: the new log waits for nothing: {:?}", self.writer));
+                return Err(format!("a bug: the new WAL is stalled with no I/O in flight: {:?}", self.writer));
             }
             let mut done = Vec::new();
             self.disk.wait(&mut done);
@@ -72,12 +69,13 @@ impl NewLog {
         Ok(())
     }
 
-    /// Whether a record with a body of this size still fits the frame that is being filled.
+    /// Whether a record with a body of this size fits in the current WAL frame.
     pub(crate) fn has_room(&self, body_bytes: usize) -> bool {
         self.frame.fits(body_bytes)
     }
 
-    /// Makes what was added durable. If that ends a segment, the next one begins with `summaries`, spaced as a shard does it.
+    /// Flushes. If that starts a new segment, writes `summaries` at its start, with the same spacing as a running
+    /// shard.
     pub(crate) fn flush_and_summarize(
         &mut self,
         summaries: impl Iterator<Item = (RecordHeader, Vec<u8>)>,
@@ -94,7 +92,6 @@ impl NewLog {
         Ok(())
     }
 
-    /// Adds a record.
     pub(crate) fn push(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(), String> {
         if !self.has_room(body.len()) {
             self.flush()?;
@@ -104,12 +101,13 @@ impl NewLog {
         Ok(())
     }
 
-    /// Makes what was added durable.
+    /// Makes all pushed records durable.
     pub(crate) fn flush(&mut self) -> Result<(), String> {
         if self.frame.is_empty() { Ok(()) } else { self.write() }
     }
 
-    /// Like [`NewLog::flush`], but adds a mark: if the last frame decays, it then does not look like a torn one.
+    /// Flushes and appends an empty WAL frame, so that later corruption of the last records is not mistaken for a torn
+    /// tail.
     pub(crate) fn finish(mut self) -> Result<(), String> {
         self.flush()?;
         self.write()

@@ -1,22 +1,21 @@
-//! Going on after a quorum was lost for good: what is left of a cluster becomes a new cluster.
+//! Disaster recovery after permanent quorum loss: builds a new cluster from the surviving data directories.
 //!
-//! When the majority of a group's voters is lost together with their directories, no one can know any more what the group
-//! acknowledged, and it stops for good. A repair continues from the directories that are left, with their nodes stopped, and
-//! reports what may be lost. It never changes their logs. Instead it writes a *new* directory, of a *new cluster*, with the
-//! groups' logs as far as the survivors hold them (`plan` has the rule); this node's new replica is the only voter. Other
-//! nodes join the new cluster like any others, and are given votes.
+//! If a majority of a group's voters lose their data, nobody can know what the group acknowledged, so it stops
+//! permanently. A repair reads the *survivors*, the remaining data directories of stopped nodes, and reports what may
+//! be lost. It never changes their WALs. It writes a *new* data directory, for a *new cluster*, with as much of each
+//! group's log as the survivors hold (see `plan`). This node's new replica is the only voter; other nodes then join as
+//! usual and are added as voters.
 //!
-//! Why a new cluster: the lost directories may be found again, and two of them are a quorum, which could continue a history
-//! that the survivors have never seen. Nothing can prevent that. But the cluster's id is in every directory, handshake,
-//! record and checkpoint, either directly or as part of the groups' uids, so nothing from one history is ever mistaken for
-//! part of the other.
+//! Why a new cluster: the lost data directories may reappear, form a quorum, and continue a history that the survivors
+//! never saw. Nothing can prevent that. But the cluster id is in every data directory, handshake, record and
+//! checkpoint, directly or through the group uids, so the two histories can never mix.
 //!
-//! [`SetAsideLogs`] handles another case, without loss: intact logs that an earlier release has set aside.
+//! [`SetAsideLogs`] handles a different, lossless case: intact WALs that an earlier release quarantined.
 //!
 //! Invariants:
-//! - `examine` does not change the directories it looks at, and no one else uses them meanwhile.
-//! - The new directory belongs to a node only once it has its `meta` file, which is written last, by one rename. Before that
-//!   the old directory is unchanged; after it the new one is complete.
+//! - `examine` locks the data directories that it reads, and does not change them.
+//! - The commit point is the atomic rename that creates the new data directory's `meta` file. Before it, the old data
+//!   directory is unchanged; after it, the new one is complete.
 
 mod copy;
 mod plan;
@@ -50,27 +49,25 @@ use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
 use survey::{Subject, Survivor};
 
-/// Marks a directory that a repair is creating, and says from which one.
+/// A marker file in a data directory that a repair is still creating. It identifies the source.
 const UNFINISHED: &str = "repairing";
 
 /// Why a repair is not possible.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    /// A config cannot work, or does not fit the repaired node.
+    /// A config is invalid, or does not fit the repaired node.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A directory cannot be used.
+    /// A data directory is unusable.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// A log is damaged, or must not be voted with for some other reason.
-    #[error(
-        "{0}. A sound survivor is better; where there is none, `damaged_too` takes what is intact before the damage"
-    )]
+    /// A WAL is damaged, or must not vote for another reason.
+    #[error("{0}. Prefer an undamaged survivor; if there is none, `damaged_too` uses the data before the damage")]
     Damaged(String),
     /// The survivors cannot be used for a repair.
     #[error("{0}")]
     Refused(String),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error("{path}: {error}")]
     Io {
         /// The file.
@@ -83,16 +80,17 @@ pub enum RepairError {
 /// What to examine.
 #[derive(Clone, Debug, Default)]
 pub struct RepairOptions {
-    /// Directories of other survivors, or copies of them: what they hold is used too.
+    /// The data directories of other survivors, or copies of them, to use as additional sources.
     pub with: Vec<PathBuf>,
-    /// Use the intact part of damaged logs.
+    /// Use the intact part of damaged WALs.
     pub damaged_too: bool,
-    /// Include groups in which this node has no vote.
+    /// Include groups in which this node is not a voter.
     pub without_vote_too: bool,
 }
 
-/// Who does the repair, for the record.
+/// Audit information for the repair history.
 #[derive(Clone, Debug)]
+#[doc(alias = "RepairAudit")]
 pub struct RepairNote {
     /// The time, in seconds since 1970.
     pub seconds: u64,
@@ -100,32 +98,32 @@ pub struct RepairNote {
     pub command: String,
 }
 
-/// What the survivors have of a group, and what a repair makes of it.
+/// The survivors' state of a group, and the repair's plan for it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupFinding {
-    /// The group, or a directory: see [`crate::directory_group`].
+    /// The group or catalog: see [`crate::directory_group`].
     pub group: GroupId,
-    /// It was being dropped, and that continues: nothing of it needs to be kept.
+    /// The group was being dropped. The drop continues, so its data need not be preserved.
     pub ending: bool,
     /// The version of the configuration that was in force.
     pub version: u64,
-    /// The nodes that voted.
+    /// The voters of that configuration.
     pub voters: Vec<NodeId>,
-    /// Whether this node voted; where groups are placed on nodes, whether any survivor did.
+    /// Whether this node was a voter; with replica placement, whether any survivor was.
     pub votes: bool,
-    /// Whether the survivors still are a quorum.
+    /// Whether the survivors still form a quorum.
     pub quorum: bool,
-    /// Whether they suffice to elect a leader: in that case they have, between them, everything that was acknowledged.
+    /// Whether the survivors form a phase-1 quorum, so that together they hold every acknowledged entry.
     pub whole: bool,
     /// The node whose log is used.
     pub from: NodeId,
-    /// Slots up to here are gone from that log: only their effects are known.
+    /// The last slot trimmed from that log. Only the effects of trimmed slots are known.
     pub gone: u64,
-    /// Slots up to here are known to be chosen.
+    /// The last slot known to be chosen.
     pub chosen: u64,
     /// The last index known to be committed.
     pub index: u64,
-    /// The highest slot in which a survivor has accepted something.
+    /// The highest slot in which a survivor has accepted a value.
     pub accepted: u64,
     /// The highest ballot that a survivor has promised, as round and member.
     pub promised: String,
@@ -133,9 +131,9 @@ pub struct GroupFinding {
     pub kept: usize,
     /// How many entries these values contain.
     pub kept_entries: u64,
-    /// How many votes are dropped, because values with a higher ballot replace theirs.
+    /// How many votes are dropped in favor of values with a higher ballot.
     pub dropped: usize,
-    /// How many slots are known to be chosen but are held by no survivor: they are lost.
+    /// How many slots are lost: known to be chosen, but held by no survivor.
     pub lost: u64,
     /// The version of the configuration that the repair creates.
     pub new_version: u64,
@@ -150,24 +148,24 @@ impl GroupFinding {
     }
 }
 
-/// A group, and what becomes of it.
+/// A group and its repair plan.
 type Planned = (Subject, Plan<Payload>);
 
-/// A possible repair, with the survivors' directories open.
+/// A planned repair. It keeps the survivors' data directories locked.
 pub struct Repair {
     config: Config,
     survivors: Vec<Survivor>,
     findings: Vec<GroupFinding>,
-    /// All groups, in the order of `findings`, and what becomes of each.
+    /// All groups and their plans, in the order of `findings`.
     groups: Vec<Planned>,
     options: RepairOptions,
-    /// The new directory's `meta`, except for its cluster.
+    /// The new data directory's `meta`, except for the cluster id.
     meta: MetaV8,
 }
 
 type Step = fn(&Repair, &Config, &RepairNote) -> Result<(), RepairError>;
 
-/// The steps of a repair; each is durable before the next begins. Writing `meta` is the deciding one.
+/// The steps of a repair; each is durable before the next begins. Writing `meta` is the commit point.
 const STEPS: [Step; 7] = [
     Repair::begin,
     Repair::write_logs,
@@ -184,10 +182,10 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> RepairError + '_ {
 }
 
 impl Repair {
-    /// Examines the directory of a stopped node and those of other survivors. Nothing is changed.
+    /// Examines the data directories of a stopped node and of other survivors, without changing them.
     ///
     /// # Errors
-    /// When a directory cannot be repaired from: it is in use, foreign, lost or damaged.
+    /// When a data directory is in use, foreign, lost or damaged.
     pub fn examine(config: &Config, options: &RepairOptions) -> Result<Self, RepairError> {
         config.validate()?;
         let mut survivors = vec![Survivor::read(config, &config.dir, Some(config.node), options.damaged_too)?];
@@ -201,7 +199,7 @@ impl Repair {
         let first_shards = survivors[0].meta.first.len();
         if let Some(other) = survivors.iter().find(|of| of.meta.first.len() != first_shards) {
             return Err(RepairError::Refused(format!(
-                "{} says that the cluster began with another number of shards than {} does",
+                "{} says that the cluster began with a different shard count than {} does",
                 other.path.display(),
                 survivors[0].path.display()
             )));
@@ -212,7 +210,7 @@ impl Repair {
         for (name, version) in survivors.iter().flat_map(|survivor| survivor.meta.formats.iter()) {
             meta.formats.insert(name, version);
         }
-        // The directories say which groups were made at run time.
+        // The catalogs list the dynamic groups.
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
@@ -234,12 +232,12 @@ impl Repair {
         Ok(Self { config, survivors, findings, groups, options: options.clone(), meta })
     }
 
-    /// What is left of each group, in order.
+    /// The finding for each group, in order.
     pub fn findings(&self) -> &[GroupFinding] {
         &self.findings
     }
 
-    /// Problems in the survivors' logs that do not prevent their use.
+    /// Non-fatal problems in the survivors' WALs.
     pub fn warnings(&self) -> Vec<String> {
         let shards = self.survivors.iter().flat_map(|survivor| &survivor.shards);
         let nowhere = self.findings.iter().filter(|of| !of.ending && !of.votes && of.accepted == 0);
@@ -247,7 +245,7 @@ impl Repair {
         shards.flat_map(|shard| shard.damage.iter().chain(&shard.torn).cloned()).chain(nowhere).collect()
     }
 
-    /// Why this must not be repaired, if there is a reason.
+    /// The reason why the repair must not proceed, if any.
     pub fn obstacle(&self) -> Option<String> {
         // A group that is being dropped need not be complete.
         let kept = || self.findings.iter().filter(|finding| !finding.ending);
@@ -259,19 +257,20 @@ impl Repair {
         let without: Vec<String> = kept().filter(|of| !of.votes).map(|of| name_of(of.group)).take(9).collect();
         (!without.is_empty() && !self.options.without_vote_too).then(|| {
             format!(
-                "node {} has no vote in {}: a voter's directory knows more; where none is left, \
-                 `without_vote_too` takes this one",
+                "node {} has no vote in {}: a voter's data directory may hold more; if none is left, \
+                 `without_vote_too` uses this one",
                 self.config.node,
                 without.join(", ")
             )
         })
     }
 
-    /// Writes the directory of the repaired node, which `into` describes, and closes the old ones. If it is interrupted, the
-    /// new directory is either complete or not yet a node's, and the same call may be repeated.
+    /// Writes the repaired node's data directory, as configured by `into`, and retires the old ones. If interrupted,
+    /// the new data directory is either complete or not yet initialized, and the call can be repeated.
     ///
     /// # Errors
-    /// Why nothing was repaired.
+    /// The reason why the repair failed.
+    #[doc(alias = "execute")]
     pub fn carry_out(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         self.carry_out_up_to(STEPS.len(), into, note)
     }
@@ -282,10 +281,10 @@ impl Repair {
         STEPS[..steps].iter().skip(first).try_for_each(|step| step(self, into, note))
     }
 
-    /// Checks that `into` can be the repaired node's config.
+    /// Validates `into` as the repaired node's config.
     ///
     /// # Errors
-    /// When it cannot.
+    /// When the config does not fit, or there is an [obstacle](Self::obstacle).
     pub fn check(&self, into: &Config) -> Result<(), RepairError> {
         into.validate()?;
         if let Some(obstacle) = self.obstacle() {
@@ -299,12 +298,12 @@ impl Repair {
         same("node", old.node, into.node)?;
         same("groups", old.groups, into.groups)?;
         same("shards", old.shards as u64, into.shards as u64)?;
-        // The groups created at run time are named by as many directories as there were.
+        // The number of catalogs must stay the same.
         same("first_shards", old.first_shards() as u64, into.first_shards() as u64)?;
         if old.cluster_id() == into.cluster_id() {
             return Err(ConfigError::Invalid(format!(
-                "the repaired node needs a `cluster` of its own, not {}: else lost nodes that come back would mix their \
-                 history with this one",
+                "the repaired node needs a `cluster` of its own, not {}: otherwise lost nodes that return would mix \
+                 their history with this one",
                 old.cluster
             ))
             .into());
@@ -320,12 +319,12 @@ impl Repair {
         Ok(())
     }
 
-    /// Identifies this repair in the directory that it creates.
+    /// Identifies this repair in the marker file.
     fn mark(&self, into: &Config) -> String {
         format!("{:032x} into {}\n", self.survivors[0].meta.incarnation, into.cluster)
     }
 
-    /// Whether an interrupted repair of these survivors has already completed the new directory.
+    /// Whether an interrupted repair of these survivors has already passed its commit point.
     fn is_decided(&self, into: &Config) -> Result<bool, RepairError> {
         let mark = into.dir.join(UNFINISHED);
         let begun = match fs::read_to_string(&mark) {
@@ -351,7 +350,7 @@ impl Repair {
             if !ours && !path.starts_with(dir.join(format!("{UNFINISHED}.new"))) {
                 return Err(DirectoryError::NotEmpty(dir.clone()).into());
             }
-            // Left over from an earlier try, and never used.
+            // Left over from an earlier attempt, and never used.
             if path != mark {
                 let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
                 removed.map_err(at(&path))?;
@@ -380,13 +379,13 @@ impl Repair {
         Ok(())
     }
 
-    /// The groups that are at home on a shard.
+    /// The groups whose default shard is `shard`.
     fn groups_on(&self, shard: usize, into: &Config) -> impl Iterator<Item = &Planned> {
         let shard_map = into.shard_map();
         self.groups.iter().filter(move |(subject, _)| shard_map.shard(subject.id) == shard)
     }
 
-    /// Copies the checkpoints under the groups' new names.
+    /// Copies the checkpoints under the groups' new uids.
     fn write_checkpoints(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
         let cluster = into.cluster_id().expect("validated");
         for shard in 0..into.shards {
@@ -433,15 +432,15 @@ impl Repair {
         sealed::sync_dir(dir).map_err(at(dir))
     }
 
-    /// This file makes the directory a node's.
+    /// The commit point: writing `meta` makes the data directory valid.
     fn decide(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
         let cluster = into.cluster_id().expect("validated");
         Ok(meta::write_meta(&into.dir, &MetaV8 { cluster, ..self.meta.clone() })?)
     }
 
-    /// The survivors' directories must not be started again. The new cluster is protected from them by its id; closing them
-    /// only keeps an operator from continuing the old one by mistake. This node's own directory is closed last, so that until
-    /// then the repair can be repeated.
+    /// Retires the survivors' data directories, so that an operator cannot restart the old cluster by mistake. The new
+    /// cluster is safe regardless, because of its id. This node's own is retired last, so that the repair can be
+    /// repeated until then.
     fn close_old(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         let text = format!(
             "at {} its groups went on in {} as cluster {}",
@@ -463,7 +462,7 @@ impl Repair {
         }
     }
 
-    /// The record's lines: one for the repair, and one per group.
+    /// The lines for the repair history: one for the repair, and one per group.
     fn lines(&self, into: &Config, note: &RepairNote) -> Vec<String> {
         let directories: Vec<String> =
             self.survivors.iter().map(|of| quoted(&real(&of.path).display().to_string())).collect();
@@ -506,7 +505,7 @@ impl Repair {
     }
 }
 
-/// A path with its links resolved, as far as it exists.
+/// Canonicalizes the part of `path` that exists.
 fn real(path: &Path) -> PathBuf {
     let there = path.ancestors().find_map(|part| Some((part, fs::canonicalize(part).ok()?)));
     let absolute = || std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -516,7 +515,7 @@ fn real(path: &Path) -> PathBuf {
     })
 }
 
-/// The plan for a group, the finding to report, and the state after its slots.
+/// A group's plan, its finding, and its apply state after the adopted slots.
 fn plan_group(
     survivors: &[Survivor],
     config: &Config,
@@ -528,7 +527,7 @@ fn plan_group(
     let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
     let base = &survivors[plan.base];
     let (mut finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
-    // No one node has all placed groups.
+    // With replica placement, no single node has all groups.
     let directory = config.directory_uid(config.shard_map().directory(home));
     if survivors.iter().any(|of| of.group(directory).apply.directory.placements().is_some()) {
         finding.votes = evidence.iter().any(|of| plan.before.member_of(of.replica).is_some());
@@ -576,19 +575,19 @@ fn finding(
     (finding, after)
 }
 
-/// Warns about the repairs that a directory has been through.
+/// Logs a warning for each repair in a data directory's history.
 pub(crate) fn warn_of_repairs(dir: &Path) {
     match record::repairs(dir) {
         Ok(repairs) => {
             for repair in repairs {
                 tracing::warn!(
                     repair,
-                    "this node's groups come out of a repair: entries may be missing that the lost nodes \
-                                        had acknowledged, and those must never be started again"
+                    "this node's groups come out of a repair: entries that the lost nodes acknowledged may be \
+                     missing, and those nodes must never be started again"
                 );
             }
         }
-        Err(error) => tracing::warn!(%error, "the record of repairs cannot be read"),
+        Err(error) => tracing::warn!(%error, "cannot read the repair history"),
     }
 }
 

@@ -1,17 +1,16 @@
-//! Changing the number of shards: a node's logs are copied into those of a new *era*.
+//! Resharding: changes a node's shard count by copying its WALs into a new *era*, a generation of the on-disk layout.
 //!
-//! A group's shard is its home modulo the number of shards, so changing that number moves most groups. The node does nothing
-//! else meanwhile. All records of all groups are copied, in order and unchanged, into new logs next to the old ones; the
-//! copies are read back and compared, and then a single durable file, `meta`, switches to them. The groups remain the same
-//! replicas (see [`crate::api::shard_map`]), so no other node has to agree.
+//! A group's shard is its home modulo the shard count, so a new count moves most groups. Resharding runs offline, at
+//! startup. All records are copied, in order and unchanged, into new WALs next to the old ones. The copies are read
+//! back and verified, and then one durable write of `meta` switches to them. The replica ids stay the same (see
+//! [`crate::api::shard_map`]), so no other node has to agree.
 //!
 //! Invariants:
-//! - Before the switch the old era is unchanged, and anything begun for the new one is discarded unread; after it the new era
-//!   is complete, and the old one is discarded unread. Nothing votes in between.
-//! - Nothing is copied from a log that is damaged, suspect or lost: there is no new era.
-//! - The state of each group that matters is the same after the copy as before it, or there is no switch.
-//! - The end of each old log is remembered: if a peer says that it has seen votes which rest on more of that log, it is
-//!   believed.
+//! - Before the switch the old era is unchanged, and a partial new era is discarded unread. After it the new era is
+//!   complete, and the old one is discarded unread. Nothing votes in between.
+//! - If any WAL is damaged, suspect or missing, there is no new era.
+//! - The switch happens only if every group's state digest is the same after the copy.
+//! - The end of each old WAL is recorded, so a peer that has seen votes beyond that end still reveals their loss.
 
 mod copy;
 
@@ -40,19 +39,20 @@ use crate::shard::recovery::{Digest, Recoverer};
 use crate::start::new_log::NewLog;
 use copy::Copier;
 
-/// Why a directory's number of shards cannot be changed.
+/// Why a data directory cannot be resharded.
+#[doc(alias = "ReshardError")]
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the directory has {from} shard(s) and the configuration says {to}, but its logs cannot be copied: {reason}")]
 pub struct RehomeError {
-    /// How many shards it has.
+    /// The current shard count.
     pub from: usize,
-    /// How many it was meant to have.
+    /// The configured shard count.
     pub to: usize,
-    /// What prevents it, and what to do.
+    /// The cause and the remedy.
     pub reason: String,
 }
 
-/// A directory whose number of shards is being changed.
+/// A resharding in progress.
 struct Resharding<'a> {
     config: &'a Config,
     directory: &'a Directory,
@@ -60,14 +60,14 @@ struct Resharding<'a> {
     next: MetaV8,
     /// The home of every existing group, by uid.
     home_of: HashMap<u128, u64>,
-    /// The state that matters, for each group with records.
+    /// The state digest of each group that has records, by uid.
     digests: HashMap<u128, Digest>,
     logs: &'a dyn LogStore,
 }
 
 type Step = fn(&Resharding<'_>) -> Result<(), String>;
 
-/// Each step is durable before the next begins. The last one, which writes `meta`, is the deciding one.
+/// Each step is durable before the next begins. The last one writes `meta`, and is the commit point.
 const STEPS: [Step; 6] = [
     |resharding| resharding.begin(),
     |resharding| resharding.write_logs(),
@@ -88,27 +88,22 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> String + '_ {
     }
 }
 
-/// Checks that the replicas of every shard can be named in a handshake when there are `shards` shards.
-///
-/// # Errors
-/// When they cannot.
+/// Checks that, with `shards` shards, every shard's replica ids can be described in a handshake.
 pub(crate) fn check_rules(meta: &MetaV8, shards: usize) -> Result<(), RehomeError> {
     let most = (0..shards).map(|shard| meta.rules_of(shard, shards).len()).max().unwrap_or(0);
     if most <= REPLICA_RULES_MAX {
         return Ok(());
     }
     let reason = format!(
-        "a shard would have groups of {most} earlier logs, and can have those of {REPLICA_RULES_MAX} at most: choose more \
-         shards"
+        "a shard would hold groups from {most} earlier WALs, and the limit is {REPLICA_RULES_MAX}: choose more shards"
     );
     Err(RehomeError { from: meta.logs.len(), to: shards, reason })
 }
 
-/// Changes a directory to the number of shards in the config. The config's `first_shards` must be the
-/// directory's.
+/// Reshards a data directory to the config's shard count. The config's `first_shards` must match the data directory.
 ///
 /// # Errors
-/// Why that failed, and what state the directory is in.
+/// The cause, and the state that the data directory is left in.
 pub(crate) fn reshard(
     logs: &dyn LogStore,
     config: &Config,
@@ -132,23 +127,20 @@ fn reshard_on(
         RehomeError { from, to, reason }
     };
     check_rules(&now, to)?;
-    tracing::warn!(
-        from,
-        to,
-        "the number of shards is another: the logs are copied, and the node starts when that is done"
-    );
+    tracing::warn!(from, to, "the shard count has changed: copying the WALs before the node starts");
     let resharding = Resharding::examine(logs, config, directory, peers).map_err(failed)?;
     let (prepare, decide) = STEPS[..steps].split_at(steps.min(STEPS.len() - 1));
     if let Err(reason) = prepare.iter().try_for_each(|step| step(&resharding)) {
-        // Leftovers only take up space; the next start also removes those that are in files.
+        // Leftovers only waste space, and the next start removes any that are files.
         resharding.forget(&resharding.new_logs(), &resharding.next);
         let _ = fs::remove_dir_all(resharding.new_logs());
         return Err(failed(reason));
     }
     if let Some(decide) = decide.first() {
-        // Both eras are complete and stay: we cannot know now which of them the next start will find named.
+        // On failure keep both eras, which are complete: `meta` may name either.
         let unknown = |reason| {
-            let reason = format!("{reason}. It may be decided all the same: start the node again, with either number");
+            let reason =
+                format!("{reason}. The switch may have happened anyway: start the node again, with either number");
             RehomeError { from, to, reason }
         };
         let old = directory.logs();
@@ -161,7 +153,7 @@ fn reshard_on(
 }
 
 impl<'a> Resharding<'a> {
-    /// Reads all logs. Nothing is changed.
+    /// Reads all WALs without changing anything.
     fn examine(
         logs: &'a dyn LogStore,
         config: &'a Config,
@@ -173,8 +165,8 @@ impl<'a> Resharding<'a> {
         let waits = |shard: &usize| peers.founds() && directory.is_founder(*shard) && peers.genesis(*shard).is_none();
         if let Some(shard) = (0..from).find(waits) {
             return Err(format!(
-                "the groups of shard {shard} have not begun, since node(s) {:?} were not met yet: start all nodes with \
-                 `shards = {from}` once",
+                "the groups of shard {shard} have not begun, since node(s) {:?} have never connected: start all nodes \
+                 with `shards = {from}` once",
                 peers.missing(shard)
             ));
         }
@@ -246,12 +238,12 @@ impl<'a> Resharding<'a> {
             })
             .map_err(|error| error.to_string())?;
             outcome?;
-            tracing::info!(shard, bytes = copier.bytes(), "the log of this shard of before is copied");
+            tracing::info!(shard, bytes = copier.bytes(), "copied the WAL of an old shard");
         }
         copier.finish()
     }
 
-    /// Checkpoints never change, so a hard link is as good as a copy.
+    /// Checkpoints are immutable, so hard links replace copies.
     fn link_checkpoints(&self) -> Result<(), String> {
         let (old, new) = (self.directory.logs(), self.new_logs());
         let dir_of = |logs: &Path, shard: usize| meta::log_dir(logs, shard).join("checkpoints");
@@ -279,7 +271,7 @@ impl<'a> Resharding<'a> {
                 }
             }
             for number in contents.packs() {
-                // Groups of the pack that are on another shard are ignored there.
+                // Each shard ignores the pack's groups that belong to other shards.
                 let shards: BTreeSet<usize> = contents.members(number).filter_map(|(uid, _)| shard_of(&uid)).collect();
                 for shard in shards {
                     let to = dir_of(&new, shard).join(pack_name(next_packs[shard]));
@@ -291,7 +283,7 @@ impl<'a> Resharding<'a> {
         Ok(())
     }
 
-    /// Marks the logs as opened, so that an empty one in their place counts as lost, and makes all names durable.
+    /// Marks the new WALs as opened, so that an empty one counts as lost, and syncs the directories.
     fn finish_era(&self) -> Result<(), String> {
         let new = self.new_logs();
         for shard in 0..self.config.shards {
@@ -304,7 +296,7 @@ impl<'a> Resharding<'a> {
         sealed::sync_dir(&new).map_err(at(&new))
     }
 
-    /// Reads the new logs as a starting node would.
+    /// Verifies the new WALs by recovering them as a starting node would.
     fn compare(&self) -> Result<(), String> {
         let new = self.new_logs();
         let mut recoverer = Recoverer::default();
@@ -331,7 +323,7 @@ impl<'a> Resharding<'a> {
         Ok(())
     }
 
-    /// This makes the new era the directory's.
+    /// The commit point: switches the data directory to the new era.
     fn decide(&self) -> Result<(), String> {
         self.directory.begin_era(&self.next).map_err(|error| error.to_string())
     }
@@ -339,12 +331,12 @@ impl<'a> Resharding<'a> {
 
 fn damaged(what: &str, shards: usize) -> String {
     format!(
-        "{what}. Start the node with `shards = {shards}` first: then this log is begun anew, and its replicas get their \
-         votes back from the other nodes"
+        "{what}. Start the node with `shards = {shards}` first: this WAL is then replaced by an empty one, and the \
+         other nodes make its replicas voters again"
     )
 }
 
-/// A log of an era, with syncs regardless of the node's setting: while it is copied, no one else has its contents.
+/// The location of a WAL in an era. It always syncs, whatever the config says, because no other node has this copy.
 fn place(config: &Config, logs: &Path, shard: usize, log: u128) -> LogPlace {
     let (directory, segment_bytes) = (meta::log_dir(logs, shard), config.segment_mib * MIB);
     LogPlace {
@@ -362,7 +354,7 @@ fn expect(place: &LogPlace) -> Expect {
     Expect { shard: place.shard as u32, incarnation: place.log, segment_bytes: place.segment_bytes }
 }
 
-/// Reads the log of a shard, out of `shards`; returns the sequence of its last frame.
+/// Reads the WAL of one of `shards` shards, and returns the sequence number of its last WAL frame.
 fn read_log(
     store: &dyn LogStore,
     logs: &Path,
@@ -389,7 +381,7 @@ fn read_log(
         })?;
     }
     if recovery.segments.is_empty() && meta::was_opened(logs, shard).map_err(at(dir))? {
-        return Err(format!("the log in {} is lost: put its files back (is its disk mounted?)", dir.display()));
+        return Err(format!("the log in {} is lost: restore its files (is its disk mounted?)", dir.display()));
     }
     if recoverer.malformed.is_some() {
         return Err(format!(
@@ -398,12 +390,12 @@ fn read_log(
         ));
     }
     if let Verdict::TornTail { file, offset } = &recovery.verdict {
-        tracing::warn!(file, offset, "the log ends with a torn tail, which is left out");
+        tracing::warn!(file, offset, "the WAL ends with a torn tail: skipping it");
     }
     Ok(recovery.durable_through)
 }
 
-/// The groups that are on another shard than this one: anything its log says about them is from an earlier stay.
+/// The groups that are on other shards. Their records in this shard's WAL are stale, from before a migration.
 fn elsewhere(config: &Config, now: &MetaV8, shard: usize) -> HashSet<u128> {
     let here: HashSet<GroupId> = now.groups_of(config, shard).into_iter().collect();
     let configured = (1..=config.groups).filter(|group| !here.contains(group)).map(|group| config.group_uid(group));

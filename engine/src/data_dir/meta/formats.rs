@@ -1,7 +1,7 @@
-//! The formats that a directory uses beyond those of release 3b0b169.
+//! The formats that a data directory uses beyond those of release 3b0b169.
 //!
-//! They are listed in `meta`, which then has a version that bb8ef8d and 3b0b169 refuse before they change anything. Later
-//! releases read the list, and refuse the formats that they do not know.
+//! They are listed in `meta`, which then has a version that bb8ef8d and 3b0b169 reject before they change anything.
+//! Later releases read the list, and reject unknown formats.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::api::formats::Format;
 use crate::state::formats::KNOWN;
 
-/// The beginning of the names of the engine's own formats.
+/// The name prefix of the engine's own formats.
 const ENGINE: &str = "synod.";
 
 /// The highest version in use of each format, by name.
@@ -37,12 +37,13 @@ impl FormatsInUse {
         }
     }
 
-    /// Why this release cannot use the directory at `path`, if it cannot.
+    /// Why this release cannot use the data directory at `path`, if it cannot.
     pub(crate) fn refusal_by_engine(&self, path: &Path) -> Option<String> {
         self.refusal(path, KNOWN, |name| name.starts_with(ENGINE))
     }
 
-    /// The same for a state machine that reads these formats. Other names may belong to the machines of other groups.
+    /// The same for a state machine that reads the `known` formats. Other names may belong to other groups' state
+    /// machines.
     pub(crate) fn refusal_by_machine(&self, path: &Path, known: &[Format]) -> Option<String> {
         self.refusal(path, known, |name| known.iter().any(|format| format.name() == name))
     }

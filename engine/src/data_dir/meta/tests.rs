@@ -97,7 +97,7 @@ fn a_replacement_founds_nothing() {
     assert!(directory.is_replacement() && !directory.is_founder(0));
 }
 
-/// Makes shard 0 a log with something in it, opened and marked.
+/// Gives shard 0 a non-empty WAL with its marker files.
 fn with_a_log(path: &Path) {
     Directory::init(path, &meta(), vec![1]).unwrap();
     fs::create_dir(path.join("shard-0")).unwrap();

@@ -26,7 +26,7 @@ fn welcome(_: Option<&KnownPeer>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A new directory's file.
+/// The `peers` file of a new data directory.
 fn peers(dir: &Path) -> Peers {
     init(dir, 9, MEMBERS.to_vec()).unwrap();
     Peers::open(dir, owner()).unwrap()
@@ -291,13 +291,13 @@ impl Directory {
         self.book.contact(&self.owner, &self.me(), &said, judge).map(|(book, _)| book)
     }
 
-    /// The founders that it may vote with.
+    /// The initial members, if this node may vote.
     fn votes_with(&self) -> Option<Genesis> {
         self.book.genesis(&self.owner, 0).filter(|_| self.me().founder)
     }
 }
 
-/// What is on its way.
+/// A message in flight.
 #[derive(Clone)]
 enum Flying {
     Hello(NodeId, Hello),
@@ -322,7 +322,7 @@ struct Three {
     voted: BTreeMap<NodeId, u128>,
     ids: u128,
     state: u64,
-    /// The node whose directory is never emptied: without such a node, no one would be left who knows.
+    /// The node that is never wiped. Without one, nobody would remember the initial members.
     survivor: NodeId,
 }
 
@@ -389,7 +389,7 @@ impl Three {
         }
     }
 
-    /// Something bad happens to a node.
+    /// Injects a fault into a node.
     fn mishap(&mut self) {
         let node = self.node();
         let ids = &mut self.ids;
@@ -434,8 +434,8 @@ impl Three {
     }
 }
 
-/// Directories are emptied, replaced and put back, and their logs begun anew, at any point of the first contacts. Whatever
-/// happens, only one replica of each node ever votes. So two quorums share a voter that remembers.
+/// Data directories are wiped, replaced and restored, and their WALs renewed, at any point of the first handshakes.
+/// Still only one replica of each node ever votes, so any two quorums share a voter that remembers its votes.
 #[test]
 fn node_id_reused_with_empty_disk() {
     let mut seldom = Seldom::default();

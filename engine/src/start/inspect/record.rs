@@ -1,4 +1,4 @@
-//! A record of the log, in words.
+//! A human-readable view of a WAL record.
 
 use std::fmt;
 

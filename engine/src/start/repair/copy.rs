@@ -1,4 +1,4 @@
-//! Writes the log of a repaired shard: what is chosen, as learned values under the groups' new uids, followed by each group's
+//! Writes a repaired shard's WAL: each group's chosen values, as `Learned` records under its new uid, followed by its
 //! forced configuration and promise.
 //!
 //! Later segments begin with a summary of every group written before them, so that earlier ones can be trimmed.
@@ -27,7 +27,7 @@ fn failed(error: impl ToString) -> RepairError {
     RepairError::Refused(error.to_string())
 }
 
-/// The command that ends all placement: the new cluster has one node.
+/// The command that resets replica placement, since the new cluster has one node.
 fn reset() -> Payload {
     let (client, sequence) = Command::Reset.pieces()[0].header();
     let body = Entries::one(b"").expect("nothing fits everywhere").parts(&mut Vec::new()).concat();
@@ -42,7 +42,6 @@ struct Written {
     state: ApplyState,
 }
 
-/// Writes the log of a shard.
 pub(crate) struct ShardWriter {
     log: NewLog,
     groups: Vec<Written>,
@@ -56,10 +55,10 @@ impl ShardWriter {
         Ok(Self { log, groups: Vec::new() })
     }
 
-    /// Adds a record of the last group.
+    /// Appends a record of the current group.
     pub(crate) fn push(&mut self, header: &RecordHeader, body: &[u8]) -> Result<(), RepairError> {
         if !self.log.has_room(body.len()) {
-            // Summaries cover what is before this place in the log, so this record is not included.
+            // Summaries cover only the preceding records, so they exclude this one.
             let summary = |Written { uid, promised, state }: &Written| {
                 let (promised, chosen, apply) = (*promised, state.slot, state.settled());
                 Summary { promised, chosen, apply, arrival: 0, stay: 0, accepted: Vec::new() }.encode(*uid)
@@ -91,7 +90,7 @@ impl ShardWriter {
         }
     }
 
-    /// Writes a group under its new uid: first what is chosen in `source`, and then what the plan adds.
+    /// Writes a group under its new uid: the chosen prefix from `source`, then the values that the plan adds.
     pub(crate) fn copy(
         &mut self,
         (id, uid): (GroupId, u128),
@@ -114,7 +113,7 @@ impl ShardWriter {
         };
         let (gone, base) = (found.evidence.gone, &found.base);
         if base.slot > gone {
-            // Written like a group that came from another shard: its readable values follow its summary.
+            // Use the layout of a migrated group: its readable values follow its summary.
             self.push(&arrival_header(uid, 0), &[])?;
         }
         if base.slot > Slot::ZERO {
@@ -138,7 +137,7 @@ impl ShardWriter {
         }
         if self.group().state != found.apply {
             return Err(RepairError::Refused(format!(
-                "{}: what the slots of {} did, read one by one, is not what they did at recovery",
+                "{}: replaying the slots of {} gives a different state than recovery did",
                 source.dir.display(),
                 name_of(id)
             )));

@@ -1,42 +1,41 @@
-//! What a repair makes of a group: a pure function of what the survivors' logs say about it.
+//! The repair plan for one group: a pure function of the survivors' logs.
 //!
-//! The rule loses as little as the survivors allow. What one of them knows to be chosen is chosen. After that, their votes
-//! are adopted as a new leader would adopt them: for each slot the value with the highest ballot, up to the first slot that
-//! no one holds, and nothing after a configuration. All of that is treated as chosen: it may include entries that the lost
-//! voters acknowledged, and no one is left who could tell.
+//! The plan loses as little as possible. Slots that any survivor knows to be chosen stay chosen. Later votes are
+//! adopted as a new leader would adopt them: for each slot the value with the highest ballot, stopping at the first gap
+//! or after a configuration. All adopted values are treated as chosen, because the lost voters may have acknowledged
+//! them.
 //!
-//! Then a configuration above all that the survivors know makes this node's new replica the only voter, at a ballot far above
-//! all that they have promised, so that epochs never go back.
+//! A forced configuration, newer than any that the survivors know, then makes this node's new replica the only voter.
+//! Its ballot is far above all their promises, so that epochs never decrease.
 
 use synod_core::{Ballot, Body, Configuration, MemberId, ReplicaId, Slot, Value, Voter};
 
-/// Rounds that are skipped: the lost voters may have promised more than the survivors know, and users tell epochs apart by
-/// their ballots.
+/// The gap in rounds. The lost voters may have promised higher ballots than the survivors know, and users identify
+/// epochs by their ballots.
 const ROUNDS_SKIPPED: u64 = 1 << 20;
 
-/// What one survivor's log says about a group.
+/// One survivor's Paxos state for a group.
 #[derive(Clone, Debug)]
 pub(crate) struct Evidence<P> {
-    /// The replica whose log it is.
     pub(crate) replica: ReplicaId,
-    /// There is no sign that the log is damaged or that its end is lost.
+    /// The WAL shows no sign of damage or of a lost tail.
     pub(crate) sound: bool,
-    /// The highest ballot that it has promised.
+    /// The highest promised ballot.
     pub(crate) promised: Ballot,
-    /// The last configuration that it knows to be chosen, or the initial one; without voters if it knows none.
+    /// The last configuration known to be chosen, or the initial one; without voters if none is known.
     pub(crate) configuration: Configuration,
-    /// Slots up to here are gone from the log: only their effects are known.
+    /// The last trimmed slot. Only the effects of trimmed slots are known.
     pub(crate) gone: Slot,
-    /// Slots up to here are chosen, and known here.
+    /// The end of the chosen prefix that this survivor holds.
     pub(crate) chosen: Slot,
-    /// Slots up to here were chosen according to others; at least `chosen`.
+    /// The highest commit index learned from other nodes; at least `chosen`.
     pub(crate) told: Slot,
-    /// What it has accepted from `chosen` + 1 on.
+    /// The accepted values from slot `chosen` + 1 on.
     pub(crate) accepted: Vec<(Ballot, Value<P>)>,
 }
 
 impl<P> Evidence<P> {
-    /// The last slot for which it has a value.
+    /// The last slot that has a value.
     pub(crate) fn last(&self) -> Slot {
         Slot(self.chosen.0 + self.accepted.len() as u64)
     }
@@ -46,45 +45,43 @@ impl<P> Evidence<P> {
     }
 }
 
-/// What becomes of a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Plan<P> {
     /// The survivor whose log is used up to its chosen prefix.
     pub(crate) base: usize,
     /// The values after that prefix that are treated as chosen, one per slot.
     pub(crate) kept: Vec<Value<P>>,
-    /// How many votes for other values, or for slots after a configuration, are dropped.
+    /// How many votes are dropped, because they are for other values or for slots after a configuration.
     pub(crate) dropped: usize,
-    /// How many slots were chosen according to a survivor, but are held by none of them: they are lost.
+    /// How many slots are lost: chosen according to a survivor, but held by none.
     pub(crate) lost: u64,
-    /// Who voted before, as far as the survivors know.
+    /// The last configuration that the survivors know to be chosen.
     pub(crate) before: Configuration,
-    /// Who votes from now on.
+    /// The new configuration.
     pub(crate) forced: Configuration,
     /// The ballot of `forced`, and the promise of its voter.
     pub(crate) ballot: Ballot,
-    /// Whether the first survivor, whose node becomes the voter, voted before.
+    /// Whether the first survivor, whose node becomes the only voter, was a voter before.
     pub(crate) voted: bool,
-    /// Whether the survivors can still elect a leader and choose values, so that no repair was needed.
+    /// Whether the survivors can still elect a leader and choose values, so that the group needs no repair.
     pub(crate) quorum: bool,
-    /// Whether they are at least a phase-1 quorum: in that case they have, between them, everything that was ever
-    /// acknowledged.
+    /// Whether the survivors form a phase-1 quorum, so that together they hold every acknowledged entry.
     pub(crate) whole: bool,
 }
 
-/// Plans the repair of one group from what the survivors say (`evidence`). The first survivor is on `node`. `replica` is the
-/// log that will hold the group.
+/// Plans one group's repair. The first survivor in `evidence` is on `node`, and `replica` is the group's new replica
+/// id.
 ///
 /// # Panics
 /// If there are no survivors.
 pub(crate) fn plan<P: Clone>(evidence: &[Evidence<P>], node: u64, replica: ReplicaId) -> Plan<P> {
     assert!(!evidence.is_empty(), "a repair begins with what is left");
-    // Among equals, the log that reaches back furthest, then the first.
+    // Ties go to the log that reaches back furthest, then to the first survivor.
     let base = (0..evidence.len())
         .min_by_key(|at| (u64::MAX - evidence[*at].chosen.0, evidence[*at].gone.0))
         .expect("there is one");
     let newest = |configurations: &mut dyn Iterator<Item = &Configuration>| {
-        // Among equals, the first; they do not differ.
+        // Configurations with the same version are identical.
         configurations.fold(Configuration::default(), |newest, next| {
             let newer = newest.voters.is_empty() || next.version > newest.version;
             if newer { next.clone() } else { newest }
@@ -93,7 +90,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[Evidence<P>], node: u64, replica: Repli
     let before = newest(&mut evidence.iter().map(|of| &of.configuration));
     let votes = |of: &Evidence<P>| before.member_of(of.replica).is_some();
 
-    // The votes of replicas that are not voters, or no longer are, never count.
+    // Only the votes of current voters count.
     let voters: Vec<&Evidence<P>> = evidence.iter().filter(|of| votes(of)).collect();
     let first = evidence[base].chosen.next();
     let mut kept: Vec<Value<P>> = Vec::new();
@@ -117,7 +114,7 @@ pub(crate) fn plan<P: Clone>(evidence: &[Evidence<P>], node: u64, replica: Repli
         values.chain([of.promised]).map(|ballot| ballot.round)
     });
     let round = (rounds.max().unwrap_or(0) + ROUNDS_SKIPPED).min(Ballot::ROUND_MAX);
-    // The group's member numbers may be used up; ballots tell its members apart as well.
+    // If member ids are exhausted, reuse one: the higher round keeps ballots unique.
     let next = Some(last_configuration.next_member).filter(|next| (1..MemberId::LEARNERS).contains(next));
     let member = MemberId(next.unwrap_or(1));
     let forced = Configuration {
@@ -169,7 +166,7 @@ mod tests {
         Configuration::genesis([(1, ReplicaId(1)), (2, ReplicaId(2)), (3, ReplicaId(3))])
     }
 
-    /// What `replica` says: chosen up to a slot, and votes after it.
+    /// A survivor with a chosen prefix and later votes.
     fn evidence(replica: u128, chosen: u64, accepted: &[(u64, Value<u32>)]) -> Evidence<u32> {
         Evidence {
             replica: ReplicaId(replica),

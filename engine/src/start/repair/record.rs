@@ -1,18 +1,17 @@
-//! The record of repairs in a node's directory: JSON, one object per line, append-only.
+//! The repair history in a data directory: an append-only JSON Lines file.
 
 use std::fmt::Write;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write as _};
 use std::path::Path;
 
-/// The record's name in a directory.
 pub(crate) const RECORD: &str = "repairs.jsonl";
-/// How the line of a repair begins; its groups' lines begin differently.
+/// The prefix of a repair's first line. The lines for its groups start differently.
 const REPAIR: &str = "{\"repair\":";
-/// How much of a line is read.
+/// Longer lines are truncated when read.
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
-/// A text in quotes.
+/// Encodes `text` as a JSON string.
 pub(crate) fn quoted(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {
@@ -26,7 +25,7 @@ pub(crate) fn quoted(text: &str) -> String {
     out
 }
 
-/// A time in seconds since 1970, as people write it.
+/// Formats a Unix time as RFC 3339.
 pub(crate) fn utc(seconds: u64) -> String {
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     // Years are counted from March, so that the leap day comes last; eras of 400 years have equal lengths.
@@ -41,13 +40,12 @@ pub(crate) fn utc(seconds: u64) -> String {
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", rest / 3600, rest / 60 % 60, rest % 60)
 }
 
-/// The first line of a repair's record; the others are its groups.
+/// The first line of a repair's entry. One line per group follows.
 pub(crate) fn head(fields: &str) -> String {
     format!("{REPAIR}{fields}}}")
 }
 
-/// Writes the record of a new directory: the old directory's record, followed by `lines`. It becomes durable with its
-/// directory.
+/// Writes a new data directory's history: the old one's, followed by `lines`. The caller must sync the directory.
 pub(crate) fn write(old: &Path, new: &Path, lines: &[String]) -> io::Result<()> {
     let file = new.join(RECORD);
     match fs::copy(old.join(RECORD), &file) {
@@ -62,7 +60,7 @@ pub(crate) fn write(old: &Path, new: &Path, lines: &[String]) -> io::Result<()> 
     record.sync_all()
 }
 
-/// The repairs that a directory has been through: the first line of each, truncated.
+/// The first line of each repair in a data directory's history, truncated.
 pub(crate) fn repairs(dir: &Path) -> io::Result<Vec<String>> {
     let file = match File::open(dir.join(RECORD)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -1,11 +1,12 @@
-//! Brings back logs that were set aside although they are intact.
+//! Restores intact WALs that were quarantined ("set aside") by mistake.
 //!
-//! Release 3b0b169 truncates the unused rest of old segments. Release bb8ef8d takes such a file for damage, sets the log aside,
-//! and begins an empty one as a new replica. If that happens on a majority, nobody can give the new replicas a vote.
+//! Release 3b0b169 truncates the unused tail of old segments. Release bb8ef8d treats such a file as damaged,
+//! quarantines the WAL, and starts an empty one as a new replica. If that happens on a majority, no quorum is left to
+//! make the new replicas voters.
 //!
-//! Putting the old log back is safe when it has all its votes and the new replica has cast none: to the other voters, the old
-//! replica was then only away. So a log comes back only if it is intact, has a truncated segment, and is the only log of its
-//! shard with votes.
+//! Restoring the old WAL is safe if it has all its votes and the new replica has never voted: to the other voters, the
+//! old replica was merely offline. So a WAL is restored only if it is intact, has a truncated segment, and is its
+//! shard's only WAL with votes.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -25,7 +26,8 @@ use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
 use crate::state::placements::replica_in;
 
-/// The logs that a stopped node has set aside. The node cannot start while this value lives.
+/// The WALs that a stopped node has quarantined ("set aside"). The node cannot start while this value lives.
+#[doc(alias = "QuarantinedLogs")]
 pub struct SetAsideLogs {
     dir: PathBuf,
     meta: MetaV8,
@@ -34,30 +36,30 @@ pub struct SetAsideLogs {
     _lock: DirectoryLock,
 }
 
-/// Whether the log that a shard has set aside can be brought back.
+/// Whether a shard's quarantined WAL can be restored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SetAsideFinding {
     /// The shard.
     pub shard: usize,
-    /// How many entries the groups in the log have committed; or why the log cannot be brought back.
+    /// The number of committed entries in the WAL, or the reason why it cannot be restored.
     pub entries: Result<u64, String>,
 }
 
-/// A log that can be brought back.
+/// A WAL that can be restored.
 struct Returning {
     shard: usize,
     path: PathBuf,
     log: u128,
-    /// The log that has taken its place.
+    /// The id of the WAL that replaced it.
     replacement: u128,
-    /// The replica of the shard's groups, unless they are still those of the directory's earlier rules.
+    /// The replica id of the shard's groups; `None` if they still follow the data directory's earlier replica rules.
     renewed: Option<u128>,
-    /// The uid and replica of each group that was moved to the shard and has voted there.
+    /// The uid and replica id of each group that migrated to the shard and voted there.
     moved: Vec<(u128, u128)>,
 }
 
-/// One of a shard's logs, in its place or set aside.
+/// One of a shard's WALs, active or quarantined.
 struct LogFiles {
     path: PathBuf,
     log: u128,
@@ -65,10 +67,10 @@ struct LogFiles {
 }
 
 impl SetAsideLogs {
-    /// Examines the directory of a stopped node. Nothing is changed.
+    /// Examines a stopped node's data directory without changing it.
     ///
     /// # Errors
-    /// When the directory is in use, belongs to another node, or cannot be read.
+    /// When the data directory is in use, belongs to another node, or cannot be read.
     pub fn examine(config: &Config) -> Result<Self, RepairError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
@@ -90,26 +92,29 @@ impl SetAsideLogs {
         Ok(Self { dir: config.dir.clone(), meta, findings, returning, _lock: lock })
     }
 
-    /// A finding for each shard whose log has replaced another.
+    /// A finding for each shard whose WAL was replaced.
     pub fn findings(&self) -> &[SetAsideFinding] {
         &self.findings
     }
 
-    /// Puts back the logs that can be brought back, and sets their replacements aside. Nothing is deleted. If this is
-    /// interrupted, examine the directory and call it again.
+    /// Restores the eligible WALs and quarantines their replacements. Nothing is deleted. If interrupted, examine the
+    /// data directory and call this again.
     ///
-    /// Only do this if the node gave `the file was cut short` as its reason for setting the logs aside. The files cannot show
-    /// that a log was set aside because peers had seen votes that it lacks.
+    /// Do this only if the node logged `the file was cut short` as its reason for the quarantine. The files cannot show
+    /// whether a WAL was instead quarantined because peers had seen votes that it lacks.
     ///
     /// # Errors
-    /// When the file system refuses.
+    /// When a file system operation fails.
+    #[doc(alias = "restore")]
     pub fn bring_back(self) -> Result<(), RepairError> {
-        // Each step is durable before the next. Until `meta` is written, a start finds the log lost or foreign, and stops.
+        // Each step is durable before the next. Until `meta` is written, the node finds the WAL lost or foreign, and
+        // refuses to start.
         for log in &self.returning {
             let place = meta::log_dir(&self.logs(), log.shard);
             if log.path != place && place.try_exists().map_err(at(&place))? {
                 let mut aside = meta::aside_dir(&self.dir, log.shard, log.replacement);
-                // A start after an interruption has made an empty directory in the place of the one that was moved.
+                // The name is taken if an interrupted run was followed by a start, which recreates an empty WAL
+                // directory.
                 while aside.exists() {
                     aside.as_mut_os_string().push("-again");
                 }
@@ -141,7 +146,7 @@ impl Returning {
     }
 }
 
-/// The log of a shard that can be brought back, with its number of entries; or why there is none.
+/// Finds a shard's restorable WAL and its entry count, or the reason why there is none.
 fn examine_shard(
     config: &Config,
     meta: &MetaV8,
@@ -164,14 +169,14 @@ fn examine_shard(
         };
         if read.damage.is_some() || read.groups.values().any(has_voted) {
             if files.log == replacement {
-                return Ok(Err("the log that replaced it has voted since, so the node goes on with that one".into()));
+                return Ok(Err("the log that replaced it has voted since, so the node keeps that one".into()));
             }
             with_votes.push((files, read));
         }
     }
     let (files, read) = match <[_; 1]>::try_from(with_votes) {
         Ok([only]) => only,
-        Err(none) if none.is_empty() => return Ok(Err("no log with votes is left of it".into())),
+        Err(none) if none.is_empty() => return Ok(Err("the shard has no log with votes left".into())),
         Err(several) => {
             let paths: Vec<String> = several.iter().map(|(files, _)| files.path.display().to_string()).collect();
             let paths = paths.join(", ");
@@ -185,7 +190,7 @@ fn examine_shard(
         return Ok(Err(format!("{} was set aside for another reason than a truncated segment", files.path.display())));
     }
     let Some((renewed, moved)) = replicas(config, meta, (shard, files.log), &read) else {
-        return Ok(Err(format!("{} does not show as which replica it has voted", files.path.display())));
+        return Ok(Err(format!("{} does not show which replica id it voted with", files.path.display())));
     };
     let of_users = read.groups.values().filter(|group| directory_number(group.id).is_none());
     let entries = of_users.map(|group| group.apply.next_index - 1).sum();
@@ -196,8 +201,8 @@ fn has_voted(group: &FoundGroup) -> bool {
     group.evidence.promised > Ballot::ZERO
 }
 
-/// Which replicas a log's groups were: see the fields of [`Returning`]. Setting the log aside has overwritten that in `meta`,
-/// but a group that has voted is the replica that its configuration names for this node.
+/// Reconstructs the replica ids of a WAL's groups, which the quarantine overwrote in `meta`. A group that has voted has
+/// the replica id that its configuration lists for this node.
 fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &ShardLog) -> Option<Replicas> {
     let voted_as = |group: &FoundGroup| {
         let voter = group.evidence.configuration.voters.iter().find(|voter| voter.node == config.node)?;
@@ -214,7 +219,7 @@ fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &
     };
     let renewed = match at_home.first() {
         Some((_, replica)) => [None, Some(*replica)].into_iter().find(fits)?,
-        // Only groups that were moved here have voted. Others remain the new replica, which has no votes to forget.
+        // Only migrated groups have voted. The others keep the new replica id, which has no votes to lose.
         None => Some(meta.logs[shard].log),
     };
     Some((renewed, moved.into_iter().map(|(group, replica)| (group.uid, replica)).collect()))
@@ -222,7 +227,7 @@ fn replicas(config: &Config, meta: &MetaV8, (shard, log): (usize, u128), read: &
 
 type Replicas = (Option<u128>, Vec<(u128, u128)>);
 
-/// The logs of a shard that have segments: the one in its place, and those that are set aside.
+/// A shard's active and quarantined WALs that have segments.
 fn log_files(dir: &Path, logs: &Path, shard: usize) -> io::Result<Vec<LogFiles>> {
     let mut paths = meta::aside_dirs(dir, shard)?;
     paths.extend(Some(meta::log_dir(logs, shard)).filter(|place| place.is_dir()));

@@ -1,4 +1,4 @@
-//! What a stopped node's directory holds. Nothing in it is changed.
+//! Reads a stopped node's data directory for a repair, without changing it.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::fs::File;
@@ -32,7 +32,7 @@ use crate::state::directory::{Birth, GroupDirectory, Made};
 use crate::state::payload::Payload;
 use crate::state::placements::replica_in;
 
-/// A survivor: the directory of a stopped node, locked for as long as this value lives.
+/// The data directory of a stopped node, locked for as long as this value lives.
 pub(crate) struct Survivor {
     pub(crate) path: PathBuf,
     pub(crate) meta: MetaV8,
@@ -40,30 +40,30 @@ pub(crate) struct Survivor {
     _lock: DirectoryLock,
 }
 
-/// A shard's log.
+/// The content of a shard's WAL.
 pub(crate) struct ShardLog {
     pub(crate) dir: PathBuf,
-    /// It has no segment.
+    /// The WAL has no segments.
     is_empty: bool,
-    /// Why its votes may be incomplete, if so.
+    /// Why the WAL's votes may be incomplete, if they may be.
     pub(crate) damage: Option<String>,
     /// Where a torn tail was cut off, if there was one.
     pub(crate) torn: Option<String>,
     pub(crate) index: Index,
     /// By uid.
     pub(crate) groups: BTreeMap<u128, FoundGroup>,
-    /// The known founders of the shards that the cluster began with.
+    /// The initial members of each of the cluster's original shards, if known.
     founders: Vec<Configuration>,
 }
 
 /// A group of the old cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Subject {
-    /// Its number, or a directory's name.
+    /// The id of the group or catalog.
     pub(crate) id: GroupId,
-    /// For a group created at run time: the slot of the order, and what the group began with.
+    /// For a dynamic group: the slot of its create command, and its initial configuration.
     pub(crate) made: Option<(Slot, Birth)>,
-    /// It is being dropped.
+    /// The group is being dropped.
     pub(crate) ending: bool,
 }
 
@@ -76,12 +76,12 @@ impl Subject {
         Self { id: made.id, made: Some((slot, made.birth.clone())), ending: made.ending }
     }
 
-    /// The groups that a directory names.
+    /// The dynamic groups in a catalog.
     pub(crate) fn all_of(directory: &GroupDirectory) -> impl Iterator<Item = Self> {
         directory.iter().map(|(slot, made)| Self::made(slot, made))
     }
 
-    /// Its uid, in the cluster of `config`.
+    /// The group's uid in the cluster of `config`.
     pub(crate) fn uid(&self, config: &Config) -> u128 {
         config.uid_of_group(self.id, self.made.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot))
     }
@@ -90,7 +90,7 @@ impl Subject {
         config.shard_map().home(self.id)
     }
 
-    /// The configuration that it began with; if that is not known, one without voters.
+    /// The group's initial configuration; one without voters if it is unknown.
     fn genesis(&self, founders: &Configuration, phase_2: u16) -> Configuration {
         match &self.made {
             Some((_, birth)) => birth.genesis().unwrap_or_else(|| birth.sized(founders.clone())),
@@ -100,28 +100,26 @@ impl Subject {
     }
 }
 
-/// A group in a shard's log.
+/// A group's state in a shard's WAL.
 pub(crate) struct FoundGroup {
     pub(crate) id: GroupId,
     pub(crate) uid: u128,
-    /// Which of its stays on the node the log holds.
+    /// The replica incarnation that the WAL holds.
     pub(crate) stay: u64,
     pub(crate) evidence: Evidence<Payload>,
-    /// The effects of the slots that are gone from the log; for a group that came from another shard, also of the slots that
-    /// came along.
+    /// The apply state after the trimmed slots; for a migrated group, after the slots that migrated with it.
     pub(crate) base: ApplyState,
-    /// The readable slots among those that came along: first slot, how many, index.
+    /// The readable entries among the migrated slots: first slot, slot count, first index.
     pub(crate) readable: Vec<(Slot, u64, u64)>,
-    /// The effects of the chosen slots.
+    /// The apply state after the chosen slots.
     pub(crate) apply: ApplyState,
     /// The slots of its intact checkpoints, newest first.
     pub(crate) checkpoints: Vec<Slot>,
 }
 
 impl Survivor {
-    /// Locks the directory at `path`, which must belong to `node` if that is given, and otherwise to any node of the cluster,
-    /// and reads all its logs. With `damaged_too` it uses the intact part of a log that is damaged, or must not be voted with
-    /// for some other reason.
+    /// Locks the data directory at `path` and reads all its WALs. It must belong to `node` if that is given, or else to
+    /// any node of the cluster. With `damaged_too`, uses the intact part of a damaged or suspect WAL.
     pub(crate) fn read(
         config: &Config,
         path: &Path,
@@ -132,7 +130,8 @@ impl Survivor {
         let (meta, lock) = meta::look_into(path, (cluster, node, config.shards), config.groups)?;
         if meta.witness {
             return Err(RepairError::Refused(format!(
-                "{} is a witness's, which keeps no entries: leave it out, and repair from what other nodes have",
+                "{} is a witness's, which stores no entries: leave it out, and repair from other nodes' data \
+                 directories",
                 path.display()
             )));
         }
@@ -145,17 +144,16 @@ impl Survivor {
         Ok(Self { path: path.to_owned(), meta, shards, _lock: lock })
     }
 
-    /// The log that a group is in.
+    /// The WAL that holds a group.
     pub(crate) fn log_of(&self, uid: u128) -> &ShardLog {
         self.shards.iter().find(|log| log.groups.contains_key(&uid)).expect("each group is in one of them")
     }
 
-    /// What there is of a group.
     pub(crate) fn group(&self, uid: u128) -> &FoundGroup {
         self.log_of(uid).group(uid)
     }
 
-    /// Adds a group that others know: if it is not here yet, this node has nothing of it.
+    /// Adds an empty entry for a group that only other survivors know.
     pub(crate) fn meet(&mut self, config: &Config, subject: &Subject) {
         let (uid, home) = (subject.uid(config), subject.home(config));
         if self.shards.iter().all(|log| !log.groups.contains_key(&uid)) {
@@ -184,7 +182,7 @@ impl ShardLog {
         let mut log = Self::read_at(config, (&dir, meta.logs[shard].log), meta, (shard, peers), suspect)?;
         if log.is_empty && meta::was_opened(logs, shard).map_err(at)? {
             return Err(RepairError::Refused(format!(
-                "the log in {} is lost: there is nothing to repair from. Put its files back (is its disk mounted?)",
+                "the log in {} is lost: there is nothing to repair from. Restore its files (is its disk mounted?)",
                 dir.display()
             )));
         }
@@ -197,7 +195,7 @@ impl ShardLog {
         Ok(log)
     }
 
-    /// Reads the log with this id in `dir`, up to any damage. `damage` is what is known against it already.
+    /// Reads the WAL with this id in `dir`, up to any damage. `damage` describes damage that is already known.
     pub(super) fn read_at(
         config: &Config,
         (dir, log): (&Path, u128),
@@ -210,7 +208,7 @@ impl ShardLog {
         let mut checkpoints = look_at_checkpoints(dir, meta.cluster)?;
         let mut recoverer = Recoverer::default();
         let mut bases: HashMap<u128, ApplyState> = HashMap::new();
-        // For logs that begin with rewritten records.
+        // The base states of logs that start with compacted copies.
         let mut begins: HashMap<(u128, Slot), ApplyState> = HashMap::new();
         let mut arriving = HashSet::new();
         let mut torn = None;
@@ -219,8 +217,8 @@ impl ShardLog {
             let recovered = recover(&mut FileSource::new(dir), expect, &mut |place, _, header, body| {
                 empty = false;
                 recoverer.record(place, header, body);
-                // The last summary that recovery continued from; a repeated one says the same. The summary that a group
-                // brings along from another shard is newer than its first values.
+                // Keep the last summary that recovery resumed from; a repeated one is identical. A migrated group's
+                // summary is newer than its first values.
                 if header.kind == kind::ARRIVAL {
                     bases.remove(&header.uid);
                     arriving.insert(header.uid);
@@ -313,13 +311,13 @@ impl ShardLog {
         &self.groups[&uid]
     }
 
-    /// The checkpoints next to it.
+    /// The shard's checkpoint store.
     pub(crate) fn checkpoints(&self, cluster: u128) -> Result<Store, RepairError> {
         look_at_checkpoints(&self.dir, cluster)
     }
 }
 
-/// The `peers` file of the directory at `path`.
+/// Opens the `peers` file of the data directory at `path`.
 pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairError> {
     let owner = Owner {
         node: meta.node,
@@ -330,7 +328,7 @@ pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairErro
     Ok(Peers::open(path, owner)?)
 }
 
-/// The groups in a shard's log, except those that its directories name.
+/// The groups in a shard's WAL, except those listed in its catalogs.
 fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<Subject> {
     let shard_map = config.shard_map();
     let directories = shard_map.directories(shard).map(|number| Subject::of(directory_group(number)));
@@ -341,7 +339,7 @@ fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<Subject> {
 }
 
 impl FoundGroup {
-    /// A group that this node has nothing of.
+    /// A group of which this node has no data.
     fn nothing((id, uid): (GroupId, u128), replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
         let evidence = Evidence {
             replica,
@@ -357,7 +355,7 @@ impl FoundGroup {
         Self { id, uid, stay: 0, evidence, base, readable: Vec::new(), apply, checkpoints: Vec::new() }
     }
 
-    /// Finds the intact checkpoints. After a crash, one may be ahead of the log: then it says what is chosen.
+    /// Finds the intact checkpoints. After a crash, one may be ahead of the log, and then determines the chosen prefix.
     fn find_checkpoints(&mut self, store: &mut Store) {
         for slot in store.slots(self.uid) {
             match store.check(self.uid, slot) {
@@ -367,7 +365,7 @@ impl FoundGroup {
                 }
                 Err(error) => {
                     let uid = format_args!("{:032x}", self.uid);
-                    tracing::warn!(%uid, slot, %error, "a checkpoint cannot be used: it is left out")
+                    tracing::warn!(%uid, slot, %error, "skipping an unusable checkpoint")
                 }
             }
         }
@@ -396,7 +394,7 @@ fn look_at_checkpoints(log: &Path, cluster: u128) -> Result<Store, RepairError> 
     Store::look(Box::new(files), cluster).map_err(|error| RepairError::Io { path, error })
 }
 
-/// Reads records of a log by position.
+/// Reads WAL records by location.
 pub(crate) struct RecordReader {
     dir: PathBuf,
     open: Option<(u64, File)>,
@@ -407,7 +405,7 @@ impl RecordReader {
         Self { dir: dir.to_owned(), open: None }
     }
 
-    /// A record that has been checked: its header and its body.
+    /// Reads and verifies a record, and returns its header and body.
     pub(crate) fn read(&mut self, place: RecordPlace) -> Result<(RecordHeader, Vec<u8>), RepairError> {
         let path = self.dir.join(segment_name(place.generation));
         let failed = |error: io::Error| RepairError::Io { path: path.clone(), error };

@@ -31,7 +31,7 @@ fn epoch_start(round: u64) -> Value<Payload> {
     Value { origin: ballot(round), body: Body::EpochStart }
 }
 
-/// A stopped node 2 of five, and the node that it may be repaired into.
+/// A fixture: stopped node 2 of five, and the config of its repaired successor.
 struct Room {
     config: Config,
     into: Config,
@@ -45,7 +45,7 @@ fn config(dir: &Path, cluster: u128, node: u64, name: &str) -> Config {
     config
 }
 
-/// Creates and locks the directory of a node that has met all others. Its replica has the node's number.
+/// Creates and locks the data directory of a node that has contacted all others. Its replica id is its node id.
 fn make(config: &Config) -> (Directory, DirectoryLock) {
     let mut meta = MetaV8::draw(CLUSTER, config.node, (1, 1), (GROUPS, 0), (false, false));
     let me = u128::from(config.node);
@@ -88,7 +88,7 @@ fn push_all(writer: &mut ShardWriter, config: &Config, records: &[(u64, Record<P
     }
 }
 
-/// Writes a summary of what a group's slots did up to the end of `apply`, with round 4 promised.
+/// Writes a summary of the state `apply`, with round 4 promised.
 fn push_summary(writer: &mut ShardWriter, uid: u128, apply: ApplyState) {
     let summary = Summary { promised: ballot(4), chosen: apply.slot, apply, arrival: 0, stay: 0, accepted: vec![] };
     let (header, body) = summary.encode(uid);

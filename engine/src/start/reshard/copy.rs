@@ -1,7 +1,7 @@
-//! Distributes the records of the old logs among the new ones.
+//! Distributes the records of the old WALs among the new ones.
 //!
-//! Invariant: the records of a group all go into one log, in order and unchanged. The only additions are summaries of what
-//! comes before them, at the beginning of later segments, so that earlier ones can be trimmed.
+//! Invariant: all records of a group go into one WAL, in order and unchanged. The only additions are summaries at the
+//! start of later segments, so that earlier segments can be trimmed.
 
 use std::collections::HashMap;
 
@@ -15,19 +15,19 @@ use crate::start::new_log::NewLog;
 /// How many bytes are copied between two progress messages.
 const TELL_BYTES: u64 = 256 << 20;
 
-/// A new log, and the groups that have records in it.
+/// A new WAL, and the groups that have records in it.
 struct Target {
     log: NewLog,
     uids: Vec<u128>,
 }
 
-/// Writes all new logs at once.
+/// Writes all new WALs in one pass.
 pub(super) struct Copier<'a> {
     shard_map: ShardMap,
-    /// By uid; records that belong to no existing group are left out.
+    /// By uid. Records of groups that no longer exist are skipped.
     home_of: &'a HashMap<u128, u64>,
     targets: Vec<Target>,
-    /// What has been copied so far.
+    /// The state recovered from the records copied so far.
     so_far: Recoverer,
     bytes: u64,
 }
@@ -38,17 +38,16 @@ impl<'a> Copier<'a> {
         Self { shard_map, home_of, targets, so_far: Recoverer::default(), bytes: 0 }
     }
 
-    /// How many bytes of records were copied.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Takes the next record of an old log.
+    /// Copies the next record of an old WAL.
     pub(super) fn take(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) -> Result<(), String> {
         let Some(home) = self.home_of.get(&header.uid) else { return Ok(()) };
         let Target { log, uids } = &mut self.targets[self.shard_map.shard_of(*home)];
         if !log.has_room(body.len()) {
-            // Summaries cover what is before this place in the log, so this record is not included.
+            // Summaries cover only the preceding records, so they exclude this one.
             let summary = |uid: &u128| self.so_far.group(*uid).expect("it has records").summary().encode(*uid);
             log.flush_and_summarize(uids.iter().map(summary))?;
         }

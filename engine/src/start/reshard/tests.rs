@@ -52,13 +52,13 @@ fn push(log: &mut NewLog, uid: u128, chosen: u64, record: &Record<Payload>) {
     log.push(&header, &body).unwrap();
 }
 
-/// A stopped node of three.
+/// A fixture: one stopped node of three.
 struct Room {
     config: Config,
     _dir: tempfile::TempDir,
 }
 
-/// Its directory, in use.
+/// The node's open data directory.
 struct Open {
     directory: Directory,
     peers: Peers,
@@ -177,7 +177,7 @@ impl Open {
         reshard_on(&DiskBackend::Blocking, steps, &self.config, &self.directory, &self.peers)
     }
 
-    /// The state that matters of every group, by uid, and its replica. Also checks that the group is on its shard.
+    /// Every group's state digest and replica id, by uid. Also checks that each group is on the right shard.
     fn digests(&self) -> BTreeMap<u128, (Digest, u128)> {
         let mut recoverer = Recoverer::default();
         let shards = self.directory.shards();
