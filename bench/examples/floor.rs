@@ -1,13 +1,13 @@
-//! The least that a replicated commit costs on this machine: three processes that only write, sync and send.
+//! A lower bound for replicated commit latency on this host: three processes that only write, sync and send.
 //!
 //! ```sh
 //! cargo run --release -p synod-bench --example floor               # one entry at a time
 //! cargo run --release -p synod-bench --example floor -- --rate 5000  # entries that are due at fixed times
 //! ```
 //!
-//! Nothing is agreed on, checked or kept: the leader sends 256 bytes to two followers, all three write a page to a file that is
-//! full of zeros and wait for the disk, and the followers answer. Each process has one thread, and only calls that block. What
-//! becomes due during such a round shares the next one. Synod's figures beside these are what its own work costs.
+//! There is no consensus or verification: the leader sends 256 bytes to two followers, all three write and sync a page
+//! of a preallocated file, and the followers acknowledge. Each process is one thread with blocking calls. Entries that
+//! become due during a round are batched into the next. The difference from Synod's results is Synod's overhead.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
@@ -27,13 +27,13 @@ const FILE_BYTES: usize = 64 << 20;
 const MESSAGE_BYTES: usize = 256;
 const FOLLOWERS: usize = 2;
 
-/// Show the least that a replicated commit costs on this machine.
+/// Measure a lower bound for replicated commit latency on this host.
 #[derive(Parser)]
 struct Args {
-    /// Measure for so long.
+    /// How long to measure.
     #[arg(long, default_value_t = 5)]
     seconds: u64,
-    /// Entries per second, each due at a fixed time. Without it, one follows when the last is committed.
+    /// Open loop: entries per second. The default is one entry at a time.
     #[arg(long)]
     rate: Option<u64>,
     /// Where to write.
@@ -43,11 +43,11 @@ struct Args {
     follow: Option<String>,
 }
 
-/// A page of memory at an address that direct writes accept.
+/// A page, aligned for `O_DIRECT`.
 #[repr(align(4096))]
 struct Page([u8; PAGE_BYTES]);
 
-/// A file that is full of zeros, so that a write changes nothing but its content.
+/// A zero-filled file, so that a write changes no file system metadata.
 struct Log {
     file: File,
     page: Box<Page>,
@@ -80,14 +80,14 @@ fn follow(leader: &str, dir: &Path) -> io::Result<()> {
     let mut leader = TcpStream::connect(leader)?;
     leader.set_nodelay(true)?;
     let mut message = [0; MESSAGE_BYTES];
-    // It begins with a message to say that the file is ready.
+    // The first message signals that the file is ready.
     while leader.write_all(&message).is_ok() && leader.read_exact(&mut message).is_ok() {
         log.append()?;
     }
     Ok(())
 }
 
-/// Two followers, and how many answers each owes.
+/// Two followers, each with its number of pending acknowledgements.
 struct Followers {
     streams: Vec<(TcpStream, u64)>,
     processes: Vec<Child>,
@@ -120,7 +120,7 @@ impl Followers {
         Ok(())
     }
 
-    /// Waits until one of them has answered everything. They take turns, so that neither falls behind.
+    /// Waits until one follower has acknowledged everything. Alternates between them, so that neither falls behind.
     fn wait(&mut self) -> io::Result<()> {
         self.streams.reverse();
         let (stream, owes) = &mut self.streams[0];
@@ -140,7 +140,7 @@ impl Followers {
     }
 }
 
-/// Processor time of this process and its followers, in seconds.
+/// CPU time of this process and its followers, in seconds.
 fn cpu_seconds(followers: &Followers) -> io::Result<f64> {
     let mut hundredths = 0.0;
     for process in followers.processes.iter().map(Child::id).chain([std::process::id()]) {
@@ -196,7 +196,7 @@ fn main() -> io::Result<()> {
         entries / seconds,
         rounds / seconds
     );
-    println!("processor time: {:.0} us per entry, {:.0} us per round", cpu_us / entries, cpu_us / rounds);
+    println!("CPU time: {:.0} us per entry, {:.0} us per round", cpu_us / entries, cpu_us / rounds);
     std::fs::remove_dir_all(&args.dir)?;
     Ok(())
 }

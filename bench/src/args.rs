@@ -1,7 +1,7 @@
-//! The command line: flags in, legal [`Conditions`] and paths out.
+//! Parses and validates the command line.
 //!
-//! Invariant: a [`Plan`] holds only values that the run can honour; contradictory flags are refused here, with an error
-//! that says what to change, as a usage error (exit status 2).
+//! Invariant: a [`Plan`] is valid. Conflicting flags are rejected here as usage errors (exit status 2) that say what to
+//! change.
 
 use std::path::{Path, PathBuf};
 
@@ -38,32 +38,34 @@ What the numbers mean:
               counts for every entry that it delays
   phases      how long each phase of a commit takes; the leader's disk (wal)
               and the peers (remote) work at the same time, within quorum
-  durability  durable: synced to disk before the answer; os: handed to the
+  durability  durable: synced to disk before the ack; os: written to the
               kernel; none: the directory is on tmpfs, so a power cut loses
               everything
 
-After each run, the logs of all replicas are compared with what was acknowledged: each acknowledged entry must be on \
-every replica exactly once, and in order. Violations are printed.
+After each run, the logs of all replicas are verified: each acknowledged entry must be on every replica exactly once, \
+and in order. Violations are printed.
 
-The exit status is 1 after a violation or a failed run, and 2 for wrong usage.";
+The exit status is 1 after a violation or a failed run, and 2 on a usage error.";
 
-/// Measure how fast Synod commits entries, and verify that none is lost.
+/// Measure Synod's throughput and latency, and verify that no entry is lost.
 #[derive(Debug, Parser)]
 #[command(name = "synod-bench", version, max_term_width = 110)]
 #[command(arg_required_else_help = true, subcommand_required = true)]
 #[command(after_help = "Start with `synod-bench local`. `synod-bench local --help` explains the flags and numbers.")]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The subcommands; users see `local` only.
+/// The subcommands. `replica` and `client` are internal.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run replicas on this machine under load, verify their logs, and report.
+    /// Run replicas on this host under load, verify their logs, and report.
     #[command(after_long_help = EXAMPLES, after_help = "`--help` shows examples and explains the numbers.")]
     Local(LocalArgs),
+    /// Measure the cost of compaction, idle groups, restarts, checkpoints and catch-up, with three nodes in one process.
+    Upkeep(crate::upkeep::Args),
     /// A replica process of `local`.
     #[command(hide = true)]
     Replica(ChildArgs),
@@ -72,7 +74,7 @@ pub enum Command {
     Client(ChildArgs),
 }
 
-/// The argument of a child process; all else comes over its stdin.
+/// The arguments of a child process. Its requests arrive on stdin.
 #[derive(Debug, Clone, Args)]
 pub struct ChildArgs {
     /// The node's config, or the cluster's.
@@ -82,14 +84,14 @@ pub struct ChildArgs {
     pub machine: Machine,
 }
 
-/// The flags of `synod-bench local`, as given; [`LocalArgs::plan`] judges them.
+/// The unvalidated flags of `synod-bench local`; see [`LocalArgs::plan`].
 #[derive(Debug, Clone, Args)]
 pub struct LocalArgs {
     /// Number of replica processes, each a voter in every group unless --copies says otherwise (1 to 9)
     #[arg(long, visible_alias = "nodes", value_name = "N", default_value_t = 3, allow_negative_numbers = true)]
     pub replicas: i64,
 
-    /// Place each group on so many of them (1 to --replicas)
+    /// Place each group on N of the replica processes (1 to --replicas)
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub copies: Option<i64>,
     /// Number of groups, each a replicated log (1 to 65536)
@@ -116,7 +118,7 @@ pub struct LocalArgs {
     /// Where the replicas keep their data: a new or empty directory, or that of an earlier run, whose files are deleted
     #[arg(long, value_name = "DIR", default_value_os_t = run_dir(Path::new("")))]
     pub dir: PathBuf,
-    /// What a replica does before it answers
+    /// The durability that a replica ensures before it acknowledges
     #[arg(long, value_enum, default_value_t = SyncMode::Durable)]
     pub sync: SyncMode,
     /// Where the load runs [default: inside; with --kill-leader-after: process]
@@ -128,7 +130,7 @@ pub struct LocalArgs {
     /// How leaders are placed
     #[arg(long, value_enum, default_value_t = Leaders::One)]
     pub leaders: Leaders,
-    /// Kill a leader with SIGKILL after so many seconds of measurement, then restart it
+    /// Kill a leader with SIGKILL this many seconds into the measurement, then restart it
     #[arg(long, value_name = "SECONDS", allow_negative_numbers = true)]
     pub kill_leader_after: Option<f64>,
     /// Where to write the report as JSON [default: DIR/report.json]
@@ -146,10 +148,10 @@ pub struct LocalArgs {
     /// The replicas' I/O driver
     #[arg(long, value_enum, default_value_t = Io::Auto)]
     pub io: Io,
-    /// MiB of log that each shard keeps (64 to 1048576)
+    /// MiB of WAL that each shard retains (64 to 1048576)
     #[arg(long, value_name = "N", default_value_t = 256, allow_negative_numbers = true)]
     pub retain_mib: i64,
-    /// Microseconds for which an idle shard looks for work before it sleeps (0 to 100000); each needs a core of its own
+    /// Microseconds that an idle shard busy-polls before it sleeps (0 to 100000); needs a core per shard
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     pub spin_us: i64,
     /// Encrypt all connections with mutual TLS
@@ -159,12 +161,12 @@ pub struct LocalArgs {
 
 /// The run directory when none is given: inside cargo's `target` directory if there is one, since an installed program
 /// may run anywhere.
-fn run_dir(here: &Path) -> PathBuf {
-    // The second name is not the program's own: next to the program itself, that name is taken.
+pub(crate) fn run_dir(here: &Path) -> PathBuf {
+    // Not `synod-bench`, which would collide with the executable when run from its own directory.
     here.join(if here.join("target").is_dir() { "target/synod-bench" } else { "synod-bench-data" })
 }
 
-/// A run that can be started.
+/// A validated run.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
     /// What to measure.
@@ -182,7 +184,7 @@ pub struct Outputs {
     pub json: PathBuf,
     /// The percentile text of HdrHistogram plotters.
     pub hgrm: PathBuf,
-    /// The page.
+    /// The HTML page.
     pub html: PathBuf,
 }
 
@@ -195,7 +197,7 @@ impl Outputs {
 }
 
 impl LocalArgs {
-    /// Judges the flags together.
+    /// Validates the flags.
     ///
     /// # Errors
     /// When a value is out of range or two flags contradict each other.
@@ -290,7 +292,7 @@ impl LocalArgs {
     }
 }
 
-/// A command line that cannot be honoured.
+/// An invalid command line.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UsageError {
@@ -299,14 +301,14 @@ pub enum UsageError {
     OutOfRange {
         /// The flag, without dashes.
         flag: &'static str,
-        /// What was given.
+        /// The given value.
         given: String,
         /// The least legal value.
         least: String,
         /// The greatest legal value.
         most: String,
     },
-    /// The clients of a process send entries in batches, not in parts.
+    /// The client protocol sends entries in batches, and cannot split large ones.
     #[error(
         "--payload {given} is too large for a load outside the leader: give at most 1048576, or --client inside \
          without --kill-leader-after"
@@ -343,7 +345,7 @@ pub enum UsageError {
         /// The window given.
         window: u32,
     },
-    /// Each task waits for its entry.
+    /// Tasks await each entry, so they cannot follow a schedule.
     #[error("--client {client} makes a closed loop: give --window instead of --rate")]
     TasksAtARate {
         /// The load given.
@@ -358,7 +360,7 @@ pub enum UsageError {
          --client"
     )]
     KillTheLoad,
-    /// The kill would never come.
+    /// The kill time is outside the measurement.
     #[error(
         "--kill-leader-after {after} lies outside the run: it counts from the start of the measured {seconds} seconds; \
          give at least 0 and less than {seconds}, or a longer --seconds"
@@ -382,7 +384,7 @@ pub enum UsageError {
 }
 
 impl UsageError {
-    /// The same kind of error as clap's own: with usage, on stderr; its `exit` ends with status 2.
+    /// Converts to a clap error, which prints the usage on stderr and exits with status 2.
     #[must_use]
     pub fn into_clap(self) -> clap::Error {
         let kind = match self {

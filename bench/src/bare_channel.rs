@@ -1,5 +1,5 @@
-//! The least that a task on another thread must do to commit an entry: send it through a channel to a [`Producer`], and be woken
-//! through another. It has no limits, sessions or timeouts, and shows how much `Handle::propose` could still gain.
+//! A minimal cross-thread commit path: one channel to a [`Producer`], and one back. It has no limits, sessions or
+//! timeouts, and so bounds how much faster `Handle::propose` could get.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,23 +11,23 @@ use tokio::sync::oneshot;
 
 type Proposal = (GroupId, Vec<u8>, oneshot::Sender<Outcome>);
 
-/// The way to one shard.
+/// A proposal channel to one shard.
 pub(crate) struct BareChannel {
     handle: Handle,
     proposals: Sender<Proposal>,
-    /// The shard has been asked to look into the channel.
+    /// Whether a wake-up of the shard is pending.
     is_woken: Arc<AtomicBool>,
 }
 
 struct Taker {
     proposals: Receiver<Proposal>,
     is_woken: Arc<AtomicBool>,
-    /// By group: the next tag, and the tasks that wait, in order.
+    /// Per group: the next tag, and the waiting tasks in proposal order.
     waiting: Vec<(u64, VecDeque<oneshot::Sender<Outcome>>)>,
 }
 
 impl BareChannel {
-    /// To the shard of `group`, which is one of those from 1 to `groups`.
+    /// Opens a channel to the shard of `group`. The cluster's groups are 1 to `groups`.
     pub(crate) fn open(handle: &Handle, group: GroupId, groups: usize) -> Result<Self, Rejection> {
         let ((proposals, taken), is_woken) = (crossbeam_channel::unbounded(), Arc::new(AtomicBool::new(false)));
         let waiting = (0..=groups).map(|_| (0, VecDeque::new())).collect();

@@ -1,16 +1,16 @@
-//! A child process's side of the conversation with its controller.
+//! A child process's side of the controller protocol.
 //!
-//! Invariant: a child never outlives its controller: when stdin closes, it ends at once, whatever it is doing.
+//! Invariant: a child never outlives its controller. It exits as soon as stdin closes.
 
 use std::io::{BufRead, Write};
 use std::sync::mpsc::{Receiver, channel};
 
 use crate::messages::{Answer, Order};
 
-/// The exit status of a child whose controller is gone or sends nonsense.
+/// The exit status when the controller is gone or sends a malformed request.
 const ORPHANED: i32 = 3;
 
-/// The orders, as they arrive.
+/// The controller's requests, as they arrive.
 #[must_use]
 pub fn orders() -> Receiver<Order> {
     let (send, receive) = channel();
@@ -27,7 +27,7 @@ pub fn orders() -> Receiver<Order> {
     receive
 }
 
-/// Says something to the controller.
+/// Sends a response to the controller.
 pub fn answer(answer: &Answer) {
     let mut line = serde_json::to_string(answer).expect("an answer has string keys only");
     line.push('\n');
@@ -37,7 +37,7 @@ pub fn answer(answer: &Answer) {
     }
 }
 
-/// Logs to stderr, which the controller keeps in a file; `RUST_LOG` says how much.
+/// Logs to stderr, which the controller redirects to a file. `RUST_LOG` sets the level.
 pub fn log() {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env()
         .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("info"));

@@ -1,10 +1,9 @@
-//! Load from a process of its own, over the client protocol.
+//! Load from a separate process, over the client protocol.
 //!
-//! One driver thread per shard paces that shard's groups and sends; each of its connections has a thread that only
-//! receives. Whatever a group has room for is sent as one request, or as a few where the window is large, so that the
-//! next ones travel while the first are being decided. A scout thread looks for leaders when some are not known.
+//! One driver thread per shard paces that shard's groups and sends requests; each connection has a receiver thread. A
+//! window is split into several requests, so that they are pipelined. A scout thread discovers unknown leaders.
 //!
-//! Invariants: an outcome that is not known is never retried; only the driver touches lanes and samples.
+//! Invariants: an unknown outcome is never retried; only the driver updates streams and samples.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -25,20 +24,20 @@ use crate::verify::{Acknowledged, Stamp};
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
 /// A window is sent in at least this many requests.
 const REQUESTS_PER_WINDOW: u64 = 4;
-/// How long a stopped load waits for what is outstanding.
+/// How long a stopped load waits for entries in flight.
 const DRAIN_NS: u64 = 30_000_000_000;
 const CONNECT_MAX: Duration = Duration::from_secs(2);
 const INFO_MAX: Duration = Duration::from_millis(500);
-/// How long a driver sleeps at most.
+/// The driver's maximum sleep.
 const DRIVER_STEP: Duration = Duration::from_millis(20);
-/// How soon it tries again when a node was overloaded.
+/// The retry delay after backpressure.
 const OVERLOADED_STEP: Duration = Duration::from_millis(1);
-/// How long the scout waits before it looks again.
+/// The pause between leader discoveries.
 const SCOUT_STEP: Duration = Duration::from_millis(10);
 /// How long a receiver blocks before it checks whether it is still needed.
 const RECEIVER_STEP: Duration = Duration::from_secs(1);
 
-/// Runs the load against the cluster of a file until the controller is gone. Returns only when it cannot start.
+/// Runs the load until the controller exits. Returns only if the cluster file cannot be read.
 pub fn run(cluster: &Path) {
     log();
     let cluster = match Connector::read(cluster) {
@@ -68,13 +67,12 @@ pub fn run(cluster: &Path) {
                 Answer::Outcomes(drivers.iter().flat_map(|driver| driver.told.recv().unwrap_or_default()).collect())
             }
             Order::Phases | Order::Status | Order::Evidence => {
-                Answer::Failed { text: "a client holds no replica: this order is a bug".to_owned() }
+                Answer::Failed { text: "bug: a replica's request was sent to the client process".to_owned() }
             }
         });
     }
 }
 
-/// A driver, as the main thread sees it.
 struct DriverHandle {
     inbox: Sender<Event>,
     sample: Arc<Mutex<Sample>>,
@@ -99,9 +97,8 @@ impl DriverHandle {
     }
 }
 
-/// What a driver reacts to.
 enum Event {
-    /// A connection brought a reply, at `now_ns`.
+    /// A response arrived at `now_ns`.
     Reply { link: u64, request: u64, reply: ReplyV1, now_ns: u64 },
     /// A connection is lost.
     Broken { link: u64 },
@@ -118,14 +115,13 @@ struct Link {
     flying: HashMap<u64, (usize, Chunk)>,
 }
 
-/// A group as the driver sees it.
 struct Group {
     lane: Lane,
     leader: Option<NodeId>,
     due: bool,
 }
 
-/// What is sent to one node in one write: each request with its group and chunk.
+/// The requests for one write to a node, each with its group and chunk.
 #[derive(Default)]
 struct Outgoing {
     requests: Vec<Request>,
@@ -143,7 +139,7 @@ struct Driver {
     overloaded: Vec<usize>,
     links: HashMap<NodeId, Link>,
     next_link: u64,
-    /// Open loop: the entries of the schedule already seen to be due.
+    /// Open loop: how many scheduled entries have been seen to be due.
     seen: u64,
     noise: Noise,
     inbox: Sender<Event>,
@@ -206,7 +202,7 @@ impl Driver {
         }
     }
 
-    /// How long it may sleep if nothing happens.
+    /// How long the driver may sleep without an event.
     fn patience(&self) -> Duration {
         let mut patience = if self.overloaded.is_empty() { DRIVER_STEP } else { OVERLOADED_STEP };
         if let Pace::Open(schedule) = self.pace {
@@ -263,7 +259,7 @@ impl Driver {
         };
         self.settle(at, chunk, settled, now_ns);
         let group = &mut self.groups[at];
-        // A later refusal of what went to the old leader says nothing about the new one.
+        // A late rejection from the old leader says nothing about the new one.
         if !known && group.leader == Some(node) {
             group.leader = None;
         }
@@ -278,7 +274,7 @@ impl Driver {
         self.groups[at].lane.settle(chunk, settled, &self.pace, now_ns, &mut sample);
     }
 
-    /// A connection is lost, and with it everything in flight on it.
+    /// Handles a lost connection: its requests in flight have unknown outcomes.
     fn lose(&mut self, node: NodeId) {
         let Some(link) = self.links.remove(&node) else { return };
         let now_ns = now_ns();
@@ -296,7 +292,7 @@ impl Driver {
         }
     }
 
-    /// Makes sure of a connection to a node.
+    /// Connects to a node, unless already connected.
     fn connect(&mut self, node: NodeId) -> bool {
         if self.links.contains_key(&node) {
             return true;
@@ -333,7 +329,7 @@ impl Driver {
         true
     }
 
-    /// Sends what all groups have room for, one write per node.
+    /// Sends all due entries, with one write per node.
     fn propose(&mut self) {
         let now_ns = now_ns();
         if let Pace::Open(schedule) = self.pace {
@@ -369,7 +365,7 @@ impl Driver {
         }
     }
 
-    /// Puts what one group has room for into requests.
+    /// Builds the requests for one group's due entries.
     fn fill(&mut self, at: usize, now_ns: u64, out: &mut Outgoing) {
         let lane = &mut self.groups[at].lane;
         let by_bytes = (REQUEST_BYTES_MAX / (self.payload + 4)).max(1);
@@ -394,7 +390,7 @@ impl Driver {
     }
 
     fn told(mut self) -> Vec<(GroupId, Acknowledged)> {
-        // Handles what was not answered in time.
+        // Requests still in flight count as unknown.
         for node in self.links.keys().copied().collect::<Vec<_>>() {
             self.lose(node);
         }
@@ -402,7 +398,7 @@ impl Driver {
     }
 }
 
-/// Starts the thread that looks for leaders, once for each request.
+/// Starts the leader discovery thread, which queries all nodes once per request.
 fn start_scout(cluster: Connector, inbox: Sender<Event>) -> Sender<()> {
     let (ask, asked) = channel();
     std::thread::spawn(move || {

@@ -1,18 +1,18 @@
-//! The conditions of a run: everything that a report must state so that others can repeat the run.
+//! The parameters of a run, which the report states so that the run can be reproduced.
 //!
-//! Invariant: [`Conditions`] that came from the command line are legal; later code never checks them again.
+//! Invariant: [`Conditions`] from the command line are valid, and are not checked again.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use synod::IoDriver;
 
-/// What is run, for how long and on what. Serialises to flat JSON keys.
+/// The parameters of a run. Serialises to flat JSON keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Conditions {
     /// Replica processes; each is a voter of every group.
     pub replicas: u16,
-    /// On how many of them each group is placed; `None`: it is on all.
+    /// Replicas per group; `None` means one in every process.
     #[serde(default)]
     pub copies: Option<u16>,
     /// Replicated logs.
@@ -28,7 +28,7 @@ pub struct Conditions {
     pub seconds: f64,
     /// Seconds of load before anything is measured.
     pub warmup: f64,
-    /// What an acknowledgement promises.
+    /// The durability of an acknowledgement.
     pub sync: SyncMode,
     /// Where the load runs.
     pub client: Client,
@@ -44,7 +44,7 @@ pub struct Conditions {
     /// The replicas' I/O driver; never `auto` in a report.
     #[serde(default)]
     pub io: Io,
-    /// MiB of log that each shard keeps behind its trim point.
+    /// MiB of WAL that each shard retains.
     pub retain_mib: u64,
     /// Microseconds for which a shard spins before it sleeps.
     #[serde(default)]
@@ -105,12 +105,12 @@ impl Conditions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "LoadKeys", try_from = "LoadKeys")]
 pub enum Load {
-    /// A completion makes room for the next proposal.
+    /// Closed loop: each completion allows the next proposal.
     Closed {
         /// Outstanding entries per group.
         window: u32,
     },
-    /// Proposals follow a clock, whatever the completions do; latency counts from the intended time.
+    /// Open loop: proposals follow a fixed schedule, and latency counts from the scheduled time.
     Open {
         /// Entries per second over all groups.
         rate: u64,
@@ -161,17 +161,17 @@ macro_rules! keyword_enum {
 }
 
 keyword_enum! {
-    /// What a replica does before it answers.
+    /// The durability that a replica ensures before it acknowledges.
     SyncMode {
         /// Write and sync: survives a power cut.
         Durable => "durable",
-        /// Write only: survives a crash of the process, not of the machine.
+        /// Write only: survives a process crash, but not a host crash.
         Os => "os",
     }
 }
 
 keyword_enum! {
-    /// What an acknowledgement was worth in the end.
+    /// The effective durability of an acknowledgement, given the file system.
     Durability {
         /// Written and synced on disk.
         Durable => "durable",
@@ -193,7 +193,7 @@ keyword_enum! {
         Tasks => "tasks",
         /// In a follower's process: tokio tasks that await `submit`.
         Submit => "submit",
-        /// As `tasks`, through a bare channel in place of `propose`: the most that such tasks can reach.
+        /// Like `tasks`, but through a bare channel instead of `propose`: an upper bound for such tasks.
         Bare => "bare",
     }
 }

@@ -1,6 +1,6 @@
-//! The run directory: ours alone, emptied before each run; and the report files.
+//! The run directory, which is emptied before each run, and the report files.
 //!
-//! Invariants: nothing is removed from a directory without our marker; two runs never share a directory.
+//! Invariants: nothing is deleted from a directory without the marker file; two runs never share a directory.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -15,7 +15,7 @@ use crate::histogram::LatencyHistogram;
 use crate::report::{Machine, Report};
 use crate::{hgrm, html};
 
-/// The file that makes a directory ours.
+/// The file that marks a directory as a run directory.
 pub const MARKER: &str = "synod-bench.marker";
 
 const MARKER_TEXT: &str = "\
@@ -33,8 +33,7 @@ pub struct RunDir {
 }
 
 impl RunDir {
-    /// Creates the directory, or takes over one that is empty or already ours; the leftovers of earlier runs are
-    /// removed.
+    /// Creates the directory, or reuses one that is empty or marked, deleting the files of earlier runs.
     ///
     /// # Errors
     /// When it is not a directory, holds other files, is in use by another run, or cannot be changed.
@@ -56,7 +55,7 @@ impl RunDir {
         Ok(Self { path, in_memory, _marker: marker })
     }
 
-    /// Its absolute path.
+    /// The absolute path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -68,7 +67,7 @@ impl RunDir {
         self.path.join(format!("node-{node}"))
     }
 
-    /// What an acknowledgement is worth in this directory.
+    /// The effective durability of `sync` on this directory's file system.
     #[must_use]
     pub const fn durability(&self, sync: SyncMode) -> Durability {
         match (self.in_memory, sync) {
@@ -79,7 +78,7 @@ impl RunDir {
     }
 }
 
-/// Makes sure that the directory is ours, and locks it.
+/// Checks that the directory is empty or marked, and locks its marker.
 fn take(path: &Path) -> Result<File, FilesError> {
     let marker_path = path.join(MARKER);
     let found = names(path)?;
@@ -106,7 +105,7 @@ fn take(path: &Path) -> Result<File, FilesError> {
     Ok(marker)
 }
 
-/// Whether `marker` is a file that we wrote.
+/// Whether `marker` is a marker file written by this program.
 fn is_marked(marker: &Path) -> Result<bool, FilesError> {
     match fs::symlink_metadata(marker) {
         Ok(found) if !found.is_file() => return Ok(false),
@@ -115,7 +114,7 @@ fn is_marked(marker: &Path) -> Result<bool, FilesError> {
         Err(error) => return Err(failed("examine", marker)(error)),
     }
     let mut text = Vec::new();
-    // A marker cut short by a crash is empty; it was created in an empty directory, so that directory is ours too.
+    // A crash can leave the marker empty. That is accepted, because markers are only created in empty directories.
     let limit = MARKER_TEXT.len() as u64 + 1;
     let file = File::open(marker).map_err(failed("open", marker))?;
     file.take(limit).read_to_end(&mut text).map_err(failed("read", marker))?;
@@ -138,7 +137,7 @@ fn is_in_memory(path: &Path) -> Result<bool, FilesError> {
     synod_wal::disk::is_in_memory(path).map_err(failed("examine the file system of", path))
 }
 
-/// Makes sure, before the run, that the report can be written after it: each file is created if it does not exist.
+/// Creates any missing report files, so that an unwritable path fails before the run instead of after it.
 ///
 /// # Errors
 /// When one cannot be written.
@@ -166,7 +165,7 @@ fn write(path: &Path, text: &str) -> Result<(), FilesError> {
 }
 
 impl Machine {
-    /// The machine that this process runs on.
+    /// The current host.
     #[must_use]
     pub fn here() -> Self {
         let cpus = std::thread::available_parallelism().ok().and_then(|cpus| cpus.get().try_into().ok());
@@ -185,7 +184,7 @@ pub enum FilesError {
         /// Its path.
         path: PathBuf,
     },
-    /// It holds files that are not ours.
+    /// The directory has files but no marker.
     #[error(
         "{} is neither empty nor a run directory of synod-bench (it holds `{found}` and no {MARKER}): nothing was \
          touched; name an empty or new directory with --dir",
@@ -203,14 +202,14 @@ pub enum FilesError {
         /// The directory.
         path: PathBuf,
     },
-    /// The operating system refused.
+    /// An I/O error.
     #[error("cannot {doing} {}: {source}; check that the path exists, its permissions and free space", path.display())]
     Io {
-        /// What was tried.
+        /// The operation.
         doing: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
     /// The page could not be drawn.

@@ -1,9 +1,9 @@
-//! Numbers for people: separators, units, and `-` for what was not measured.
+//! Human-readable numbers: separators, units, and `-` for unmeasured values.
 
-/// What is shown where nothing was measured.
+/// The placeholder for an unmeasured value.
 pub const ABSENT: &str = "-";
 
-/// A whole number with commas: `1,234,567`.
+/// An integer with commas: `1,234,567`.
 #[must_use]
 pub fn thousands(number: u64) -> String {
     let digits = number.to_string();
@@ -30,7 +30,7 @@ pub fn decimal(number: impl Into<Option<f64>>, decimals: usize) -> String {
     fraction.map_or_else(|| whole.clone(), |fraction| format!("{whole}.{fraction}"))
 }
 
-/// Microseconds with as many digits as they deserve: `0.85`, `12.3`, `1,234`.
+/// Microseconds with about three significant digits: `0.85`, `12.3`, `1,234`.
 #[must_use]
 pub fn micros(us: impl Into<Option<f64>>) -> String {
     let us = us.into();

@@ -6,7 +6,7 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// The highest latency that can be told from higher ones, in nanoseconds: two minutes.
+/// The highest distinguishable latency, in nanoseconds: two minutes.
 pub const VALUE_NS_MAX: u64 = 120_000_000_000;
 
 const DIGITS: u8 = 3;
@@ -61,7 +61,7 @@ impl LatencyHistogram {
         }
     }
 
-    /// Forgets everything.
+    /// Removes all recorded values.
     pub fn clear(&mut self) {
         self.counts.reset();
         self.saturated = 0;
@@ -123,10 +123,10 @@ impl LatencyHistogram {
         text
     }
 
-    /// Reads what [`LatencyHistogram::encode`] wrote.
+    /// Parses the output of [`LatencyHistogram::encode`].
     ///
     /// # Errors
-    /// When the text is anything else.
+    /// When the text is malformed.
     pub fn decode(text: &str) -> Result<Self, DecodeError> {
         let body = text.strip_prefix(TEXT_HEAD).ok_or(DecodeError::Head)?;
         let (saturated, pairs) = body.split_once(';').ok_or(DecodeError::Head)?;
@@ -161,7 +161,7 @@ pub enum DecodeError {
     /// A pair is not a number, a colon and a number, or not in order.
     #[error("damaged latency histogram: expected pairs `NANOSECONDS:COUNT`, ascending, at most two minutes each")]
     Pair,
-    /// The counts do not fit.
+    /// The counts overflow or are inconsistent.
     #[error("damaged latency histogram: its counts do not add up")]
     Overflow,
 }

@@ -51,7 +51,7 @@ pub fn render(report: &Report, latencies: &LatencyHistogram) -> Result<String, H
     );
     body += &figure(
         "Where the time goes",
-        "wal and remote run side by side within quorum; remote_wal and network make up remote.",
+        "wal and remote run in parallel within quorum; remote_wal and network make up remote.",
         &[("a", "mean"), ("b", "p50 to p99")],
         plot::phases(report)?,
     );
@@ -102,7 +102,7 @@ fn cards(report: &Report) -> String {
 fn events(report: &Report) -> String {
     let list: Vec<_> =
         report.events.iter().map(|event| format!("{} s {}", decimal(event.at_seconds, 1), event.what)).collect();
-    if list.is_empty() { String::new() } else { format!(" Upright lines: {}.", list.join("; ")) }
+    if list.is_empty() { String::new() } else { format!(" Vertical lines: {}.", list.join("; ")) }
 }
 
 /// A plot with its title, caption and legend, all of them plain text.
@@ -159,7 +159,7 @@ fn conditions(report: &Report) -> String {
         ("window per group", count(run.window().map(u64::from))),
         ("rate", run.rate().map_or_else(|| ABSENT.to_owned(), |rate| format!("{} entries/s", count(rate)))),
         ("measured", report.measured_seconds.map_or_else(|| ABSENT.to_owned(), seconds)),
-        ("asked for", seconds(run.seconds)),
+        ("requested", seconds(run.seconds)),
         ("warm-up", seconds(run.warmup)),
         ("sync", run.sync.to_string()),
         ("durability", report.durability.to_string()),
@@ -188,7 +188,6 @@ fn conditions(report: &Report) -> String {
     format!("<section>\n<h2>Conditions</h2>\n<table>\n<tbody>\n{rows}</tbody>\n</table>\n</section>\n")
 }
 
-/// Text that means nothing to HTML.
 fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,11 +1,12 @@
-//! Load generator for Synod: drives a cluster, verifies what it kept, and reports what it cost.
+//! Synod's benchmark: drives a cluster, verifies its logs, and reports throughput and latency.
 //!
-//! One half is free of the engine: it parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`]),
-//! gathers latencies ([`histogram`]), notes when the machine itself stalls ([`stalls`]), judges what the replicas hold
-//! ([`verify`]), and writes the outcome ([`report`], [`live`], [`hgrm`], [`html`]) into a run directory ([`files`]).
+//! The engine-independent half parses the command line ([`args`]) into [`conditions`], paces entries ([`pace`]),
+//! records latencies ([`histogram`]) and host [`stalls`], checks the replicas ([`verify`]), and writes the results
+//! ([`report`], [`live`], [`hgrm`], [`html`]) to a run directory ([`files`]).
 //!
-//! The other half runs it: [`local`] is the controller; its children are [`replica`]s, which [`watch`] what they apply
-//! and run the inside [`load`] or the [`task_load`], and with `--client process` a [`client_load`]. They speak [`messages`].
+//! In the other half, [`local`] is the controller, and exchanges [`messages`] with its child processes. These are
+//! [`replica`]s, which [`watch`] the applied entries and run the in-process [`load`] or the [`task_load`], and with
+//! `--client process` a [`client_load`]. [`upkeep`] runs its nodes in one process instead.
 //!
 //! Invariants: a number that was not measured is never shown (`null` in JSON, `-` in text); a run is clean only if
 //! every acknowledged entry was found exactly once, in order, on every replica.
@@ -32,5 +33,6 @@ pub mod report;
 pub mod runs;
 pub mod stalls;
 pub mod task_load;
+pub mod upkeep;
 pub mod verify;
 pub mod watch;

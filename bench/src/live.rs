@@ -1,6 +1,6 @@
-//! The live line: rewritten in place on a terminal, one line per second elsewhere.
+//! The progress line: updated in place on a terminal, otherwise printed once per second.
 //!
-//! Invariant: the line never breaks the run: it does not matter whether it can be written.
+//! Write errors are ignored, so they never fail the run.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::format::{decimal, micros, thousands};
 /// Erases from the cursor to the end of the line.
 const ERASE: &str = "\x1b[K";
 
-/// What the run is doing.
+/// The stage of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Starting processes and electing leaders.
@@ -34,14 +34,14 @@ impl Stage {
     }
 }
 
-/// What the line shows.
+/// The values on the progress line.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Sample {
-    /// What the run is doing.
+    /// The current stage.
     pub stage: Stage,
     /// Since this stage began.
     pub elapsed: Duration,
-    /// Entries committed per second, lately.
+    /// Recent throughput.
     pub commits_per_second: Option<f64>,
     /// Their median latency, in microseconds.
     pub p50_us: Option<f64>,
@@ -65,7 +65,7 @@ impl Sample {
     }
 }
 
-/// The live line of a run.
+/// The progress line of a run.
 #[derive(Debug)]
 pub struct Live<W: Write> {
     out: W,
@@ -92,7 +92,7 @@ impl<W: Write> Live<W> {
         Self { out, in_place, shown: None, open: false }
     }
 
-    /// Shows `sample`; as often as you like.
+    /// Shows `sample`. May be called at any rate.
     pub fn show(&mut self, sample: &Sample) {
         if self.in_place {
             self.open = true;
@@ -106,7 +106,7 @@ impl<W: Write> Live<W> {
         }
     }
 
-    /// Prints a line that stays, such as what was done to the cluster.
+    /// Prints a permanent line, such as a node kill.
     pub fn note(&mut self, text: &str) {
         let start = if self.open { "\r" } else { "" };
         let erase = if self.open { ERASE } else { "" };
@@ -123,7 +123,6 @@ impl<W: Write> Live<W> {
     }
 
     fn write(&mut self, text: std::fmt::Arguments<'_>) {
-        // A closed stderr must not end the run.
         let _ = self.out.write_fmt(text).and_then(|()| self.out.flush());
     }
 }

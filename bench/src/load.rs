@@ -1,11 +1,9 @@
-//! Load inside a node: one producer per shard, refilled in the turn that completed.
+//! In-process load: one producer per shard, which proposes again in the same turn in which entries complete.
 //!
-//! The hot path is the refill of a group: per entry it writes a stamp into noise and hands it to the shard; everything
-//! else is done once per run of entries. The load of a shard lives on the shard's thread, and is reached by a closure
-//! that the node runs there.
+//! The hot path is refilling a group's window. Per entry, it only stamps a payload and proposes it; everything else is
+//! done once per chunk. Each shard's state is thread-local, and is accessed through `Handle::on_shard`.
 //!
-//! Invariants: only groups with something to do are visited in a turn; the outcomes of a group come in the order of
-//! its proposals.
+//! Invariants: a turn visits only groups that have work; a group's outcomes arrive in proposal order.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,12 +21,13 @@ thread_local! {
     static LOAD: RefCell<Option<Rc<RefCell<ShardLoad>>>> = const { RefCell::new(None) };
 }
 
-/// How often groups that this node does not lead are checked again: less often if they are so many that it would be a load.
+/// The interval for rechecking the groups that this node does not lead. It grows with their number, to bound the CPU
+/// cost.
 const LOOK_AGAIN_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
 const LOOK_AGAIN_GROUP_NS: u64 = 50_000;
-/// How long a stopped load waits for what is outstanding.
+/// How long a stopped load waits for entries in flight.
 pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// An open loop looks at most this often for entries that are due.
+/// The minimum timer interval of an open loop.
 const PACER_STEP_NS: u64 = 100_000;
 
 /// The load of a node, usable from any thread.
@@ -63,7 +62,7 @@ impl InsideLoad {
         (0..self.shards).filter_map(move |shard| self.handle.on_shard(shard, on_shard).ok())
     }
 
-    /// What was done since the last call.
+    /// The results since the last call.
     #[must_use]
     pub fn sample(&self) -> Sample {
         let mut sum = Sample::default();
@@ -71,8 +70,16 @@ impl InsideLoad {
         sum
     }
 
-    /// Stops, waits for what is outstanding, and returns what became of all entries. Outcomes not known after half a
-    /// minute count as unknown.
+    /// Runs `during`, and returns the commits per second and the p99 latency in microseconds over that time.
+    pub(crate) fn measure<T>(&self, during: impl FnOnce() -> T) -> ([f64; 2], T) {
+        drop(self.sample());
+        let (start, result) = (Instant::now(), during());
+        let (seconds, Sample { commits, latencies, .. }) = (start.elapsed().as_secs_f64(), self.sample());
+        ([commits as f64 / seconds, latencies.quantile_us(0.99).unwrap_or(f64::NAN)], result)
+    }
+
+    /// Stops proposing, waits for entries in flight, and returns all outcomes. Entries still in flight after 30 seconds
+    /// count as unknown.
     #[must_use]
     pub fn stop(&self) -> Vec<(GroupId, Acknowledged)> {
         let start = Instant::now();
@@ -84,17 +91,16 @@ impl InsideLoad {
     }
 }
 
-/// A group as this load sees it.
 struct Group {
     lane: Lane,
-    /// What is outstanding, in the order of proposing.
+    /// The chunks in flight, in proposal order.
     flying: VecDeque<Chunk>,
     /// The tag of the next entry, and of the first outstanding one.
     next_tag: u64,
     settled_tag: u64,
-    /// Whether it is in the list of groups to visit in the next turn.
+    /// Whether the group is in [`ShardLoad::due`], to be visited in the next turn.
     due: bool,
-    /// Whether another node leads it, or none.
+    /// Whether this node is not the leader.
     away: bool,
 }
 
@@ -107,7 +113,7 @@ struct ShardLoad {
     due: Vec<u32>,
     away_count: usize,
     look_again_ns: u64,
-    /// Open loop: the entries of the schedule already seen to be due.
+    /// Open loop: how many scheduled entries have been seen to be due.
     seen: u64,
     noise: Noise,
     sample: Sample,
@@ -224,21 +230,21 @@ impl ShardLoad {
         }
     }
 
-    /// Looks for groups that this node has come to lead.
+    /// Finds the groups whose leader this node has become.
     fn look(&mut self, shard: &LocalShard<'_>, now_ns: u64) {
         for place in 0..self.groups.len() {
             let group = &mut self.groups[place];
             if group.away && shard.epoch(group.lane.group).is_some() {
                 group.away = false;
                 self.away_count -= 1;
-                // What was due until now was up to the previous leader.
+                // Entries that were due earlier were the previous leader's to propose.
                 group.lane.skip(&self.pace, now_ns);
                 self.set_due(place);
             }
         }
     }
 
-    /// Proposes what a group has room for.
+    /// Proposes a group's due entries.
     fn refill(&mut self, place: usize, shard: &mut LocalShard<'_>, now_ns: u64) {
         let group = &mut self.groups[place];
         let Stamp { producer, sequence } = group.lane.next();

@@ -1,9 +1,9 @@
-//! `synod-bench local`: replicas on this machine, load, verification, report.
+//! `synod-bench local`: runs replicas on this host under load, verifies them, and reports.
 //!
 //! Invariants: no child outlives the run, however it ends; the report is written only after the verdict.
 
-mod cluster;
-mod process;
+pub(crate) mod cluster;
+pub(crate) mod process;
 
 pub use cluster::ClusterError;
 pub use process::ProcessError;
@@ -26,10 +26,10 @@ use cluster::Cluster;
 
 /// How long a killed replica stays down.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
-/// The live line and the timeline have one point a second.
+/// The sampling interval of the progress line and the timeline.
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A run that came to no verdict.
+/// A run failed before verification.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalError {
     /// The I/O driver cannot be used.
@@ -38,12 +38,12 @@ pub enum LocalError {
     /// A directory or file.
     #[error(transparent)]
     Files(#[from] FilesError),
-    /// The processes.
+    /// A child process or the cluster failed.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
 }
 
-/// Runs it all and prints the report. True if nothing was violated.
+/// Runs the benchmark and prints the report. Returns true if verification passed.
 ///
 /// # Errors
 /// When the run could not be carried out.
@@ -90,7 +90,7 @@ struct Run<'a> {
     plan: &'a Plan,
     report: Report,
     live: Live<std::io::Stderr>,
-    /// Only of the measured time.
+    /// Excludes the warm-up.
     latencies: LatencyHistogram,
     errors: u64,
 }
@@ -243,7 +243,7 @@ impl Run<'_> {
 
     fn verify(&mut self, cluster: &mut Cluster, outcomes: Vec<(u64, Acknowledged)>) -> Result<Verdict, LocalError> {
         if !cluster.catch_up(|elapsed| self.idle(Stage::Verify, elapsed))? {
-            self.live.note("the replicas have not all applied the same; verifying what there is");
+            self.live.note("the replicas did not catch up in time; verifying their current state");
         }
         let mut told: BTreeMap<u64, Acknowledged> = BTreeMap::new();
         for (group, outcomes) in &outcomes {

@@ -1,8 +1,7 @@
-//! What a controller and its child processes say to each other: one JSON object per line, over the child's stdin and
-//! stdout.
+//! The protocol between the controller and its child processes: one JSON value per line, over stdin and stdout.
 //!
-//! Invariant: every order is answered exactly once, in order; only [`Answer::Ready`] and [`Answer::Failed`] may come
-//! without one.
+//! Invariant: every request gets exactly one response, in order. Only [`Answer::Ready`] and [`Answer::Failed`] may be
+//! unsolicited.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,29 +9,31 @@ use crate::conditions::{Client, Load};
 use crate::histogram::LatencyHistogram;
 use crate::verify::{Acknowledged, Observer};
 
-/// What a child is asked to do.
+/// A request to a child.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// Begin to propose; answered with [`Answer::Done`].
+    /// Start proposing. Response: [`Answer::Done`].
     Load(LoadPlan),
-    /// The measured time begins: forget everything measured before; answered with [`Answer::Done`].
+    /// Start the measurement, discarding earlier samples. Response: [`Answer::Done`].
     Measure,
-    /// Report what the load did since the last time; answered with [`Answer::Sample`].
+    /// Report the results since the last sample. Response: [`Answer::Sample`].
     Sample,
-    /// Stop proposing and wait for what is outstanding; answered with [`Answer::Outcomes`].
+    /// Stop proposing, and wait for entries in flight. Response: [`Answer::Outcomes`].
     StopLoad,
-    /// Report where the time went since the measured time began; answered with [`Answer::Phases`].
+    /// Report the commit phase latencies of the measurement. Response: [`Answer::Phases`].
     Phases,
-    /// Report how far each group has got; answered with [`Answer::Status`].
+    /// Report each group's progress. Response: [`Answer::Status`].
     Status,
-    /// Report what was applied; answered with [`Answer::Evidence`].
+    /// Report the applied entries. Response: [`Answer::Evidence`].
     Evidence,
 }
 
-/// What load to generate.
+/// The parameters of a load.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoadPlan {
+    /// The first group to load. An open loop must start at 1.
+    pub first_group: u64,
     /// Groups of the cluster, numbered from 1.
     pub groups: u64,
     /// Shards of each node; a group's shard is its number modulo this.
@@ -51,51 +52,51 @@ pub struct LoadPlan {
 impl LoadPlan {
     /// The groups of one shard, ascending.
     pub fn groups_of(&self, shard: u64) -> impl Iterator<Item = u64> + use<> {
-        let (groups, shards) = (self.groups, self.shards);
-        (1..=groups).filter(move |group| group % shards == shard)
+        let shards = self.shards;
+        (self.first_group..=self.groups).filter(move |group| group % shards == shard)
     }
 }
 
-/// What a child says.
+/// A child's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer {
-    /// The child has started and takes orders.
+    /// The child has started and accepts requests.
     Ready,
-    /// It cannot go on.
+    /// A fatal error.
     Failed {
-        /// Why, and what to do.
+        /// The error message.
         text: String,
     },
-    /// The order has been carried out.
+    /// The request succeeded.
     Done,
-    /// What the load did.
+    /// The load's recent results.
     Sample(Sample),
-    /// What became of all proposals, by group.
+    /// The outcomes of all proposals, by group.
     Outcomes(Vec<(u64, Acknowledged)>),
-    /// Where the time went.
+    /// Commit phase latencies.
     Phases(PhaseTimes),
-    /// How far each group has got.
+    /// Each group's progress.
     Status(Vec<GroupStatus>),
-    /// What was applied.
+    /// The applied entries, by group.
     Evidence(Vec<Applied>),
 }
 
-/// What a load did in some period.
+/// A load's results over some period.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
     /// Entries committed.
     pub commits: u64,
     /// Entries of unknown outcome.
     pub unknown: u64,
-    /// Entries refused.
+    /// Entries rejected.
     pub refused: u64,
-    /// The latencies of those committed.
+    /// The latencies of the committed entries.
     pub latencies: LatencyHistogram,
 }
 
 impl Sample {
-    /// Adds what another load did in the same period.
+    /// Adds another load's results for the same period.
     pub fn merge(&mut self, other: &Self) {
         self.commits += other.commits;
         self.unknown += other.unknown;
@@ -104,36 +105,36 @@ impl Sample {
     }
 }
 
-/// What one replica measured since the measured time began.
+/// One replica's statistics since the measurement started.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct PhaseTimes {
-    /// Where the time went for the commits that it led, by the name of the phase.
+    /// The latencies of the commits that this replica led, by phase name.
     pub phases: Vec<(String, LatencyHistogram)>,
     /// Elections that it won.
     pub elections: u64,
 }
 
-/// How far one group has got on one replica.
+/// One group's progress on one replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupStatus {
     /// The group.
     pub group: u64,
-    /// Whether this replica leads it and takes proposals.
+    /// Whether this replica is the leader and accepts proposals.
     pub leads: bool,
     /// The last slot applied.
     pub slot: u64,
     /// Entries applied.
     pub applied: u64,
-    /// Entries that the observer has seen; fewer than `applied` while a restarted replica reads its log back.
+    /// Entries that the observer has seen; fewer than `applied` while a restarted replica replays its log.
     pub observed: u64,
 }
 
-/// What one replica applied in one group.
+/// The entries that one replica applied in one group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Applied {
     /// The group.
     pub group: u64,
-    /// What was seen.
+    /// The state machine's record of the entries.
     pub observer: Observer,
     /// The engine's own count of applied entries.
     pub applied: u64,
@@ -148,6 +149,7 @@ mod tests {
     #[test]
     fn orders_and_answers_survive_their_line() {
         let plan = LoadPlan {
+            first_group: 1,
             groups: 8,
             shards: 2,
             payload: 128,

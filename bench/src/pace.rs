@@ -1,8 +1,8 @@
-//! When entries are due, and what became of them: the part of a load that does not depend on how entries travel.
+//! Pacing and outcome tracking: the transport-independent part of a load. Each group has one stream of entries.
 //!
-//! Invariants: in a closed loop at most `window` entries of a group are outstanding; in an open loop the schedule never
-//! waits, so that anything due during a stall counts from its due time; an entry is settled exactly once; a producer
-//! number is abandoned at its first entry that was not committed.
+//! Invariants: a closed loop has at most `window` entries in flight per group; an open loop's schedule never waits, so
+//! latency counts from the due time (no coordinated omission); each entry completes exactly once; a producer number is
+//! retired at its first uncommitted entry.
 
 use crate::conditions::Load;
 use crate::messages::Sample;
@@ -13,16 +13,16 @@ const NS_PER_SECOND: u128 = 1_000_000_000;
 /// When entries are due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pace {
-    /// When an earlier one is settled.
+    /// Closed loop: when an earlier entry completes.
     Closed {
-        /// Outstanding entries per lane.
+        /// Entries in flight per stream.
         window: u64,
     },
-    /// At fixed times.
+    /// Open loop: at fixed times.
     Open(Schedule),
 }
 
-/// Fixed times: the entries of all lanes in turn, evenly spaced.
+/// Evenly spaced due times, assigned to the streams round-robin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Schedule {
     start_ns: u64,
@@ -87,12 +87,12 @@ pub struct Chunk {
     pub first: Stamp,
     /// How many.
     pub count: u64,
-    /// Closed loop: when they were proposed. Open loop: the first one's place in its lane's schedule.
+    /// Closed loop: the time of the proposal. Open loop: the first entry's position in its stream's schedule.
     from: u64,
 }
 
 impl Chunk {
-    /// Takes off the first `count` entries, or all of them if there are fewer.
+    /// Splits off up to `count` leading entries.
     pub fn split(&mut self, count: u64, pace: &Pace) -> Self {
         let count = count.min(self.count);
         let head = Self { count, ..*self };
@@ -104,7 +104,7 @@ impl Chunk {
         head
     }
 
-    /// Merges `next` into this chunk if nothing tells the two apart. Returns whether it did.
+    /// Merges `next` into this chunk if it is contiguous and was proposed at the same time. Returns whether it did.
     pub fn join(&mut self, next: &Self) -> bool {
         let follows = next.first.producer == self.first.producer
             && next.first.sequence == self.first.sequence + self.count
@@ -116,25 +116,25 @@ impl Chunk {
     }
 }
 
-/// What became of a chunk.
+/// The outcome of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Settled {
     /// Committed.
     Committed,
     /// It may have been committed or not.
     Unknown,
-    /// It never takes effect.
+    /// Rejected: it will never take effect.
     Refused,
 }
 
-/// One group's entries.
+/// The stream of entries proposed to one group.
 #[derive(Debug)]
 pub struct Lane {
     /// The group.
     pub group: u64,
     next: Stamp,
     outstanding: u64,
-    /// Open loop: the next entry's place in the schedule.
+    /// Open loop: the next entry's position in the schedule.
     place: u64,
     told: Acknowledged,
 }
@@ -159,7 +159,7 @@ impl Lane {
         self.next
     }
 
-    /// Entries proposed but not settled.
+    /// Entries in flight.
     #[must_use]
     pub const fn outstanding(&self) -> u64 {
         self.outstanding
@@ -174,7 +174,7 @@ impl Lane {
         }
     }
 
-    /// Skips everything due by now: another load has proposed it.
+    /// Skips all entries due so far, because another load has proposed them.
     pub fn skip(&mut self, pace: &Pace, now_ns: u64) {
         if let Pace::Open(schedule) = pace {
             self.place = schedule.lane_due(self.number(), now_ns).max(self.place);
@@ -201,7 +201,7 @@ impl Lane {
     /// Records a chunk's outcome, known at `now_ns`.
     ///
     /// # Panics
-    /// If more is settled than was taken.
+    /// If the chunk is larger than the number of entries in flight.
     pub fn settle(&mut self, chunk: Chunk, settled: Settled, pace: &Pace, now_ns: u64, sample: &mut Sample) {
         assert!(chunk.count <= self.outstanding, "an entry is settled once");
         self.outstanding -= chunk.count;
@@ -229,7 +229,7 @@ impl Lane {
             }
             Settled::Refused => sample.refused += chunk.count,
         }
-        // New proposals must not be judged by their order relative to entries that came to nothing.
+        // Switch producers, so that verification does not order new entries relative to failed ones.
         if producer == self.next.producer {
             self.next = Stamp { producer: producer + 1, sequence: 1 };
         }
@@ -242,7 +242,7 @@ impl Lane {
     }
 }
 
-/// The bytes of entries: a stamp, then noise, so that nothing on the way can compress them.
+/// Generates payloads: a stamp followed by incompressible bytes.
 #[derive(Debug)]
 pub struct Noise {
     block: Vec<u8>,
@@ -270,7 +270,7 @@ impl Noise {
     /// The entry with this `stamp`.
     #[inline]
     pub fn entry(&mut self, stamp: Stamp) -> &[u8] {
-        // Steps of a cache line: each entry starts at another place in the noise than the one before.
+        // Advance by a cache line per entry, so that consecutive payloads differ.
         let start = (stamp.sequence as usize).wrapping_mul(64) % Self::STARTS;
         let entry = &mut self.block[start..start + self.payload];
         stamp.write(entry);

@@ -1,4 +1,4 @@
-//! A replica process: a node whose state machines watch what they apply, and the load inside it.
+//! A replica process: a node whose state machines record the applied entries, and its in-process load.
 
 use std::path::Path;
 use std::time::Duration;

@@ -15,19 +15,19 @@ use crate::histogram::LatencyHistogram;
 use crate::stalls::Stalls;
 use crate::verify::Verdict;
 
-/// Everything that a run found, and under which conditions.
+/// The results and parameters of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Version of the bench and of the engine under it.
     pub version: String,
     /// The command line that repeats the run.
     pub command: String,
-    /// What was run, as flat keys.
+    /// The parameters, as flat keys.
     #[serde(flatten)]
     pub conditions: Conditions,
-    /// What an acknowledgement was worth, given the directory's file system.
+    /// The effective durability of an acknowledgement, given the directory's file system.
     pub durability: Durability,
-    /// Where it ran.
+    /// The host.
     pub machine: Machine,
     /// Seconds actually measured.
     pub measured_seconds: Option<f64>,
@@ -39,11 +39,11 @@ pub struct Report {
     pub megabytes_per_second: Option<f64>,
     /// Latency of the entries committed in the measured time.
     pub latency_us: LatencyUs,
-    /// Where that time went.
+    /// That latency by commit phase.
     pub phases_us: PhasesUs,
-    /// Proposals that were refused, and so never took effect.
+    /// Proposals that were rejected, and so never took effect.
     pub refused: Option<u64>,
-    /// The judgement over the whole run, warm-up included, as flat keys.
+    /// The verification results for the whole run, including the warm-up, as flat keys.
     #[serde(flatten)]
     pub verification: Verification,
     /// Elections won in the measured time.
@@ -53,13 +53,13 @@ pub struct Report {
     /// Bytes that all replica processes wrote to disk in the measured time; `None` if one was killed.
     #[serde(default)]
     pub written_bytes: Option<u64>,
-    /// How often the machine stalled in the measured time.
+    /// Host stalls in the measured time.
     pub stalls: Option<Stalls>,
     /// Memory of each replica process.
     pub memory: Vec<ReplicaMemory>,
     /// Each second of the measured time.
     pub timeline: Vec<Second>,
-    /// What was done to the cluster in that time.
+    /// Node kills and restarts in the measured time.
     pub events: Vec<Event>,
 }
 
@@ -91,7 +91,7 @@ impl Report {
         }
     }
 
-    /// States the throughput: `commits` entries within `time`. Without time there is no rate.
+    /// Sets the throughput from `commits` entries in `time`. The rates are `None` if `time` is zero.
     pub fn measured(&mut self, commits: u64, time: Duration) {
         let seconds = time.as_secs_f64();
         self.commits = Some(commits);
@@ -108,7 +108,7 @@ impl Report {
     }
 }
 
-/// Where a run ran.
+/// The host of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// CPUs that the run could use.
@@ -120,17 +120,17 @@ pub struct Machine {
 /// Latency in microseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct LatencyUs {
-    /// Half of all entries took at most this.
+    /// The median.
     pub p50: Option<f64>,
-    /// 90% did.
+    /// The 90th percentile.
     pub p90: Option<f64>,
-    /// 99% did.
+    /// The 99th percentile.
     pub p99: Option<f64>,
-    /// 99.9% did.
+    /// The 99.9th percentile.
     pub p999: Option<f64>,
-    /// 99.99% did.
+    /// The 99.99th percentile.
     pub p9999: Option<f64>,
-    /// All did.
+    /// The maximum.
     pub max: Option<f64>,
     /// The mean.
     pub mean: Option<f64>,
@@ -154,9 +154,9 @@ impl From<&LatencyHistogram> for LatencyUs {
 /// One phase of a commit, in microseconds, weighted by entries.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct PhaseUs {
-    /// Half of all entries took at most this.
+    /// The median.
     pub p50: Option<f64>,
-    /// 99% did.
+    /// The 99th percentile.
     pub p99: Option<f64>,
     /// The mean.
     pub mean: Option<f64>,
@@ -168,10 +168,10 @@ impl From<&LatencyHistogram> for PhaseUs {
     }
 }
 
-/// The phases of a commit. Serial ones add up to `total`; `wal` and `remote` run side by side within `quorum`.
+/// The phases of a commit. The serial ones add up to `total`; `wal` and `remote` run in parallel within `quorum`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct PhasesUs {
-    /// From the proposal until the shard takes it up.
+    /// From the proposal until the shard dequeues it.
     pub queue: PhaseUs,
     /// Until its batch is closed.
     pub batch: PhaseUs,
@@ -189,7 +189,7 @@ pub struct PhasesUs {
     pub apply: PhaseUs,
     /// Until the proposer is notified.
     pub complete: PhaseUs,
-    /// All of it.
+    /// From the proposal to its completion.
     pub total: PhaseUs,
 }
 
@@ -241,19 +241,19 @@ impl Phase {
         }
     }
 
-    /// What the time is spent on, in a few words.
+    /// A short description of the phase.
     #[must_use]
     pub const fn meaning(self) -> &'static str {
         match self {
             Self::Queue => "waiting for the shard's turn",
             Self::Batch => "waiting for the batch to close",
-            Self::Quorum => "until a quorum has it",
+            Self::Quorum => "until a quorum has accepted",
             Self::Wal => "the leader's own disk",
-            Self::Remote => "the peers, side by side with wal",
-            Self::RemoteWal => "their disk",
-            Self::Network => "all the rest of remote",
-            Self::Apply => "applying it",
-            Self::Complete => "telling the proposer",
+            Self::Remote => "the peers, in parallel with wal",
+            Self::RemoteWal => "the peers' disks",
+            Self::Network => "the rest of remote",
+            Self::Apply => "applying the entry",
+            Self::Complete => "notifying the proposer",
             Self::Total => "from proposal to completion",
         }
     }
@@ -312,17 +312,17 @@ pub struct Verification {
     pub duplicated: Option<u64>,
     /// Entries that came after a later one of their producer.
     pub reordered: Option<u64>,
-    /// Entries that nobody proposed, or that were refused.
+    /// Applied entries that were never proposed, or were rejected.
     pub alien: Option<u64>,
     /// Entries acknowledged twice.
     pub acked_twice: Option<u64>,
     /// Entries that could not be verified.
     pub untracked: Option<u64>,
-    /// Whether all replicas hold the same.
+    /// Whether all replicas have the same entries.
     pub replicas_agree: Option<bool>,
-    /// Whether nothing was violated.
+    /// Whether verification passed.
     pub clean: Option<bool>,
-    /// What was violated, in words.
+    /// Descriptions of the violations.
     pub violations: Vec<String>,
 }
 
@@ -371,12 +371,12 @@ pub struct Second {
     pub errors: u64,
 }
 
-/// Something that was done to the cluster.
+/// A node kill or restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
     /// When, in seconds of measured time.
     pub at_seconds: f64,
-    /// What.
+    /// The description.
     pub what: String,
 }
 

@@ -1,4 +1,4 @@
-//! Sets of sequence numbers, kept as runs: a load without failures needs a single run, whatever its length.
+//! Run-length encoded sets of sequence numbers. A load without failures needs a single run, whatever its length.
 //!
 //! Invariants: runs are sorted, disjoint and not adjacent; sequences start at 1.
 

@@ -1,8 +1,7 @@
-//! How often the machine itself stalls, which no software on it can prevent: a virtual machine that gets no CPU, for
-//! example.
+//! Measures stalls of the host itself, such as a virtual machine that gets no CPU.
 //!
-//! A thread that only sleeps, a millisecond at a time, notes how late it wakes up, like Gil Tene's jHiccup. When it is
-//! delayed, so is every other thread, and an open loop counts the delay for every entry that was due in the meantime.
+//! A thread sleeps for a millisecond at a time and records how late it wakes, like Gil Tene's jHiccup. Such a stall
+//! delays every other thread too, and an open loop counts it for every entry that was due meanwhile.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
@@ -10,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-/// How long it sleeps. Waking up more than this late is a stall.
+/// The sleep time, and the lateness that counts as a stall.
 const NAP: Duration = Duration::from_millis(1);
 
-/// How often and for how long the machine stalled.
+/// How often and for how long the host stalled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Stalls {
     /// Stalls of more than a millisecond.
@@ -24,7 +23,7 @@ pub struct Stalls {
     pub max_ms: f64,
 }
 
-/// A thread that watches for stalls until it is asked, or dropped.
+/// A thread that measures stalls until it is ended or dropped.
 #[derive(Debug)]
 pub struct Lookout {
     /// The thread ends when this is dropped.
@@ -40,7 +39,7 @@ impl Lookout {
         Self { until, thread: std::thread::spawn(move || watch(&over)) }
     }
 
-    /// Stops, and returns what it has seen.
+    /// Stops the thread and returns its measurements.
     #[must_use]
     pub fn end(self) -> Option<Stalls> {
         drop(self.until);

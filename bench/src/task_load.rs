@@ -1,7 +1,6 @@
-//! Load inside a node as a database makes it: tokio tasks, each of which awaits one entry at a time.
+//! In-process load as a database would generate it: tokio tasks that each await one entry at a time.
 //!
-//! The tasks of a shard's groups share one thread, and propose under one lock: so a group gets its entries in the order of their
-//! stamps.
+//! A shard's tasks share one thread and propose under one lock, so each group gets its entries in stamp order.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -20,14 +19,14 @@ use crate::verify::Acknowledged;
 const PAUSE: Duration = Duration::from_millis(10);
 const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the tasks call.
+/// The API that the tasks call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call {
     /// `propose`, for the groups that this node leads.
     Propose,
     /// The same through a bare channel to a producer.
     Bare,
-    /// `submit`, for the groups that the node before this one leads, of so many nodes.
+    /// `submit`, for the groups led by the preceding node (by id, wrapping around).
     Submit {
         /// How many nodes there are.
         nodes: u64,
@@ -39,7 +38,7 @@ pub struct TaskLoad {
     shards: Vec<(Runtime, Arc<ShardTasks>)>,
 }
 
-/// What the tasks of a shard's groups share.
+/// The state shared by the tasks of one shard.
 struct ShardTasks {
     handle: Handle,
     /// For [`Call::Bare`].
@@ -56,7 +55,7 @@ struct State {
 }
 
 impl TaskLoad {
-    /// Starts a window of tasks for each group that is this node's to load, by the leaders as they are now.
+    /// Starts `window` tasks for each group that `call` selects, based on the current leaders.
     ///
     /// # Errors
     /// When a thread cannot be started, or the load is an open loop.
@@ -95,7 +94,7 @@ impl TaskLoad {
         self.shards.iter().map(|(_, tasks)| tasks.state())
     }
 
-    /// What was done since the last call.
+    /// The results since the last call.
     #[must_use]
     pub fn sample(&self) -> Sample {
         let mut sum = Sample::default();
@@ -103,7 +102,7 @@ impl TaskLoad {
         sum
     }
 
-    /// Stops, waits for the entries in flight, and returns what became of all entries.
+    /// Stops proposing, waits for entries in flight, and returns all outcomes.
     ///
     /// # Errors
     /// When some have no outcome after half a minute.
@@ -166,7 +165,7 @@ impl ShardTasks {
         }
     }
 
-    /// Settles the entry that was `committed`, and makes the next call unless the load stops.
+    /// Records the `committed` entry, and makes the next call unless the load is stopping.
     fn next<F>(
         &self,
         place: usize,

@@ -1,4 +1,4 @@
-//! Verification: which outcomes the load was given, what each replica applied, and whether the two agree.
+//! Verification: compares the outcomes that the load received with the entries that each replica applied.
 //!
 //! Every entry carries a [`Stamp`]: its producer and the producer's own sequence. A producer numbers its proposals of
 //! one group 1, 2, 3 and so on; a refused proposal may leave a gap. The load keeps an [`Acknowledged`] per group, each
@@ -18,7 +18,7 @@ pub use verdict::{DETAILS_MAX, GroupEvidence, ReplicaEvidence, Verdict, verdict}
 /// Bytes of a stamp, and so the size of the smallest entry.
 pub const PAYLOAD_BYTES_MIN: usize = 16;
 
-/// Who proposed an entry, and as which of its proposals.
+/// An entry's producer and sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp {
     /// The producer's number; no two producers of a run share one.

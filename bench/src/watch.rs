@@ -1,9 +1,9 @@
-//! The state machine of a run: it watches what its replica applies, and remembers it over a restart.
+//! The benchmark's state machine: it records the applied entries, and saves that record across restarts.
 //!
-//! The watches of a shard live on the shard's thread, and are reached by a closure that the node runs there. Saving
-//! happens on another thread, about once a second, never in the way of a commit.
+//! A shard's observers are thread-local, and are accessed through `Handle::on_shard`. Another thread saves them about
+//! once a second, off the commit path.
 //!
-//! Invariant: `durable_index` is what the file holds, so that after a kill the log delivers everything after it again.
+//! Invariant: `durable_index` matches the saved file, so that after a kill the engine replays all later entries.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ thread_local! {
     static WATCHES: RefCell<Vec<Arc<Watch>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// What is known of one group, on its shard's thread.
+/// One group's observer, and its saved entry count.
 #[derive(Debug)]
 struct Watch {
     group: GroupId,
@@ -89,7 +89,7 @@ impl Observers {
         self.dir.join(format!("observers-{shard}.json"))
     }
 
-    /// Creates the machines; each continues where its observer was saved.
+    /// The state machine factory. Each state machine resumes from its saved observer.
     ///
     /// # Errors
     /// When a save is damaged.
@@ -149,7 +149,7 @@ impl Observers {
                     watch.saved.store(*entries, Ordering::Relaxed);
                 }
             };
-            // A shard that is stopping has nothing more to trim.
+            // A stopping shard no longer trims, so the error does not matter.
             let _ = handle.on_shard(shard, move |_| WATCHES.with_borrow(|all| all.iter().for_each(note)));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The whole bench on real processes, disks and sockets: small runs, judged by their reports. No test judges time.
+//! End-to-end tests of `synod-bench local` on real processes, disks and sockets. No test asserts on timing.
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// Runs go one after another: each has three replicas, and the machine may be small.
+/// Serialises the runs: each has three replicas, and the host may be small.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 fn turn() -> MutexGuard<'static, ()> {

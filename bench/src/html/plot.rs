@@ -1,7 +1,7 @@
 //! The plots of the page, as inline SVG.
 //!
-//! Drawn larger than shown, so that whole coordinates are fine enough. Logarithmic axes are linear ones over
-//! logarithms, with our own labels: only that way do the labels fall on whole percentiles and round latencies.
+//! Plots are drawn oversized, so that integer coordinates are precise enough. Logarithmic axes are linear axes over
+//! logarithms with custom labels, so that the labels fall on round percentiles and latencies.
 
 mod scale;
 
@@ -16,7 +16,7 @@ use crate::report::{Phase, Report};
 const SIZE: (u32, u32) = (960, 560);
 const FONT: (&str, u32) = ("sans-serif", 31);
 
-// The style sheet knows these colours by their numbers.
+// The style sheet matches these exact colour values.
 const INK: RGBColor = RGBColor(0x1c, 0x23, 0x30);
 const GRID: RGBColor = RGBColor(0xe1, 0xe5, 0xea);
 const COLOUR_A: RGBColor = RGBColor(0x25, 0x63, 0xeb);
@@ -128,7 +128,7 @@ pub(super) fn phases(report: &Report) -> Result<Option<String>, HtmlError> {
     })
 }
 
-/// Draws one plot into text; an empty page of another size would be a bug of the plotting library, hence the error.
+/// Renders one plot as SVG text.
 fn draw(plot: &'static str, paint: impl FnOnce(&Area<'_>) -> Drawn) -> Result<Option<String>, HtmlError> {
     let mut svg = String::new();
     let root = SVGBackend::with_string(&mut svg, SIZE).into_drawing_area();

@@ -1,4 +1,4 @@
-//! The replica processes of a run and the client beside them.
+//! The replica processes of a run, and the optional client process.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -17,22 +17,22 @@ use crate::verify::Acknowledged;
 
 /// How long a child may take to start: it may have to read a log.
 const START_MAX: Duration = Duration::from_secs(60);
-/// How long an answer may take; a load waits half a minute for what is outstanding.
+/// The response timeout. Stopping a load can take 30 seconds.
 const ANSWER_MAX: Duration = Duration::from_secs(60);
 const ELECTION_MAX: Duration = Duration::from_secs(30);
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
-/// How long it may take to create the log's files; zeroing them is plain writing.
+/// The timeout for preallocating WAL segments, which writes them in full.
 const PREPARE_MAX: Duration = Duration::from_secs(300);
-/// The log counts as prepared once no file has come or gone for this long.
+/// Preallocation counts as finished once the set of segment files is unchanged for this long.
 const PREPARED_FOR: Duration = Duration::from_millis(300);
 const POLL: Duration = Duration::from_millis(20);
 
 const SEGMENT_MIB: u64 = 64;
-/// Segments that a restarted replica keeps zeroed ahead.
+/// Spare segments of a restarted replica.
 const RESTART_SPARES: usize = 2;
-/// How much the log may grow beyond what it keeps before proposals are refused.
+/// How far the WAL may exceed `retain_mib` before proposals are rejected.
 const WAL_ROOM_MIB: u64 = 2048;
-/// Ports that Linux normally gives to no outgoing connection, so that a killed replica finds its own port free again.
+/// Below Linux's default ephemeral range, so that a killed replica's port is still free when it restarts.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// The cluster could not be created or used.
@@ -50,16 +50,16 @@ pub enum ClusterError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
     /// The groups could not be placed on nodes.
     #[error("the groups cannot be placed: {0}")]
     Place(String),
     /// No port is free.
-    #[error("no free port on 127.0.0.1 between {} and {}: stop what uses them", PORTS.start, PORTS.end)]
+    #[error("no free port on 127.0.0.1 between {} and {}: stop the processes that use them", PORTS.start, PORTS.end)]
     NoPort,
-    /// Something took too long.
+    /// A timeout.
     #[error("{what} after {waited:?}; the logs are {}", logs.display())]
     TooLong {
         /// What did not happen.
@@ -75,7 +75,7 @@ struct Replica {
     node: u64,
     config: Config,
     process: Process,
-    /// Whether it was killed or restarted: it is asked nothing until it is up again.
+    /// Set from a kill until the restarted replica is ready. It gets no requests meanwhile.
     down: bool,
 }
 
@@ -96,10 +96,7 @@ impl Cluster {
         let segments = configs[0].spare_segments;
         let cluster_file = dir.path().join("cluster.toml");
         let client = Principal::Client(Access::Admin);
-        let tls = conditions
-            .tls
-            .then(|| certify(dir, configs[0].cluster().id().expect("it was drawn"), client))
-            .transpose()?;
+        let tls = conditions.tls.then(|| certify(dir, &configs[0], client)).transpose()?;
         write_toml(&cluster_file, &ClusterConfig::new(configs[0].cluster(), tls))?;
         let mut cluster = Self {
             dir: dir.path().to_owned(),
@@ -127,7 +124,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until each group has a leader and every file of the logs exists. `alive` is called between checks.
+    /// Waits until every group has a leader and all WAL segments are preallocated. Calls `alive` between polls.
     pub(super) fn settle(&mut self, groups: u32, mut alive: impl FnMut(Duration)) -> Result<(), ClusterError> {
         let start = Instant::now();
         while leaders(&self.status()?).len() < groups as usize {
@@ -139,7 +136,7 @@ impl Cluster {
         // Not counting the open one.
         let wanted = self.segments * self.replicas.len() * usize::from(self.shards);
         while files.len() < wanted || since.elapsed() < PREPARED_FOR {
-            self.in_time(start, PREPARE_MAX, "the logs' files are not all made")?;
+            self.in_time(start, PREPARE_MAX, "the WAL segments are not all preallocated")?;
             std::thread::sleep(POLL);
             let now = self.segment_files();
             if now != files {
@@ -150,7 +147,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Puts each group on `copies` nodes, and waits until no other has it and its first node leads it.
+    /// Places each group on `copies` nodes, and waits until the moves are done and the preferred leaders lead.
     pub(super) fn place(
         &mut self,
         groups: u32,
@@ -196,18 +193,10 @@ impl Cluster {
         Err(ClusterError::TooLong { what: what.to_owned(), waited: limit, logs: self.dir.join("node-*.log") })
     }
 
-    /// The names of all finished segments, and of those still being created.
+    /// The segment files of all replicas, sorted.
     fn segment_files(&self) -> Vec<PathBuf> {
-        let shard_dirs = self.replicas.iter().flat_map(|replica| {
-            let dir = self.dir.join(format!("node-{}", replica.node));
-            (0..self.shards).map(move |shard| dir.join(format!("shard-{shard}")))
-        });
-        let mut files: Vec<PathBuf> = shard_dirs
-            .filter_map(|dir| std::fs::read_dir(dir).ok())
-            .flatten()
-            .filter_map(|entry| entry.ok().map(|entry| entry.path()))
-            .filter(|path| path.extension().is_some_and(|extension| extension == "seg"))
-            .collect();
+        let mut files: Vec<_> =
+            self.replicas.iter().flat_map(|replica| segment_files(&replica.config.dir, self.shards)).collect();
         files.sort();
         files
     }
@@ -234,6 +223,7 @@ impl Cluster {
     pub(super) fn load(&mut self, conditions: &Conditions) -> Result<(), ClusterError> {
         for (at, process) in self.loads().into_iter().enumerate() {
             let plan = LoadPlan {
+                first_group: 1,
                 client: conditions.client,
                 groups: conditions.groups.into(),
                 shards: conditions.shards.into(),
@@ -246,7 +236,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The measured time begins.
+    /// Starts the measurement.
     pub(super) fn measure(&mut self) -> Result<(), ClusterError> {
         // The load comes last, so that it measures only the requested time.
         let replicas = self.replicas.iter_mut().map(|replica| &mut replica.process);
@@ -255,7 +245,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What all loads did since the last call.
+    /// The combined results of all loads since the last call.
     pub(super) fn sample(&mut self) -> Result<Sample, ClusterError> {
         let samples = ask_all(&mut self.loads(), &Order::Sample, |answer| match answer {
             Answer::Sample(sample) => Some(sample),
@@ -266,7 +256,7 @@ impl Cluster {
         Ok(sum)
     }
 
-    /// Stops the load and collects the outcomes it was given, by group.
+    /// Stops the load and collects its outcomes, by group.
     pub(super) fn stop_load(&mut self) -> Result<Vec<(u64, Acknowledged)>, ClusterError> {
         let all = ask_all(&mut self.loads(), &Order::StopLoad, |answer| match answer {
             Answer::Outcomes(outcomes) => Some(outcomes),
@@ -288,7 +278,7 @@ impl Cluster {
         })
     }
 
-    /// How far each running replica has got: (node, groups).
+    /// The group statuses of each running node.
     pub(super) fn status(&mut self) -> Result<Vec<(u64, Vec<GroupStatus>)>, ClusterError> {
         let nodes: Vec<u64> = self.up().map(|replica| replica.node).collect();
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
@@ -299,7 +289,7 @@ impl Cluster {
         Ok(nodes.into_iter().zip(status).collect())
     }
 
-    /// What each replica applied: (node, groups).
+    /// The applied entries of each node, by group.
     pub(super) fn evidence(&mut self) -> Result<Vec<(u64, Vec<Applied>)>, ClusterError> {
         let mut evidence = Vec::new();
         for replica in &mut self.replicas {
@@ -312,8 +302,8 @@ impl Cluster {
         Ok(evidence)
     }
 
-    /// Waits until all replicas have applied the same. True if they have; a replica that is too late is left for the
-    /// verdict to judge.
+    /// Waits until all replicas have applied the same entries. Returns false on timeout; verification then reports the
+    /// difference.
     pub(super) fn catch_up(&mut self, mut alive: impl FnMut(Duration)) -> Result<bool, ClusterError> {
         for replica in self.replicas.iter_mut().filter(|replica| replica.down) {
             hear_ready(&mut replica.process)?;
@@ -345,7 +335,7 @@ impl Cluster {
         self.replicas.iter().map(|replica| replica.process.written_bytes()).sum()
     }
 
-    /// Each replica's node, resident bytes, and most resident bytes.
+    /// Each replica's node id, and its current and peak resident bytes.
     pub(super) fn memory(&self) -> impl Iterator<Item = (u64, Option<u64>, Option<u64>)> {
         self.replicas.iter().map(|replica| {
             let (now, peak) = replica.process.memory();
@@ -367,10 +357,10 @@ impl Cluster {
         Ok(Some((node, cpu_seconds)))
     }
 
-    /// Starts a killed replica again, on the same directory. It is asked nothing until [`Cluster::catch_up`].
+    /// Restarts a killed replica on its data directory. It gets no requests until [`Cluster::catch_up`].
     pub(super) fn restart(&mut self, node: u64) -> Result<(), ClusterError> {
         let replica = self.replicas.iter_mut().find(|replica| replica.node == node).expect("it was there");
-        // Its log already has enough files: zeroing more would disturb the measurement.
+        // The WAL already has enough segments, and preallocating more would disturb the measurement.
         replica.config.spare_segments = RESTART_SPARES;
         replica.process = start_replica(&self.dir, &replica.config, self.machine)?;
         Ok(())
@@ -410,7 +400,7 @@ fn ask<T>(process: &mut Process, order: &Order, want: fn(Answer) -> Option<T>) -
     Ok(answers.pop().expect("one was asked"))
 }
 
-/// Sends the order to all of them, then waits for all answers: they work in parallel.
+/// Sends a request to all processes before waiting for any response, so that they work in parallel.
 fn ask_all<T>(
     processes: &mut [&mut Process],
     order: &Order,
@@ -432,17 +422,22 @@ fn write_toml(path: &Path, value: &impl serde::Serialize) -> Result<(), ClusterE
     std::fs::write(path, text).map_err(|source| ClusterError::Write { path: path.to_owned(), source })
 }
 
+/// The WAL segments in a node's data directory.
+pub(crate) fn segment_files(dir: &Path, shards: u16) -> Vec<PathBuf> {
+    let files = (0..shards).filter_map(|shard| std::fs::read_dir(dir.join(format!("shard-{shard}"))).ok()).flatten();
+    files.flatten().map(|file| file.path()).filter(|path| path.extension() == Some("seg".as_ref())).collect()
+}
+
+/// The configs of a new cluster on free loopback ports, with default settings.
+pub(crate) fn default_configs(dir: &RunDir, nodes: u16) -> Result<Vec<Config>, ClusterError> {
+    let ports = free_ports(nodes.into()).ok_or(ClusterError::NoPort)?;
+    let member = |(node, port)| Member { node, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) };
+    let (members, cluster) = (Vec::from_iter((1..).zip(ports).map(member)), synod::new_cluster_id());
+    Ok((1..=nodes.into()).map(|node| Config::new(cluster, node, dir.replica(node), members.clone())).collect())
+}
+
 fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, ClusterError> {
-    let nodes = 1..=u64::from(conditions.replicas);
-    let ports = free_ports(conditions.replicas.into()).ok_or(ClusterError::NoPort)?;
-    let members: Vec<Member> = nodes
-        .clone()
-        .zip(ports)
-        .map(|(node, port)| Member { node, address: SocketAddr::from((Ipv4Addr::LOCALHOST, port)) })
-        .collect();
-    let cluster = synod::new_cluster_id();
-    let config = |node| {
-        let mut config = Config::new(cluster, node, dir.replica(node), members.clone());
+    let configure = |mut config: Config| {
         config.groups = conditions.groups.into();
         config.shards = conditions.shards.into();
         config.sync = match conditions.sync {
@@ -461,18 +456,18 @@ fn configs(dir: &RunDir, conditions: &Conditions) -> Result<Vec<Config>, Cluster
         config.spin_us = conditions.spin_us;
         config.retain_mib = conditions.retain_mib;
         config.wal_mib_max = conditions.retain_mib + WAL_ROOM_MIB;
-        // As much as the log keeps, plus what it rolls through until the oldest segment may go: nothing is zeroed while
-        // measuring.
+        // Enough for the retained WAL plus headroom until the oldest segment is reclaimed, so that no segment is
+        // preallocated during the measurement.
         config.spare_segments = (conditions.retain_mib / SEGMENT_MIB + 4).min(1024) as usize;
-        config.tls = conditions.tls.then(|| certify(dir, cluster, Principal::Node(node))).transpose()?;
+        config.tls = conditions.tls.then(|| certify(dir, &config, Principal::Node(config.node))).transpose()?;
         Ok(config)
     };
-    nodes.map(config).collect()
+    default_configs(dir, conditions.replicas)?.into_iter().map(configure).collect()
 }
 
-/// Makes somebody's certificate for this run.
-fn certify(dir: &RunDir, cluster: u128, principal: Principal) -> Result<TlsConfig, ClusterError> {
-    let dir = dir.path().join("certs");
+/// Issues a certificate from the run's CA.
+fn certify(dir: &RunDir, config: &Config, principal: Principal) -> Result<TlsConfig, ClusterError> {
+    let (dir, cluster) = (dir.path().join("certs"), config.cluster().id().expect("the id was generated"));
     let issued = DevAuthority::open(&dir).and_then(|ca| ca.issue(cluster, principal));
     issued.map_err(|error| ClusterError::Write { path: error.file, source: std::io::Error::other(error.why) })?;
     Ok(TlsConfig::dev(&dir, principal))
@@ -482,7 +477,7 @@ fn certify(dir: &RunDir, cluster: u128, principal: Principal) -> Result<TlsConfi
 fn free_ports(count: usize) -> Option<Vec<u16>> {
     let span = usize::from(PORTS.end - PORTS.start);
     let first = std::process::id() as usize * 37 % span;
-    // Held until all are found, so that none is found twice.
+    // Keep the ports bound until all are found.
     let mut held = Vec::new();
     for step in 0..span {
         let port = PORTS.start + ((first + step) % span) as u16;

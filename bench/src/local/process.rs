@@ -1,4 +1,4 @@
-//! A child process as its controller sees it.
+//! The controller's handle to a child process.
 //!
 //! Invariants: a child is killed and reaped when its [`Process`] is dropped; one that dies unexpectedly is an error
 //! that shows the end of its log.
@@ -28,15 +28,15 @@ pub enum ProcessError {
     Start {
         /// The child.
         name: String,
-        /// Why.
+        /// The cause.
         source: std::io::Error,
     },
-    /// It said that it cannot go on.
-    #[error("{name} cannot go on: {text}")]
+    /// The child reported a fatal error.
+    #[error("{name} failed: {text}")]
     Failed {
         /// The child.
         name: String,
-        /// What it said.
+        /// The child's message.
         text: String,
     },
     /// It died unexpectedly.
@@ -44,14 +44,14 @@ pub enum ProcessError {
     Died {
         /// The child.
         name: String,
-        /// How.
+        /// The exit status.
         status: String,
         /// Its log.
         log: PathBuf,
         /// The end of its log.
         tail: String,
     },
-    /// It did not answer in time.
+    /// The child did not respond in time.
     #[error("{name} does not answer after {waited:?}; its log is {}", log.display())]
     Silent {
         /// The child.
@@ -61,8 +61,8 @@ pub enum ProcessError {
         /// Its log.
         log: PathBuf,
     },
-    /// It gave an answer that does not fit the order.
-    #[error("{name} answered out of turn; this is a bug, please report it with the log {}", log.display())]
+    /// The response does not match the request.
+    #[error("{name} sent an unexpected response; this is a bug, please report it with the log {}", log.display())]
     OutOfTurn {
         /// The child.
         name: String,
@@ -109,14 +109,14 @@ impl Process {
         Ok(Self { name, child, stdin, answers, log: log.to_owned() })
     }
 
-    /// Gives an order.
+    /// Sends a request.
     pub(super) fn tell(&mut self, order: &Order) -> Result<(), ProcessError> {
         let mut line = serde_json::to_string(order).expect("an order has string keys only");
         line.push('\n');
         self.stdin.write_all(line.as_bytes()).map_err(|_| self.died())
     }
 
-    /// Waits for the next answer.
+    /// Waits for the next response.
     pub(super) fn hear(&mut self, timeout: Duration) -> Result<Answer, ProcessError> {
         match self.answers.recv_timeout(timeout) {
             Ok(Answer::Failed { text }) => Err(ProcessError::Failed { name: self.name.clone(), text }),
@@ -128,12 +128,12 @@ impl Process {
         }
     }
 
-    /// The answer did not fit the order.
+    /// The error for a response that does not match the request.
     pub(super) fn out_of_turn(&self) -> ProcessError {
         ProcessError::OutOfTurn { name: self.name.clone(), log: self.log.clone() }
     }
 
-    /// An error if it is not alive.
+    /// Fails if the child has exited.
     pub(super) fn check(&mut self) -> Result<(), ProcessError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
@@ -141,7 +141,7 @@ impl Process {
         }
     }
 
-    /// How it died; if it only closed its pipes, it is killed.
+    /// The error for a dead child. Kills a child that has only closed its pipes.
     fn died(&mut self) -> ProcessError {
         // A dying child closes its pipes a little before it is dead.
         let end = Instant::now() + Duration::from_secs(1);
@@ -175,7 +175,7 @@ impl Process {
         io.lines().find_map(|line| line.strip_prefix("write_bytes: "))?.parse().ok()
     }
 
-    /// Resident bytes now and at most so far.
+    /// Current and peak resident bytes.
     pub(super) fn memory(&self) -> (Option<u64>, Option<u64>) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap_or_default();
         (kibibytes(&status, "VmRSS:"), kibibytes(&status, "VmHWM:"))
@@ -190,14 +190,15 @@ impl Drop for Process {
 
 /// User and system time from `/proc/PID/stat`. The second field is the program's name in brackets, which may itself
 /// hold brackets and spaces.
-fn cpu_seconds(stat: &str) -> Option<f64> {
+pub(crate) fn cpu_seconds(stat: &str) -> Option<f64> {
     let (_, fields) = stat.rsplit_once(')')?;
     let mut times = fields.split_whitespace().skip(11).take(2).map(|ticks| ticks.parse::<u64>());
     let (user, system) = (times.next()?.ok()?, times.next()?.ok()?);
     Some((user + system) as f64 / TICKS_PER_SECOND)
 }
 
-fn kibibytes(status: &str, key: &str) -> Option<u64> {
+/// A field of `/proc/PID/status`, in bytes.
+pub(crate) fn kibibytes(status: &str, key: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix(key))?;
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }

@@ -27,7 +27,7 @@ pub(super) fn render(report: &Report, files: &[&Path]) -> String {
     out
 }
 
-/// What was run and where, in words; the HTML page says the same.
+/// Describes the run's parameters and host. Shared with the HTML page.
 pub(crate) fn setting(report: &Report) -> [String; 3] {
     let run = &report.conditions;
     let load = match run.load {
@@ -61,10 +61,10 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     [format!("{shape}; {load}"), format!("{client}, {leaders}{machine}; {time}{kill}"), worth(report)]
 }
 
-/// What an acknowledgement was worth, and on which machine.
+/// Describes the effective durability and the host.
 fn worth(report: &Report) -> String {
     let durability = match (report.durability, report.conditions.sync) {
-        (Durability::Durable, _) => "durable (synced to disk before the answer)",
+        (Durability::Durable, _) => "durable (synced to disk before the ack)",
         (Durability::Os, _) => "os (handed to the kernel, not synced)",
         (Durability::None, SyncMode::Durable) => "none (the directory is on tmpfs: synced, but to memory)",
         (Durability::None, SyncMode::Os) => "none (the directory is on tmpfs)",
@@ -142,13 +142,13 @@ fn cost(report: &Report) -> String {
     out
 }
 
-/// How often the machine stalled, in words.
+/// Describes the host's stalls.
 pub(crate) fn stalls(report: &Report) -> String {
     match report.stalls {
         None => ABSENT.to_owned(),
-        Some(Stalls { count: 0, .. }) => "never stood still for more than 1 ms".to_owned(),
+        Some(Stalls { count: 0, .. }) => "never stalled for more than 1 ms".to_owned(),
         Some(Stalls { count, percent, max_ms }) => format!(
-            "stood still, whatever ran, for {}% of the time: {}, {} ms at most",
+            "stalled for {}% of the time: {}, {} ms at most",
             decimal(percent, 1),
             plural(count, "stall"),
             decimal(max_ms, 1)
@@ -165,14 +165,14 @@ fn verification(report: &Report) -> String {
     out
 }
 
-/// The verdict in words, with the gist first.
+/// Describes the verdict, summary first.
 pub(crate) fn judgement(report: &Report) -> Vec<String> {
     let seen = &report.verification;
     let replicas = plural(report.conditions.copies.unwrap_or(report.conditions.replicas).into(), "replica");
     let unknown =
         format!("{} of unknown outcome, of which {} took effect", count(seen.unknown), count(seen.unknown_applied));
     match seen.clean {
-        None => vec!["not verified: no judgement was reached".to_owned()],
+        None => vec!["not verified: the run has no verdict".to_owned()],
         Some(true) => vec![
             format!(
                 "verified: {} acknowledged entries, each exactly once and in order on {replicas} that agree",

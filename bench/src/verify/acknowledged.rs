@@ -1,4 +1,4 @@
-//! The outcomes that the load was given for its proposals to one group.
+//! The outcomes of a load's proposals to one group.
 //!
 //! Invariants: a sequence is acknowledged, unknown or neither, never both; a later acknowledgement settles an unknown
 //! outcome, but an unknown outcome never undoes an acknowledgement.
@@ -47,7 +47,7 @@ impl Acknowledged {
         }
     }
 
-    /// `count` proposals from sequence `first` on may or may not have been committed: nobody can say.
+    /// `count` proposals from sequence `first` on have an unknown outcome.
     ///
     /// # Panics
     /// If `first` is 0, `count` is 0, or the range ends beyond 64 bits.
@@ -62,7 +62,7 @@ impl Acknowledged {
         }
     }
 
-    /// Adds the outcomes that another load was given for the same group.
+    /// Adds another load's outcomes for the same group.
     pub fn absorb(&mut self, other: &Self) {
         for (&producer, theirs) in &other.producers {
             for run in theirs.acknowledged.runs() {

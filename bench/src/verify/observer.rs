@@ -1,4 +1,4 @@
-//! What one replica applied in one group, in little memory and in constant time per entry that comes in order.
+//! Records the entries that one replica applied in one group, in constant time and memory per in-order entry.
 //!
 //! Invariants: each applied entry is counted exactly once, as fresh (in a run), duplicate, malformed or untracked; the
 //! checksum depends on every entry's bytes and on their order.
@@ -15,8 +15,8 @@ pub const RUNS_MAX: usize = 1 << 20;
 
 /// Watches the entries that a replica applies in one group.
 ///
-/// Serialises to JSON, so that a replica can save it and go on after a restart: the entry that it applies next must be
-/// the one after the last one observed, [`Observer::entries`] in all.
+/// Serialises to JSON, so that a replica can resume after a restart. It must resume with the entry after the first
+/// [`Observer::entries`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Saved")]
 pub struct Observer {
@@ -155,8 +155,8 @@ impl Observer {
 
 /// Adds an entry to the running checksum.
 ///
-/// The CRC continues over the bytes; the multiplication, which loses nothing, marks where the entry ended and how long
-/// it was. Never take a CRC over an entry followed by that entry's own CRC: the result is the same for all entries.
+/// The CRC continues over the bytes, and an invertible multiplication mixes in the entry's boundary and length.
+/// Appending the entry's own CRC instead would not work: the result is the same for all entries.
 #[inline]
 fn link(crc: u32, entry: &[u8]) -> u32 {
     const ODD: u32 = 0x9e37_79b1;

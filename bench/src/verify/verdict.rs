@@ -1,7 +1,6 @@
 //! The verdict after a run.
 //!
-//! Invariants: counts are of entries, not of (entry, replica) pairs, so replicas that agree on a fault count it once;
-//! details are bounded whatever the damage.
+//! Invariants: a fault is counted once per entry, not once per replica; the details have a bounded size.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +18,18 @@ pub const DETAILS_MAX: usize = 32;
 pub struct GroupEvidence<'a> {
     /// The group.
     pub group: u64,
-    /// The outcomes that the load was given.
+    /// The outcomes that the load received.
     pub acknowledged: &'a Acknowledged,
-    /// What the replicas hold.
+    /// Each replica's applied entries.
     pub replicas: Vec<ReplicaEvidence<'a>>,
 }
 
-/// What one replica holds of one group.
+/// One replica's applied entries in one group.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaEvidence<'a> {
     /// The replica's node.
     pub node: u64,
-    /// What it applied.
+    /// The state machine's record of the entries.
     pub observer: &'a Observer,
     /// The engine's own count of applied entries: the index of the last one.
     pub applied: u64,
@@ -38,14 +37,14 @@ pub struct ReplicaEvidence<'a> {
     pub chain: u32,
 }
 
-/// Whether the cluster kept its promises in a run.
+/// The result of verifying a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     /// Entries acknowledged to the load.
     pub acked: u64,
-    /// Entries of unknown outcome; they may be there once or not at all.
+    /// Entries of unknown outcome; each may be applied once or not at all.
     pub unknown: u64,
-    /// Entries of unknown outcome that are there.
+    /// Entries of unknown outcome that were applied.
     pub unknown_applied: u64,
     /// Acknowledged entries that at least one replica lacks.
     pub lost: u64,
@@ -53,20 +52,20 @@ pub struct Verdict {
     pub duplicated: u64,
     /// Entries that came after a later one of their producer, on the replica with most of them.
     pub reordered: u64,
-    /// Entries that are there but were never proposed, or were refused.
+    /// Applied entries that were never proposed, or were rejected.
     pub alien: u64,
     /// Entries that were acknowledged twice.
     pub acked_twice: u64,
-    /// Entries too scattered to be remembered, so nobody can vouch for them.
+    /// Entries that could not be verified, because an observer reached its limits.
     pub untracked: u64,
-    /// Whether all replicas of each group answered and hold the same.
+    /// Whether all replicas of each group responded and have the same entries.
     pub replicas_agree: bool,
-    /// What was found, at most [`DETAILS_MAX`] lines.
+    /// Descriptions of the violations, at most [`DETAILS_MAX`] lines.
     pub details: Vec<String>,
 }
 
 impl Verdict {
-    /// Whether nothing was violated.
+    /// Whether verification passed.
     #[must_use]
     pub const fn is_clean(&self) -> bool {
         self.replicas_agree
@@ -79,7 +78,7 @@ impl Verdict {
     }
 }
 
-/// Judges all groups of a run with `replicas` replicas of each.
+/// Verifies all groups, each of which should have `replicas` replicas.
 #[must_use]
 pub fn verdict(groups: &[GroupEvidence<'_>], replicas: usize) -> Verdict {
     let mut judge = Judge::new();
@@ -91,7 +90,7 @@ pub fn verdict(groups: &[GroupEvidence<'_>], replicas: usize) -> Verdict {
     judge.close()
 }
 
-/// Gathers the verdict, group by group.
+/// Accumulates the verdict, group by group.
 struct Judge {
     verdict: Verdict,
     details_dropped: u64,
@@ -132,7 +131,7 @@ impl Judge {
         }
     }
 
-    /// Checks whether all replicas are there and hold the same.
+    /// Checks that all replicas are present and have the same entries.
     fn agreement(&mut self, group: &GroupEvidence<'_>, replicas: usize) {
         if group.replicas.len() != replicas {
             self.verdict.replicas_agree = false;
@@ -164,7 +163,7 @@ impl Judge {
         }
     }
 
-    /// Takes over what the observers and the load counted themselves.
+    /// Adds the violations that the observers and the load counted.
     fn counts(&mut self, group: &GroupEvidence<'_>) {
         let most = |count: fn(&Observer) -> u64| group.replicas.iter().map(|r| count(r.observer)).max().unwrap_or(0);
         let duplicates = most(Observer::duplicates);
@@ -190,7 +189,7 @@ impl Judge {
         self.verdict.acked_twice += acked_twice;
     }
 
-    /// Compares the outcomes reported to the load with what is there, producer by producer.
+    /// Compares the load's outcomes with the applied entries, per producer.
     fn entries(&mut self, group: &GroupEvidence<'_>) {
         self.verdict.acked += group.acknowledged.acknowledged_count();
         self.verdict.unknown += group.acknowledged.unknown_count();
