@@ -54,7 +54,7 @@ pub enum DatagramError {
         computed: u32,
     },
     /// A reserved field is set, or the sequence is zero.
-    #[error("a datagram with a reserved field or a sequence that cannot be: run the same release at both ends")]
+    #[error("a datagram has a reserved field set or a zero sequence: run the same release at both ends")]
     Fields,
 }
 

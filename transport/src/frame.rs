@@ -55,14 +55,14 @@ pub enum FrameError {
     TooShort(usize),
     /// Not a Synod frame.
     #[error(
-        "frame magic is {0:#010x}, not {FRAME_MAGIC:#010x}: the other end is no Synod node or client; check the address"
+        "frame magic is {0:#010x}, not {FRAME_MAGIC:#010x}: the other end is not a Synod node or client; check the address"
     )]
     Magic(u32),
     /// An unknown format version.
     #[error("frame version is {0}, this program speaks {FRAME_VERSION}: run the same release at both ends")]
     Version(u16),
     /// The header was corrupted in transit.
-    #[error("header checksum is {found:#010x}, computed {computed:#010x}: damaged on the way; connect again")]
+    #[error("header checksum is {found:#010x}, computed {computed:#010x}: corrupted in transit; reconnect")]
     HeaderCrc {
         /// The checksum in the header.
         found: u32,
@@ -76,7 +76,7 @@ pub enum FrameError {
     #[error("a reserved field of the frame header is not zero: run the same release at both ends")]
     Reserved,
     /// The body is longer than this connection allows.
-    #[error("body of {len} bytes, at most {max} are taken here: send less at once")]
+    #[error("body of {len} bytes, the limit is {max}: send less at once")]
     TooLong {
         /// The length in the header, in bytes.
         len: u32,
@@ -84,7 +84,7 @@ pub enum FrameError {
         max: u32,
     },
     /// The body was corrupted in transit.
-    #[error("body checksum is {computed:#010x}, the header says {found:#010x}: damaged on the way; connect again")]
+    #[error("body checksum is {computed:#010x}, the header says {found:#010x}: corrupted in transit; reconnect")]
     BodyCrc {
         /// The checksum in the header.
         found: u32,
@@ -93,7 +93,7 @@ pub enum FrameError {
     },
     /// The bytes between the body and the next frame are not zero.
     #[error(
-        "the padding behind a body is not zero: the other end lays frames wrongly; run the same release at both ends"
+        "the padding after a body is not zero: the other end encodes frames incorrectly; run the same release at both ends"
     )]
     Padding,
 }
@@ -258,7 +258,7 @@ pub fn append_frame_with(out: &mut Vec<u8>, kind: u8, tag: u64, fill: impl FnOnc
     let body_at = header_at + FRAME_HEADER_BYTES;
     out.resize(body_at, 0);
     fill(out);
-    assert!(body_at <= out.len(), "a body is appended, never taken away");
+    assert!(body_at <= out.len(), "`fill` must not shorten the buffer");
     let header = FrameHeader::of_body(kind, tag, &out[body_at..]);
     out[header_at..body_at].copy_from_slice(&header.encode());
     out.resize(header_at + header.frame_bytes(), 0);

@@ -107,7 +107,7 @@ pub enum HelloError {
         shard_count: u32,
     },
     /// A replica rule is invalid, or there are too many.
-    #[error("the rules that name replicas are broken: run the same release at both ends")]
+    #[error("the handshake's replica rules are invalid: run the same release at both ends")]
     Rules,
     /// The reply has a status that this program does not know.
     #[error("status {0} is unknown here: run the same release at both ends")]

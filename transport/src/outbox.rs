@@ -45,7 +45,7 @@ impl<S: AsRef<[u8]>> Chunk<S> {
 /// The queue has no room for the frame. For bulk this is backpressure; for control it means a stalled connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{queued_bytes} bytes wait to be sent, {frame_bytes} more exceed the bound of {bytes_max}: send first, or close the connection"
+    "{queued_bytes} bytes wait to be sent, {frame_bytes} more exceed the limit of {bytes_max}: send first, or close the connection"
 )]
 pub struct Full {
     /// Bytes in the queue.
@@ -327,7 +327,7 @@ impl<S: AsRef<[u8]> + Clone> Outbox<S> {
 
 /// Any sequence of frames is padded. Anything else is a bug in the sender, better caught here than by the receiver.
 fn assert_whole_frames(bytes: usize) {
-    assert!(FRAME_HEADER_BYTES <= bytes && bytes.is_multiple_of(FRAME_ALIGN), "{bytes} bytes are no whole frames");
+    assert!(FRAME_HEADER_BYTES <= bytes && bytes.is_multiple_of(FRAME_ALIGN), "{bytes} bytes are not whole frames");
 }
 
 fn copy_up_to<'a>(bytes_max: usize, slices: impl Iterator<Item = &'a [u8]>, out: &mut Vec<u8>) {

@@ -293,7 +293,7 @@ pub struct FrameHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
     /// Fewer bytes than the frame needs.
-    #[error("a frame of {need} bytes was cut to {have}")]
+    #[error("a frame of {need} bytes is truncated to {have}")]
     Short {
         /// Bytes needed.
         need: usize,
@@ -321,7 +321,7 @@ pub enum FrameError {
         error: RecordError,
     },
     /// The records are not those that were sealed.
-    #[error("the frame's records are not those that its header states")]
+    #[error("the frame's records do not match its header")]
     Records,
     /// Padding that is not zero.
     #[error("the frame's padding is not zero")]

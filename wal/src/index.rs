@@ -117,7 +117,7 @@ impl Index {
         slots.close();
         self.chunks -= slots.chunks.len();
         for generation in slots.segments.into_keys() {
-            let uids = self.segments.get_mut(&generation).expect("the group is noted there");
+            let uids = self.segments.get_mut(&generation).expect("the segment lists the group");
             uids.retain(|of| *of != uid);
         }
     }
@@ -125,7 +125,7 @@ impl Index {
     /// Each group's highest slot in this segment. The segment can be reclaimed once all are trimmed or rewritten.
     pub fn segment_slots(&self, generation: u64) -> impl Iterator<Item = (u128, u64)> + '_ {
         let uids = self.segments.get(&generation).into_iter().flatten();
-        uids.map(move |uid| (*uid, self.groups[uid].highest_in(generation).expect("the group knows it too")))
+        uids.map(move |uid| (*uid, self.groups[uid].highest_in(generation).expect("the group lists the segment")))
     }
 
     /// The highest slot of one group in this segment; none when it has none there.

@@ -114,9 +114,9 @@ impl RecordPlace {
             Some(Ok((_, _, range))) if range.len() == self.bytes as usize && range.len() == bytes.len() => {
                 return Ok(());
             }
-            Some(Ok(_)) => "a record of another length lies".into(),
+            Some(Ok(_)) => "a record of a different length is".into(),
             Some(Err(error)) => format!("{error}: the record is damaged"),
-            None => "no record lies".into(),
+            None => "there is no record".into(),
         };
         Err(DiskError::invalid("read", file(), format!("{text} at byte {}", self.offset)))
     }
@@ -146,7 +146,7 @@ impl DiskError {
     pub fn from_io(operation: &'static str, file: impl Into<String>, error: &io::Error) -> Self {
         let advice = match error.kind() {
             io::ErrorKind::StorageFull => "; the disk is full: free space, or move the data directory to a larger one",
-            io::ErrorKind::QuotaExceeded => "; the quota is used up: raise it or free space",
+            io::ErrorKind::QuotaExceeded => "; the quota is exhausted: raise it or free space",
             io::ErrorKind::ReadOnlyFilesystem => {
                 "; the file system is read-only: see the kernel log for why, then remount"
             }

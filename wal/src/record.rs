@@ -44,7 +44,7 @@ pub struct RecordHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// Fewer bytes than the record needs.
-    #[error("a record of {need} bytes was cut to {have}")]
+    #[error("a record of {need} bytes is truncated to {have}")]
     Short {
         /// Bytes needed.
         need: usize,

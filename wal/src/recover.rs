@@ -150,8 +150,8 @@ pub enum RecoverError {
     },
     /// Data that was acknowledged cannot be read back.
     #[error(
-        "{file} is damaged at byte {offset} (frame {sequence}{}): {why}. Acknowledged data may be lost here, so nobody may \
-         vote with this log again",
+        "{file} is damaged at byte {offset} (frame {sequence}{}): {why}. Acknowledged data may be lost here, so this log must \
+         never be used for voting again",
         of_group(.uid)
     )]
     Damaged {
@@ -299,13 +299,13 @@ fn find_live(
         }
         if header.generation < generation {
             mark(Mark::HeaderOfOlder);
-            unused.push((generation, "its header page is one of an older segment"));
+            unused.push((generation, "its header page belongs to an older segment"));
             continue;
         }
         let damaged =
             |file, why| RecoverError::Damaged { file, offset: 0, sequence: header.first_sequence, uid: None, why };
         if generation < header.generation {
-            let why = format!("its header is one of segment {}: the file was renamed", header.generation);
+            let why = format!("its header belongs to segment {}: the file was renamed", header.generation);
             return Err(damaged(file, why));
         }
         // An intact segment follows, so the apparently unused file was live once.

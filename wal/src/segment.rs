@@ -67,7 +67,7 @@ pub struct SegmentHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SegmentError {
     /// Fewer bytes than a page.
-    #[error("the header page was cut to {0} bytes")]
+    #[error("the header page is truncated to {0} bytes")]
     Short(usize),
     /// All zeros: preallocated, never used.
     #[error("the header page is blank")]

@@ -94,8 +94,8 @@ pub enum WalError {
     /// A write or a preallocation failed. Frames not yet reported durable may be lost, and a retry is unsafe: a failed
     /// sync may have dropped the dirty pages.
     #[error(
-        "the write-ahead log failed and takes no more writes: {cause}. Restart the node once the disk is sound; \
-         recovery finds what is durable"
+        "the write-ahead log failed and accepts no more writes: {cause}. Restart the node once the disk is healthy; \
+         recovery restores all durable data"
     )]
     Poisoned {
         /// The first failure.
@@ -323,7 +323,7 @@ impl Writer {
         let result = match &done {
             DiskDone::Written { result, .. } | DiskDone::Prepared { result, .. } => result.clone(),
             DiskDone::Read { .. } => {
-                panic!("reads are answered to who asked for them, not to the writer")
+                panic!("read completions go to the requester, not to the writer")
             }
         };
         match result {
@@ -345,7 +345,7 @@ impl Writer {
         match done {
             DiskDone::Written { ticket, .. } => self.on_written(ticket, events),
             DiskDone::Prepared { generation, .. } => {
-                let spare = self.spares.get_mut(&generation).expect("only a coming segment is prepared");
+                let spare = self.spares.get_mut(&generation).expect("only a spare segment is preallocated");
                 assert_eq!(spare.state, Preparation::InProgress, "a segment is prepared once");
                 spare.state = Preparation::Ready;
                 if self.spares.values().all(|spare| spare.state != Preparation::Failed) {
@@ -364,7 +364,7 @@ impl Writer {
         if !matches!(cause.kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
             return false;
         }
-        let spare = self.spares.get_mut(&generation).expect("only a coming segment is prepared");
+        let spare = self.spares.get_mut(&generation).expect("only a spare segment is preallocated");
         if spare.recycled && cause.operation == DiskError::RECYCLE {
             // Renaming needs no space, so this is a different failure. An unsuitable old file does not get here: it is
             // deleted, and a new one is created.
@@ -521,14 +521,14 @@ impl Writer {
             return;
         }
         let frame = self.in_flight.iter_mut().find(|frame| frame.ticket == ticket).expect("a write in flight");
-        assert!(!frame.durable, "a write is answered once");
+        assert!(!frame.durable, "a write completes once");
         frame.durable = true;
         if self.in_flight.front().is_some_and(|first| !first.durable) {
             mark(Mark::WrittenOutOfOrder);
         }
         let before = self.durable_through;
         while let Some(first) = self.in_flight.front().filter(|frame| frame.durable) {
-            assert_eq!(first.sequence, self.durable_through + 1, "durability is told in order");
+            assert_eq!(first.sequence, self.durable_through + 1, "durability is reported in order");
             self.durable_through = first.sequence;
             self.in_flight.pop_front();
         }
@@ -565,7 +565,7 @@ impl Writer {
             }
             return;
         }
-        assert_eq!(self.durable_through, self.last_sequence, "the end that a header states is durable");
+        assert_eq!(self.durable_through, self.last_sequence, "a header refers only to durable frames");
         // With no spares configured, the segment is requested only now.
         self.keep_spares(0, ops);
         let Some(first) = self.spares.first_entry().filter(|spare| spare.get().state == Preparation::Ready) else {

@@ -68,11 +68,11 @@ impl Quorums {
         let quorums = match usize::from(phase_2) {
             0 => Self { phase_1: voters / 2 + 1 - shortfall, phase_2: voters / 2 + 1 - shortfall },
             phase_2 => {
-                assert!(phase_2 <= voters, "{phase_2} of {voters} cannot choose");
+                assert!(phase_2 <= voters, "a quorum of {phase_2} exceeds {voters} voters");
                 Self { phase_1: (voters + 1 - phase_2 - shortfall).max(1), phase_2 }
             }
         };
-        assert!(quorums.phase_1 + quorums.phase_2 > voters || shortfall > 0, "two quorums always meet");
+        assert!(quorums.phase_1 + quorums.phase_2 > voters || shortfall > 0, "phase-1 and phase-2 quorums intersect");
         quorums
     }
 

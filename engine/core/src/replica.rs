@@ -162,7 +162,7 @@ impl<P: Payload> Replica<P> {
         let mut log = Log::new(recovered.floor);
         for (accepted, value) in recovered.entries {
             assert!(accepted <= recovered.promised, "an accept at {accepted} promises it");
-            assert!(config.replica.is_witness() || !value.is_stub(), "only a witness keeps no payloads");
+            assert!(config.replica.is_witness() || !value.is_stub(), "only a witness stores stubs");
             log.put(log.last().next(), Entry { accepted, value });
         }
         if recovered.chosen > log.chosen() {
@@ -257,7 +257,7 @@ impl<P: Payload> Replica<P> {
 
     /// Raises the number of peers. Existing peers keep their positions. [`Replica::timer`] may change.
     pub fn peers_grew(&mut self, peers: usize) {
-        assert!(self.config.peers <= peers, "peers keep their places");
+        assert!(self.config.peers <= peers, "peers keep their positions");
         self.config.peers = peers;
     }
 

@@ -195,11 +195,11 @@ fn certificates_and_their_ca_change_while_the_node_runs() {
     let ask = || new.client().info(1, PATIENCE);
     says(ask(), "its certificate is not signed by a CA");
     std::fs::write(next.join("ca.pem"), cas.concat()).unwrap();
-    says(ask(), "it does not trust the CA of our certificate");
+    says(ask(), "does not trust the CA of our certificate");
     std::fs::write(dir.join("ca.pem"), cas.concat()).unwrap();
     wait_until("both CAs are trusted", || ask().is_ok());
     std::fs::copy(next.join("node-1.key"), dir.join("node-1.key")).unwrap();
-    wait_problem(&cluster, "this key does not fit");
+    wait_problem(&cluster, "this key does not match");
     ask().unwrap();
     std::fs::copy(next.join("node-1.pem"), dir.join("node-1.pem")).unwrap();
     std::fs::write(next.join("ca.pem"), &cas[1]).unwrap();

@@ -75,7 +75,7 @@ fn an_old_copy_of_a_directory_is_refused_by_all() {
     fs::rename(&backup, cluster.node_dir(LOST)).unwrap();
     cluster.serve(LOST);
     for node in [1, 3] {
-        cluster.wait_log(node, "old copy that has forgotten votes");
+        cluster.wait_log(node, "old copy that is missing votes");
     }
     cluster.append_all(1, b"three\n").success();
 }
@@ -154,7 +154,7 @@ fn a_replacement_with_another_number_of_groups_is_told_so() {
     };
     replace(&mut cluster, 1);
     for node in 1..=3 {
-        cluster.wait_log(node, "a cluster keeps the number that it began with");
+        cluster.wait_log(node, "a cluster keeps its initial number");
     }
     cluster.stop(LOST);
     // No node has accepted the wrong one as the replacement.

@@ -191,7 +191,7 @@ fn a_node_joins_while_the_others_run() {
         let args: Vec<&str> = ["member"].iter().chain(rest).copied().chain(["--cluster", &file]).collect();
         check(&args, words);
     };
-    cluster.wait_log(4, "does not know a node 4: introduce it");
+    cluster.wait_log(4, "does not know a node 4: register it");
     wrong(&["add", "--group", "1", "--node", "4"], &["no node 4"]);
     let taken = Config::read(&cluster.config_file(1)).unwrap().members[1].address.to_string();
     wrong(&["introduce", "--node", "4", "--address", &taken], &["node 1", &taken, "the address of node 2"]);

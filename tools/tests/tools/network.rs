@@ -123,7 +123,7 @@ fn who_cannot_have_its_address_is_told_of_another_to_listen_at() {
         // No machine ever has this address.
         (config.members[0].address, config.allow_plaintext) = ("192.0.2.1:7001".parse().unwrap(), true);
     });
-    check_refused(&cluster.config_file(1), &["no address of this machine", "`listen = \"0.0.0.0:7001\"`"]);
+    check_refused(&cluster.config_file(1), &["not an address of this host", "`listen = \"0.0.0.0:7001\"`"]);
 }
 
 #[test]

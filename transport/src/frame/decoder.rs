@@ -82,7 +82,7 @@ impl Decoder {
     /// If [`next`](Self::next) has not returned `None` since the last read: unread frames could grow without limit.
     pub fn space(&mut self) -> &mut [u8] {
         let frame_bytes = match self.state {
-            State::Unread => panic!("frames are to be taken by next() before more is read"),
+            State::Unread => panic!("call next() until it returns None before reading more"),
             State::WantsHeader => FRAME_HEADER_BYTES,
             State::WantsBody(header) => header.frame_bytes(),
             State::Failed(_) => {

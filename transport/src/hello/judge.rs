@@ -93,7 +93,7 @@ fn judge_version(hello: &Hello) -> Result<(), Refusal> {
 
 fn judge_target(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
     refuse_unless(hello.target_node == me.node, HelloStatus::WrongNode, || {
-        format!("this is node {}, you mean node {}: correct the address of that node", me.node, hello.target_node)
+        format!("this is node {}, you expected node {}: correct the address of that node", me.node, hello.target_node)
     })
 }
 
@@ -104,7 +104,7 @@ fn judge_member(hello: &Hello, me: &Identity<'_>) -> Result<(), Refusal> {
     })?;
     refuse_unless(me.members.contains(&hello.node), HelloStatus::UnknownNode, || {
         format!(
-            "node {} does not know a node {}: introduce it (`synod member introduce`), or add it to the `members` of node {0}'s \
+            "node {} does not know a node {}: register it (`synod member introduce`), or add it to the `members` of node {0}'s \
              configuration",
             me.node, hello.node
         )
@@ -118,8 +118,8 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
         me.replacement || hello.target_incarnation == 0 || hello.target_incarnation == me.incarnation;
     refuse_unless(means_this_directory, HelloStatus::OtherIncarnation, || {
         format!(
-            "this is directory {:032x} of node {}, you know it with {:032x}: if that one replaced this one, stop this one for \
-             good; else put that one back, or, if it is lost for good, run `synod init --replace` in an empty directory",
+            "this is directory {:032x} of node {}, you expected {:032x}: if that one replaced this one, stop this one \
+             permanently; otherwise restore that one, or, if it is lost, run `synod init --replace` in an empty directory",
             me.incarnation, me.node, hello.target_incarnation
         )
     })?;
@@ -134,21 +134,21 @@ fn judge_peer(hello: &Hello, me: &Identity<'_>, known: Option<&KnownPeer>) -> Re
     })?;
     refuse_unless(hello.phase_2 == me.phase_2, HelloStatus::QuorumDiffers, || {
         format!(
-            "your groups begin with `phase_2 = {}`, those of node {} with {}: make all directories with the same value",
+            "your groups begin with `phase_2 = {}`, those of node {} with {}: create all data directories with the same value",
             hello.phase_2, me.node, me.phase_2
         )
     })?;
     refuse_unless(hello.first_shards == me.first_shards, HelloStatus::FirstShardsDiffer, || {
         format!(
-            "you say that the cluster began with {} shards, node {} says with {}: make the directory of the node that came \
-             later anew, with the right `first_shards`. A new cluster's nodes begin with the same `shards`",
+            "you say that the cluster began with {} shards, node {} says {}: recreate the data directory of the node that joined \
+             later, with the right `first_shards`. A new cluster's nodes must start with the same `shards`",
             hello.first_shards, me.node, me.first_shards
         )
     })?;
     refuse_unless(hello.groups == me.groups, HelloStatus::GroupsDiffer, || {
         format!(
-            "your directory was made with `groups = {}`, that of node {} with {}: a cluster keeps the number that it began \
-             with. Correct the configuration of the node that came later, and make its directory anew",
+            "your data directory was created with `groups = {}`, that of node {} with {}: a cluster keeps its initial \
+             number. Correct the configuration of the node that joined later, and recreate its data directory",
             hello.groups, me.node, me.groups
         )
     })
@@ -177,8 +177,8 @@ pub fn judge_answer(
 fn judge_founding(mine: u32, node: u64, theirs: u32) -> Result<(), Refusal> {
     refuse_unless(mine == theirs || mine == 0 || theirs == 0, HelloStatus::OtherFounders, || {
         format!(
-            "node {node} was made with other `members` than the node that it meets: a cluster's first nodes are made with the \
-             same ones; make one that joins later with `synod init --join`, in an empty directory"
+            "node {node} was created with other `members` than its peer: a cluster's initial nodes must be created with the \
+             same list; create a node that joins later with `synod init --join`, in an empty directory"
         )
     })
 }
@@ -203,15 +203,15 @@ fn judge_known(claims: &Claims, known: Option<&KnownPeer>) -> Result<(), Refusal
     })?;
     refuse_unless(new || incarnation == known.incarnation, HelloStatus::OtherIncarnation, || {
         format!(
-            "node {node} is known with directory {:032x} and has {incarnation:032x} now, which holds none of its votes: put \
-             the old directory back, or, if it is lost for good, run `synod init --replace` in an empty one",
+            "node {node} is known with directory {:032x} and has {incarnation:032x} now, which holds none of its votes: restore \
+             the old directory, or, if it is lost, run `synod init --replace` in an empty one",
             known.incarnation
         )
     })?;
     refuse_unless(incarnation != known.incarnation || known.boot <= boot, HelloStatus::StaleBoot, || {
         format!(
-            "node {node} was seen at boot {} and comes with boot {boot}: its directory is an old copy that has forgotten \
-             votes; put the newest back, or, if that is lost for good, run `synod init --replace` in an empty one",
+            "node {node} was seen at boot {} and now reports boot {boot}: its directory is an old copy that is missing \
+             votes; restore the newest, or, if that is lost, run `synod init --replace` in an empty one",
             known.boot
         )
     })

@@ -63,7 +63,7 @@ impl Connection {
     /// # Panics
     /// When another read is in progress, or `buf` is empty: its 0 would look like the end.
     pub async fn read(&self, buf: &mut [u8]) -> io::Result<usize> {
-        assert!(!buf.is_empty(), "a read of no bytes cannot be told from the end of the stream");
+        assert!(!buf.is_empty(), "an empty read would look like the end of the stream");
         let _guard = DirectionGuard::begin(&self.reads, "reader");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_read(cx, buf),
@@ -94,7 +94,7 @@ impl Connection {
     /// # Panics
     /// When another write is in progress, or `buf` is empty.
     pub async fn write_some(&self, buf: &[u8]) -> io::Result<usize> {
-        assert!(!buf.is_empty(), "a write of no bytes waits for nothing");
+        assert!(!buf.is_empty(), "a write must not be empty");
         let _guard = DirectionGuard::begin(&self.writes, "writer");
         poll_fn(|cx| match &self.stream {
             Stream::Polled(stream) => stream.poll_write(cx, buf),

@@ -206,7 +206,7 @@ fn explain_bind(addr: SocketAddr, error: &io::Error) -> io::Error {
             )
         }
         io::ErrorKind::AddrNotAvailable => {
-            format!("{} is no address of this machine: listen on one that is", addr.ip())
+            format!("{} is not an address of this host: listen on one that is", addr.ip())
         }
         _ => format!("cannot listen on {addr}: {error}"),
     };
@@ -264,7 +264,7 @@ fn accept_all(endpoint: &Endpoint, handshakes: &Arc<Handshakes>) {
             Err(error) => {
                 // Usually a full descriptor table: the connection stays in the backlog. Logged once, not per retry.
                 if !failing {
-                    tracing::warn!(%error, "cannot accept connections, trying on: raise the limit of open files (ulimit -n)");
+                    tracing::warn!(%error, "cannot accept connections, retrying: raise the limit of open files (ulimit -n)");
                 }
                 failing = true;
                 thread::sleep(EXHAUSTED_PAUSE);
@@ -452,7 +452,7 @@ pub enum HandshakeError {
     #[error(transparent)]
     Hello(#[from] HelloError),
     /// The first frame has the wrong kind.
-    #[error("a frame of kind {found} came, kind {wanted} must be first: the other end breaks the protocol")]
+    #[error("expected a frame of kind {wanted}, received kind {found}: the other end violates the protocol")]
     Kind {
         /// The received kind.
         found: u8,
@@ -516,7 +516,9 @@ pub fn dial_tls(
         None if tls.settings().accept_plaintext => {
             dial_from(None, addr, hello, extension, time_left(deadline).map_err(failed)?)
         }
-        None => Err(failed(io::Error::other("it hangs up on TLS: it has no [tls] in its config, or it is stopping"))),
+        None => Err(failed(io::Error::other(
+            "the node closed the connection on a TLS hello: it has no [tls] in its config, or it is stopping",
+        ))),
     }
 }
 

@@ -38,10 +38,10 @@ pub(super) fn accept(socket: &Socket, tls: Option<&Tls>, deadline: Instant) -> i
                 Err(error) => error,
             }
         }
-        ([HANDSHAKE, ..], None) => denied("it speaks TLS, and this node has no [tls] in its config"),
+        ([HANDSHAKE, ..], None) => denied("the dialer uses TLS, and this node has no [tls] in its config"),
         (b"GET " | b"HEAD" | b"POST" | b"PUT ", _) => {
             (&*socket).write_all(NO_HTTP)?;
-            denied("it speaks HTTP, and this is the port of the log, not that of [metrics]")
+            denied("the dialer uses HTTP, and this is the replication port, not that of [metrics]")
         }
         _ => return Ok(None),
     };
@@ -85,11 +85,15 @@ pub(super) fn dial(socket: TcpStream, tls: &Tls, node: u64, deadline: Instant) -
     };
     if !matches!(first, [ALERT | HANDSHAKE]) {
         // The reply is unauthenticated, so its contents are ignored.
-        return Err(io::Error::other("it answers in plain text: it is busy with other handshakes, or it is no node"));
+        return Err(io::Error::other(
+            "the reply is in plaintext: the node is busy with other handshakes, or is not a Synod node",
+        ));
     }
     stream.shake_hands(deadline)?;
     match stream.prove(tls).map_err(denied)?.principal {
         Principal::Node(found) if found == node => Ok(Some(Socket::Tls(Box::new(stream)))),
-        other => Err(denied(format!("it shows the certificate of {other}, not of node/{node}: check the address"))),
+        other => {
+            Err(denied(format!("the node presents the certificate of {other}, not of node/{node}: check the address")))
+        }
     }
 }

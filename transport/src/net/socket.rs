@@ -180,10 +180,7 @@ pub(super) fn check_count(given: usize, most: usize) -> io::Result<usize> {
 /// Like [`check_count`], for a write, which must not be empty.
 pub(super) fn check_written(given: usize, most: usize) -> io::Result<usize> {
     if given == 0 {
-        return Err(io::Error::new(
-            io::ErrorKind::WriteZero,
-            "the transport took none of the bytes that it said it would",
-        ));
+        return Err(io::Error::new(io::ErrorKind::WriteZero, "the transport breaks its contract: it wrote 0 bytes"));
     }
     check_count(given, most)
 }

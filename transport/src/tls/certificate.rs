@@ -78,15 +78,13 @@ impl Proof {
     /// Parses a chain without verifying its signatures. An error text continues the phrase "the certificate".
     pub(super) fn of(chain: &[CertificateDer<'_>], settings: &Settings) -> Result<Self, String> {
         let chain: Result<Vec<_>, _> = chain.iter().map(EndEntityCert::try_from).collect();
-        let chain = chain.map_err(|error| format!("is no X.509 certificate of version 3 ({error})"))?;
+        let chain = chain.map_err(|error| format!("is not an X.509 v3 certificate ({error})"))?;
         let certificate = chain.first().ok_or("is missing")?;
         let principal = principal(certificate, settings)?;
         let expiry = chain.iter().filter_map(Expiry::of).min_by_key(|of| of.not_after).ok_or("has no valid dates")?;
         if expiry.seconds_left() < 0 {
             if Expiry::of(certificate) != Some(expiry) {
-                return Err(format!(
-                    "of {principal} comes with that of a CA, which {expiry}: replace that, or take it out"
-                ));
+                return Err(format!("of {principal} comes with a CA certificate that {expiry}: replace or remove it"));
             }
             return Err(format!("of {principal} {expiry}: renew it"));
         }

@@ -30,7 +30,7 @@ fn read(file: &Path) -> Result<String, TlsError> {
     if !found.is_file() {
         return Err(file_error(
             file,
-            if found.is_dir() { "this is a directory: name a file" } else { "this is no regular file" },
+            if found.is_dir() { "this is a directory: name a file" } else { "this is not a regular file" },
         ));
     }
     if found.len() > FILE_BYTES_MAX {
@@ -110,7 +110,7 @@ impl Credentials {
         })?;
         let own = CertifiedKey::from_der(chain, key, &provider).map_err(|error| match error {
             Error::InconsistentKeys(_) => {
-                file_error(&settings.key, format!("this key does not fit {}", settings.certificate.display()))
+                file_error(&settings.key, format!("this key does not match {}", settings.certificate.display()))
             }
             _ => file_error(
                 &settings.key,
@@ -137,7 +137,7 @@ fn certificates(file: &Path, text: &str) -> Result<Vec<CertificateDer<'static>>,
         Ok(found) if found.is_empty() => {
             Err(file_error(file, "there is no certificate in it: no line says BEGIN CERTIFICATE"))
         }
-        found => found.map_err(|_| file_error(file, "a certificate in it is cut short or damaged")),
+        found => found.map_err(|_| file_error(file, "a certificate in it is truncated or damaged")),
     }
 }
 

@@ -39,8 +39,8 @@ impl DevAuthority {
         }
         let text = fs::read_to_string(&key_file).map_err(|error| file_error(&key_file, error))?;
         let key = text.strip_prefix(MARK).and_then(|pem| KeyPair::from_pem(pem).ok());
-        let key =
-            key.ok_or_else(|| file_error(&key_file, "this is not the key of a trial's CA: name another directory"))?;
+        let key = key
+            .ok_or_else(|| file_error(&key_file, "this is not the key of a development CA: name another directory"))?;
         // Two CAs in one bundle need different names.
         let name = format!("Synod trial CA {:08x}", crc32c::crc32c(key.public_key_raw()));
         let mut params = params(&name, from_now(10 * YEAR));

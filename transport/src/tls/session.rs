@@ -25,7 +25,7 @@ impl Inbox {
     /// # Panics
     /// If undecrypted bytes remain.
     pub fn space(&mut self) -> &mut [u8] {
-        assert!(self.left.is_empty(), "what has arrived is decrypted first");
+        assert!(self.left.is_empty(), "received bytes are decrypted before the next read");
         if self.left.end == self.bytes.len() {
             self.bytes.resize((2 * self.bytes.len()).clamp(INBOX_BYTES_MIN, BUFFER_BYTES_MAX), 0);
         }
@@ -143,12 +143,12 @@ pub(super) fn explain(whose: &str, error: &Error) -> String {
             };
             format!("{whose} certificate {why}")
         }
-        Error::NoCertificatesPresented => "it shows no certificate".into(),
+        Error::NoCertificatesPresented => "the other end presents no certificate".into(),
         Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
-            "it does not trust the CA of our certificate: add that to its `ca` file, or use another certificate".into()
+            "the other end does not trust the CA of our certificate: add that to its `ca` file, or use another certificate".into()
         }
         Error::AlertReceived(Alert::CertificateExpired) => {
-            "by its clock our certificate has expired or is not valid yet".into()
+            "by the other end's clock, our certificate has expired or is not valid yet".into()
         }
         other => format!("TLS: {other}"),
     }

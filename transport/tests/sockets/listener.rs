@@ -218,7 +218,7 @@ fn a_port_in_use_is_a_clear_error_and_is_free_after_the_stop() {
 #[test]
 fn an_address_of_another_machine_is_a_clear_error() {
     let error = Listener::bind("192.0.2.1:0".parse().unwrap()).unwrap_err();
-    assert!(error.to_string().contains("no address of this machine"), "{error}");
+    assert!(error.to_string().contains("not an address of this host"), "{error}");
 }
 
 #[test]

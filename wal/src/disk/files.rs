@@ -131,7 +131,7 @@ impl SegmentFiles {
             Ok::<_, io::Error>(())
         };
         if let Err(error) = free() {
-            tracing::debug!(file = self.file(generation), %error, "the empty rest of the newest segment stays");
+            tracing::debug!(file = self.file(generation), %error, "cannot free the unused tail of the newest segment");
         }
     }
 
@@ -140,7 +140,7 @@ impl SegmentFiles {
     pub(crate) fn shorten(&self, generation: u64, bytes: u64) {
         match self.try_shorten(generation, bytes) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(file = self.file(generation), %error, "the empty rest of an old segment stays");
+                tracing::warn!(file = self.file(generation), %error, "cannot free the unused tail of an old segment");
             }
             _ => {}
         }

@@ -335,7 +335,7 @@ impl Worker {
         if let Err(error) = removed {
             self.reclaim_failed = true;
             let error = self.error("delete", generation, &error);
-            tracing::warn!(%error, "an old segment stays; no later one is deleted or reused until the node restarts");
+            tracing::warn!(%error, "cannot delete an old segment; no later one is deleted or reused until the node restarts");
         }
     }
 
@@ -352,7 +352,7 @@ impl Worker {
             && PAGE_BYTES as u64 <= place.offset
             && end.is_some();
         if !legal {
-            let text = format!("no record of {bytes} bytes can lie at byte {}", place.offset);
+            let text = format!("invalid record location: {bytes} bytes at byte {}", place.offset);
             return Err(DiskError::invalid("read", self.files.file(place.generation), text));
         }
         let record = self.read_file(place).map_err(|error| self.error("read", place.generation, &error))?;

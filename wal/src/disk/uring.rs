@@ -153,12 +153,12 @@ impl UringDisk {
         if taken.is_ok() && self.ring.submission().is_empty() {
             return Ok(());
         }
-        let why = taken.err().map_or_else(|| "it took only a part".into(), |error| error.to_string());
+        let why = taken.err().map_or_else(|| "partial submission".into(), |error| error.to_string());
         let file = self.files.file(generation);
         tracing::warn!(
             file,
             why,
-            "io_uring did not take a write: plain calls write this log until the node starts again"
+            "io_uring did not accept a write: this log uses blocking writes until the node restarts"
         );
         self.abandoned_at = Some(generation);
         let pending = self.pending.pop().expect("just added");

@@ -26,7 +26,7 @@ impl OpenSegment {
             self.0 = Some((generation, Arc::new(files.writer(&files.path(generation), false)?)));
         }
         let (open, file) = self.0.as_ref().expect("opened above");
-        assert_eq!(*open, generation, "a segment behind the open one is never written");
+        assert_eq!(*open, generation, "a sealed segment is never written");
         Ok(Arc::clone(file))
     }
 }

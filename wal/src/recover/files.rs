@@ -85,7 +85,7 @@ impl<'a> Files<'a> {
                     sequence: frame.sequence,
                     uid,
                     why: format!(
-                        "its header page is lost, though frame {} stands at byte {offset}; the newest intact segment is \
+                        "its header page is lost, though frame {} is at byte {offset}; the newest intact segment is \
                          {newest}",
                         frame.sequence
                     ),

@@ -47,11 +47,12 @@ impl Scan<'_, '_> {
                     self.offset = end.offset;
                     return Ok(());
                 }
-                return self.damaged(format!("{bad}, before the end that segment {} states", successor.generation));
+                return self.damaged(format!("{bad}, before the end recorded in segment {}", successor.generation));
             }
         }
         if (self.offset, self.chain.sequence, self.chain.crc) != (end.offset, end.sequence, end.crc) {
-            return self.damaged(format!("its frames end otherwise than segment {} states", successor.generation));
+            return self
+                .damaged(format!("its frames do not match the end recorded in segment {}", successor.generation));
         }
         Ok(())
     }
@@ -89,13 +90,13 @@ impl Scan<'_, '_> {
             if let Some(frame) = FrameHeader::decode(page, generation).ok().filter(|frame| frame.tag == tag) {
                 if sequence + 2 <= frame.sequence {
                     return self.damaged(format!(
-                        "{bad}, but frame {} stands behind it, which was written only after frame {sequence} was durable",
+                        "{bad}, but frame {} follows it, and was written only after frame {sequence} was durable",
                         frame.sequence
                     ));
                 }
                 if sequence <= frame.durable_through {
                     return self.damaged(format!(
-                        "{bad}, but frame {} states that all up to frame {} was durable",
+                        "{bad}, but frame {} records that all frames up to {} were durable",
                         frame.sequence, frame.durable_through
                     ));
                 }
@@ -181,13 +182,13 @@ impl Scan<'_, '_> {
 /// Why the next frame cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 enum BadFrame {
-    #[error("no intact frame stands there ({0})")]
+    #[error("there is no intact frame ({0})")]
     Header(FrameError),
-    #[error("a frame of another log stands there")]
+    #[error("the frame there belongs to another log")]
     Tag,
     #[error("a frame there is longer than its segment")]
     Long,
-    #[error("frame {0} stands there instead")]
+    #[error("frame {0} is there instead")]
     Sequence(u64),
     #[error("the frame there is not intact ({0})")]
     Body(FrameError),

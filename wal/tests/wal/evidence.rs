@@ -68,7 +68,7 @@ fn a_frame_two_after_a_bad_one_is_evidence() {
     spoil(&mut disk, 1, 2);
     let (file, offset, sequence, uid, why) = damage(&mut disk);
     assert_eq!((file, offset, sequence, uid), (segment_name(1), 2 * PAGE, 2, None));
-    assert!(why.contains("frame 4 stands behind it"), "{why}");
+    assert!(why.contains("frame 4 follows it"), "{why}");
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_frame_that_states_a_bad_one_durable_is_evidence() {
     spoil(&mut disk, 1, 2);
     let (_, offset, sequence, _, why) = damage(&mut disk);
     assert_eq!((offset, sequence), (2 * PAGE, 2));
-    assert!(why.contains("states that all up to frame 2 was durable"), "{why}");
+    assert!(why.contains("records that all frames up to 2 were durable"), "{why}");
 }
 
 #[test]

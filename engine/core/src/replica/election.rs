@@ -296,7 +296,7 @@ impl<P: Payload> Replica<P> {
             mark(Mark::ElectedByFew);
         }
         let ballot = candidate.ballot;
-        assert!(ballot == self.promised(), "a candidate that promised another is none");
+        assert!(ballot == self.promised(), "a candidate has promised its own ballot");
         if !adopted.is_empty() {
             mark(Mark::ValuesAdopted);
         }

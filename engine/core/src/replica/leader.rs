@@ -183,7 +183,7 @@ impl<P: Payload> Replica<P> {
         slot = slot.next();
         self.leader_mut().epoch_start = slot;
         self.propose_at(slot, Value { origin: ballot, body: Body::EpochStart }, out);
-        assert!(slot == self.log().last(), "the epoch start ends what was adopted");
+        assert!(slot == self.log().last(), "the epoch start is the last slot of the log");
     }
 
     /// For a leader: each voter's last acknowledged slot and persisted chosen prefix, in the order of
@@ -209,7 +209,7 @@ impl<P: Payload> Replica<P> {
     /// # Panics
     /// When [`Replica::can_propose`] is false.
     pub fn propose(&mut self, payload: P, out: Out<'_, P>) -> Slot {
-        assert!(self.can_propose(), "the caller asks first");
+        assert!(self.can_propose(), "the caller checks `can_propose` first");
         let slot = self.log().last().next();
         let origin = self.leader_mut().ballot;
         self.propose_at(slot, Value { origin, body: Body::Batch(payload) }, out);
@@ -489,8 +489,8 @@ impl<P: Payload> Replica<P> {
     /// # Panics
     /// If the slot is chosen or empty.
     pub fn append_again(&mut self, slot: Slot, out: Out<'_, P>) {
-        assert!(slot > self.log().chosen(), "what is chosen is not voted for");
-        let entry = self.log().get(slot).expect("the caller has seen that it is there");
+        assert!(slot > self.log().chosen(), "a chosen slot needs no vote");
+        let entry = self.log().get(slot).expect("the caller checked that the slot is in memory");
         let (ballot, value) = (entry.accepted, entry.value.clone());
         assert!(ballot <= self.promised(), "an accept at {ballot} promises it");
         let first = match &self.role {

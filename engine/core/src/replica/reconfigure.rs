@@ -86,7 +86,7 @@ impl<P: Payload> Replica<P> {
     /// Activates the newest configuration in the newly chosen slots after `before`.
     pub(crate) fn adopt_configurations(&mut self, before: Slot, out: Out<'_, P>) {
         let newest = (before.0 + 1..=self.log().chosen().0).rev().find_map(|slot| {
-            match &self.log().get(Slot(slot)).expect("what was just chosen is in memory").value.body {
+            match &self.log().get(Slot(slot)).expect("newly chosen slots are in memory").value.body {
                 Body::Configuration(configuration) => Some(((**configuration).clone(), Slot(slot))),
                 _ => None,
             }

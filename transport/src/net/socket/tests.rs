@@ -43,5 +43,5 @@ fn a_stream_of_ones_own_is_waited_for_until_the_deadline_and_no_longer() {
         assert!(end.unwrap().contains("breaks its contract"));
     }
     let [read, written] = ends(|_| Poll::Ready(Ok(0)), far);
-    assert!(read.unwrap().contains("closed") && written.unwrap().contains("took none"));
+    assert!(read.unwrap().contains("closed") && written.unwrap().contains("wrote 0 bytes"));
 }
