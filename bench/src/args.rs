@@ -234,8 +234,8 @@ impl LocalArgs {
             return Err(UsageError::FewerGroupsThanShards { groups: conditions.groups, shards: conditions.shards });
         }
         let files = outputs.named();
-        for (place, (flag, file)) in files.iter().enumerate() {
-            if let Some((other, _)) = files[..place].iter().find(|(_, earlier)| earlier == file) {
+        for (position, (flag, file)) in files.iter().enumerate() {
+            if let Some((other, _)) = files[..position].iter().find(|(_, earlier)| earlier == file) {
                 return Err(UsageError::OneFileForTwo { flag, other, file: file.to_path_buf() });
             }
         }

@@ -19,7 +19,7 @@ pub(crate) struct BareChannel {
     is_woken: Arc<AtomicBool>,
 }
 
-struct Taker {
+struct ChannelProducer {
     proposals: Receiver<Proposal>,
     is_woken: Arc<AtomicBool>,
     /// Per group: the next tag, and the waiting tasks in proposal order.
@@ -31,35 +31,35 @@ impl BareChannel {
     pub(crate) fn open(handle: &Handle, group: GroupId, groups: usize) -> Result<Self, Rejection> {
         let ((proposals, taken), is_woken) = (crossbeam_channel::unbounded(), Arc::new(AtomicBool::new(false)));
         let waiting = (0..=groups).map(|_| (0, VecDeque::new())).collect();
-        let taker = Taker { proposals: taken, is_woken: Arc::clone(&is_woken), waiting };
-        handle.on_shard(group, |local| local.attach(Box::new(taker)))?;
+        let producer = ChannelProducer { proposals: taken, is_woken: Arc::clone(&is_woken), waiting };
+        handle.on_shard(group, |local| local.attach(Box::new(producer)))?;
         Ok(Self { handle: handle.clone(), proposals, is_woken })
     }
 
     pub(crate) fn propose(&self, group: GroupId, entry: &[u8]) -> impl Future<Output = Outcome> + use<> {
-        let (tell, told) = oneshot::channel();
-        let _ = self.proposals.send((group, entry.to_vec(), tell));
+        let (tx, rx) = oneshot::channel();
+        let _ = self.proposals.send((group, entry.to_vec(), tx));
         if !self.is_woken.swap(true, Ordering::SeqCst) {
             self.handle.wake(group);
         }
-        async { told.await.unwrap_or(Err(ProposeError::Unknown)) }
+        async { rx.await.unwrap_or(Err(ProposeError::Unknown)) }
     }
 }
 
-impl Producer for Taker {
+impl Producer for ChannelProducer {
     fn completed(&mut self, group: GroupId, _: u64, count: u32, outcome: Outcome, _: u64) {
-        for tell in self.waiting[group as usize].1.drain(..count as usize) {
-            let _ = tell.send(outcome);
+        for tx in self.waiting[group as usize].1.drain(..count as usize) {
+            let _ = tx.send(outcome);
         }
     }
 
     fn wake(&mut self, shard: &mut LocalShard<'_>) {
         self.is_woken.store(false, Ordering::SeqCst);
-        for (group, entry, tell) in self.proposals.try_iter() {
+        for (group, entry, tx) in self.proposals.try_iter() {
             let (tag, waiting) = &mut self.waiting[group as usize];
             match shard.propose(group, *tag, &entry) {
-                Ok(()) => waiting.push_back(tell),
-                Err(rejection) => drop(tell.send(Err(rejection.into()))),
+                Ok(()) => waiting.push_back(tx),
+                Err(rejection) => drop(tx.send(Err(rejection.into()))),
             }
             *tag += 1;
         }

@@ -5,20 +5,20 @@
 use std::io::{BufRead, Write};
 use std::sync::mpsc::{Receiver, channel};
 
-use crate::messages::{Answer, Order};
+use crate::messages::{Request, Response};
 
 /// The exit status when the controller is gone or sends a malformed request.
 const ORPHANED: i32 = 3;
 
 /// The controller's requests, as they arrive.
 #[must_use]
-pub fn orders() -> Receiver<Order> {
+pub fn requests() -> Receiver<Request> {
     let (send, receive) = channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines() {
-            let order = line.ok().and_then(|line| serde_json::from_str(&line).ok());
-            let Some(order) = order else { break };
-            if send.send(order).is_err() {
+            let request = line.ok().and_then(|line| serde_json::from_str(&line).ok());
+            let Some(request) = request else { break };
+            if send.send(request).is_err() {
                 break;
             }
         }
@@ -28,8 +28,8 @@ pub fn orders() -> Receiver<Order> {
 }
 
 /// Sends a response to the controller.
-pub fn answer(answer: &Answer) {
-    let mut line = serde_json::to_string(answer).expect("an answer has string keys only");
+pub fn respond(response: &Response) {
+    let mut line = serde_json::to_string(response).expect("a response has string keys only");
     line.push('\n');
     let mut out = std::io::stdout().lock();
     if out.write_all(line.as_bytes()).and_then(|()| out.flush()).is_err() {

@@ -11,13 +11,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use synod::client::protocol::{RejectionV1, ReplyV1, Request};
+use synod::client::protocol::{self, RejectionV1, ReplyV1};
 use synod::client::{Connector, NodeClient};
 use synod::{Entries, GroupId, NodeId, now_ns};
 
-use crate::child::{answer, log, orders};
-use crate::messages::{Answer, LoadPlan, Order, Sample};
-use crate::pace::{Chunk, Lane, Noise, Pace, Settled};
+use crate::child::{log, requests, respond};
+use crate::messages::{LoadPlan, Request, Response, Sample};
+use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
 use crate::verify::{Acknowledged, Stamp};
 
 /// The size limit of a request, in bytes; a single entry may exceed it.
@@ -42,32 +42,34 @@ pub fn run(cluster: &Path) {
     log();
     let cluster = match Connector::read(cluster) {
         Ok(cluster) => cluster,
-        Err(error) => return answer(&Answer::Failed { text: error.to_string() }),
+        Err(error) => return respond(&Response::Failed { text: error.to_string() }),
     };
-    answer(&Answer::Ready);
+    respond(&Response::Ready);
     let mut drivers: Vec<DriverHandle> = Vec::new();
-    for order in orders() {
-        answer(&match order {
-            Order::Load(plan) => {
+    for request in requests() {
+        respond(&match request {
+            Request::Load(plan) => {
                 let pace = Pace::new(plan.load, plan.groups, now_ns());
                 drivers = (0..plan.shards).map(|shard| DriverHandle::start(&cluster, &plan, shard, pace)).collect();
-                Answer::Done
+                Response::Done
             }
-            Order::Measure => {
+            Request::Measure => {
                 drivers.iter().for_each(|driver| drop(driver.sample()));
-                Answer::Done
+                Response::Done
             }
-            Order::Sample => {
+            Request::Sample => {
                 let mut sum = Sample::default();
                 drivers.iter().for_each(|driver| sum.merge(&driver.sample()));
-                Answer::Sample(sum)
+                Response::Sample(sum)
             }
-            Order::StopLoad => {
+            Request::StopLoad => {
                 drivers.iter().for_each(|driver| drop(driver.inbox.send(Event::Stop)));
-                Answer::Outcomes(drivers.iter().flat_map(|driver| driver.told.recv().unwrap_or_default()).collect())
+                Response::Outcomes(
+                    drivers.iter().flat_map(|driver| driver.outcomes.recv().unwrap_or_default()).collect(),
+                )
             }
-            Order::Phases | Order::Status | Order::Evidence => {
-                Answer::Failed { text: "bug: a replica's request was sent to the client process".to_owned() }
+            Request::Phases | Request::Status | Request::Evidence => {
+                Response::Failed { text: "bug: a replica's request was sent to the client process".to_owned() }
             }
         });
     }
@@ -76,20 +78,20 @@ pub fn run(cluster: &Path) {
 struct DriverHandle {
     inbox: Sender<Event>,
     sample: Arc<Mutex<Sample>>,
-    told: Receiver<Vec<(GroupId, Acknowledged)>>,
+    outcomes: Receiver<Vec<(GroupId, Acknowledged)>>,
 }
 
 impl DriverHandle {
     fn start(cluster: &Connector, plan: &LoadPlan, shard: u64, pace: Pace) -> Self {
         let (inbox, events) = channel();
-        let (tell, told) = channel();
+        let (outcomes_tx, outcomes) = channel();
         let sample = Arc::new(Mutex::new(Sample::default()));
         let (cluster, plan, send, shared) = (cluster.clone(), plan.clone(), inbox.clone(), Arc::clone(&sample));
         std::thread::spawn(move || {
             let outcomes = Driver::new(cluster, &plan, shard, pace, send, shared).run(&events);
-            let _ = tell.send(outcomes);
+            let _ = outcomes_tx.send(outcomes);
         });
-        Self { inbox, sample, told }
+        Self { inbox, sample, outcomes }
     }
 
     fn sample(&self) -> Sample {
@@ -112,11 +114,11 @@ enum Event {
 struct Link {
     number: u64,
     sender: NodeClient,
-    flying: HashMap<u64, (usize, Chunk)>,
+    in_flight: HashMap<u64, (usize, Chunk)>,
 }
 
 struct Group {
-    lane: Lane,
+    stream: Stream,
     leader: Option<NodeId>,
     due: bool,
 }
@@ -124,7 +126,7 @@ struct Group {
 /// The requests for one write to a node, each with its group and chunk.
 #[derive(Default)]
 struct Outgoing {
-    requests: Vec<Request>,
+    requests: Vec<protocol::Request>,
     chunks: Vec<(usize, Chunk)>,
 }
 
@@ -157,7 +159,7 @@ impl Driver {
         inbox: Sender<Event>,
         sample: Arc<Mutex<Sample>>,
     ) -> Self {
-        let group = |group| Group { lane: Lane::new(group, plan.origin), leader: None, due: false };
+        let group = |group| Group { stream: Stream::new(group, plan.origin), leader: None, due: false };
         let scout = start_scout(cluster.clone(), inbox.clone());
         Self {
             cluster,
@@ -181,8 +183,8 @@ impl Driver {
     fn run(mut self, events: &Receiver<Event>) -> Vec<(GroupId, Acknowledged)> {
         let mut stop_by_ns = None;
         loop {
-            self.ask_scout();
-            let mut event = events.recv_timeout(self.patience());
+            self.start_discovery();
+            let mut event = events.recv_timeout(self.sleep_time());
             loop {
                 match event {
                     Ok(Event::Stop) => stop_by_ns = Some(now_ns() + DRAIN_NS),
@@ -194,8 +196,8 @@ impl Driver {
             }
             match stop_by_ns {
                 None => self.propose(),
-                Some(end) if end <= now_ns() || self.groups.iter().all(|g| g.lane.outstanding() == 0) => {
-                    return self.told();
+                Some(end) if end <= now_ns() || self.groups.iter().all(|g| g.stream.outstanding() == 0) => {
+                    return self.outcomes();
                 }
                 Some(_) => {}
             }
@@ -203,21 +205,21 @@ impl Driver {
     }
 
     /// How long the driver may sleep without an event.
-    fn patience(&self) -> Duration {
-        let mut patience = if self.overloaded.is_empty() { DRIVER_STEP } else { OVERLOADED_STEP };
+    fn sleep_time(&self) -> Duration {
+        let mut sleep_time = if self.overloaded.is_empty() { DRIVER_STEP } else { OVERLOADED_STEP };
         if let Pace::Open(schedule) = self.pace {
             let now_ns = now_ns();
             let next_ns = schedule.due_ns(schedule.due_count(now_ns));
-            patience = patience.min(Duration::from_nanos(next_ns.saturating_sub(now_ns)));
+            sleep_time = sleep_time.min(Duration::from_nanos(next_ns.saturating_sub(now_ns)));
         }
-        patience
+        sleep_time
     }
 
-    fn set_due(&mut self, at: usize) {
-        let group = &mut self.groups[at];
+    fn set_due(&mut self, idx: usize) {
+        let group = &mut self.groups[idx];
         if !group.due && group.leader.is_some() {
             group.due = true;
-            self.due.push(at);
+            self.due.push(idx);
         }
     }
 
@@ -232,14 +234,14 @@ impl Driver {
             }
             Event::Leaders(leaders) => {
                 self.scouting = false;
-                for at in 0..self.groups.len() {
-                    let group = &mut self.groups[at];
+                for idx in 0..self.groups.len() {
+                    let group = &mut self.groups[idx];
                     if group.leader.is_none()
-                        && let Some(node) = leaders.get(&group.lane.group).copied()
+                        && let Some(node) = leaders.get(&group.stream.group).copied()
                         && self.connect(node)
                     {
-                        self.groups[at].leader = Some(node);
-                        self.set_due(at);
+                        self.groups[idx].leader = Some(node);
+                        self.set_due(idx);
                     }
                 }
             }
@@ -249,44 +251,44 @@ impl Driver {
 
     fn on_reply(&mut self, link: u64, request: u64, reply: &ReplyV1, now_ns: u64) {
         let Some((node, link)) = self.links.iter_mut().find(|(_, l)| l.number == link) else { return };
-        let Some((at, chunk)) = link.flying.remove(&request) else { return };
+        let Some((idx, chunk)) = link.in_flight.remove(&request) else { return };
         let node = *node;
-        let (settled, known) = match reply {
-            ReplyV1::Committed { .. } => (Settled::Committed, true),
-            ReplyV1::Rejected { rejection: RejectionV1::Overloaded { .. }, .. } => (Settled::Refused, true),
-            ReplyV1::Rejected { .. } | ReplyV1::Superseded => (Settled::Refused, false),
-            _ => (Settled::Unknown, false),
+        let (completion, known) = match reply {
+            ReplyV1::Committed { .. } => (Completion::Committed, true),
+            ReplyV1::Rejected { rejection: RejectionV1::Overloaded { .. }, .. } => (Completion::Refused, true),
+            ReplyV1::Rejected { .. } | ReplyV1::Superseded => (Completion::Refused, false),
+            _ => (Completion::Unknown, false),
         };
-        self.settle(at, chunk, settled, now_ns);
-        let group = &mut self.groups[at];
+        self.complete(idx, chunk, completion, now_ns);
+        let group = &mut self.groups[idx];
         // A late rejection from the old leader says nothing about the new one.
         if !known && group.leader == Some(node) {
             group.leader = None;
         }
-        match settled {
-            Settled::Refused if known => self.overloaded.push(at),
-            _ => self.set_due(at),
+        match completion {
+            Completion::Refused if known => self.overloaded.push(idx),
+            _ => self.set_due(idx),
         }
     }
 
-    fn settle(&mut self, at: usize, chunk: Chunk, settled: Settled, now_ns: u64) {
+    fn complete(&mut self, idx: usize, chunk: Chunk, completion: Completion, now_ns: u64) {
         let mut sample = self.sample.lock().expect("no holder panics");
-        self.groups[at].lane.settle(chunk, settled, &self.pace, now_ns, &mut sample);
+        self.groups[idx].stream.complete(chunk, completion, &self.pace, now_ns, &mut sample);
     }
 
     /// Handles a lost connection: its requests in flight have unknown outcomes.
     fn lose(&mut self, node: NodeId) {
         let Some(link) = self.links.remove(&node) else { return };
         let now_ns = now_ns();
-        for (at, chunk) in link.flying.into_values() {
-            self.settle(at, chunk, Settled::Unknown, now_ns);
+        for (idx, chunk) in link.in_flight.into_values() {
+            self.complete(idx, chunk, Completion::Unknown, now_ns);
         }
         for group in self.groups.iter_mut().filter(|group| group.leader == Some(node)) {
             group.leader = None;
         }
     }
 
-    fn ask_scout(&mut self) {
+    fn start_discovery(&mut self) {
         if !self.scouting && self.groups.iter().any(|group| group.leader.is_none()) {
             self.scouting = self.scout.send(()).is_ok();
         }
@@ -325,7 +327,7 @@ impl Driver {
                 }
             }
         });
-        self.links.insert(node, Link { number, sender, flying: HashMap::new() });
+        self.links.insert(node, Link { number, sender, in_flight: HashMap::new() });
         true
     }
 
@@ -334,31 +336,31 @@ impl Driver {
         let now_ns = now_ns();
         if let Pace::Open(schedule) = self.pace {
             let (mut seen, shards) = (self.seen, self.cluster.shards.max(1) as u64);
-            let first = self.groups.first().map_or(0, |group| group.lane.group);
-            for lane in schedule.newly_due(&mut seen, now_ns) {
-                if (lane + 1) % shards == self.shard {
-                    self.set_due(((lane + 1 - first) / shards) as usize);
+            let first = self.groups.first().map_or(0, |group| group.stream.group);
+            for stream in schedule.newly_due(&mut seen, now_ns) {
+                if (stream + 1) % shards == self.shard {
+                    self.set_due(((stream + 1 - first) / shards) as usize);
                 }
             }
             self.seen = seen;
         }
-        for at in std::mem::take(&mut self.overloaded) {
-            self.set_due(at);
+        for idx in std::mem::take(&mut self.overloaded) {
+            self.set_due(idx);
         }
         let mut outgoing: HashMap<NodeId, Outgoing> = HashMap::new();
-        for at in std::mem::take(&mut self.due) {
-            self.groups[at].due = false;
-            let Some(node) = self.groups[at].leader else { continue };
-            self.fill(at, now_ns, outgoing.entry(node).or_default());
+        for idx in std::mem::take(&mut self.due) {
+            self.groups[idx].due = false;
+            let Some(node) = self.groups[idx].leader else { continue };
+            self.fill(idx, now_ns, outgoing.entry(node).or_default());
         }
         for (node, Outgoing { requests, chunks }) in outgoing {
             let link = self.links.get_mut(&node).expect("a leader without a connection is none");
             match link.sender.send(&requests) {
-                Ok(first) => link.flying.extend((first..).zip(chunks)),
+                Ok(first) => link.in_flight.extend((first..).zip(chunks)),
                 Err(error) => {
                     tracing::info!(%error, "a connection is lost");
                     // Some may have been sent.
-                    chunks.into_iter().for_each(|(at, chunk)| self.settle(at, chunk, Settled::Unknown, now_ns));
+                    chunks.into_iter().for_each(|(idx, chunk)| self.complete(idx, chunk, Completion::Unknown, now_ns));
                     self.lose(node);
                 }
             }
@@ -366,35 +368,35 @@ impl Driver {
     }
 
     /// Builds the requests for one group's due entries.
-    fn fill(&mut self, at: usize, now_ns: u64, out: &mut Outgoing) {
-        let lane = &mut self.groups[at].lane;
+    fn fill(&mut self, idx: usize, now_ns: u64, out: &mut Outgoing) {
+        let stream = &mut self.groups[idx].stream;
         let by_bytes = (REQUEST_BYTES_MAX / (self.payload + 4)).max(1);
         let count_max = match self.pace {
             Pace::Closed { window } => by_bytes.min(window.div_ceil(REQUESTS_PER_WINDOW)),
             Pace::Open(_) => by_bytes,
         };
         loop {
-            let count = lane.room(&self.pace, now_ns).min(count_max);
+            let count = stream.room(&self.pace, now_ns).min(count_max);
             if count == 0 {
                 return;
             }
-            let Stamp { producer, sequence } = lane.next();
+            let Stamp { producer, sequence } = stream.next();
             let mut entries = Entries::new();
             for ahead in 0..count {
                 let entry = self.noise.entry(Stamp { producer, sequence: sequence + ahead });
                 entries.push(entry).expect("a request is smaller than a batch may be");
             }
-            out.chunks.push((at, lane.take(count, &self.pace, now_ns)));
-            out.requests.push(Request::Append { group: lane.group, session: None, entries });
+            out.chunks.push((idx, stream.take(count, &self.pace, now_ns)));
+            out.requests.push(protocol::Request::Append { group: stream.group, session: None, entries });
         }
     }
 
-    fn told(mut self) -> Vec<(GroupId, Acknowledged)> {
+    fn outcomes(mut self) -> Vec<(GroupId, Acknowledged)> {
         // Requests still in flight count as unknown.
         for node in self.links.keys().copied().collect::<Vec<_>>() {
             self.lose(node);
         }
-        self.groups.iter().map(|group| (group.lane.group, group.lane.told().clone())).collect()
+        self.groups.iter().map(|group| (group.stream.group, group.stream.outcomes().clone())).collect()
     }
 }
 

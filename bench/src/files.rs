@@ -12,7 +12,7 @@ use rustix::io::Errno;
 use crate::args::Outputs;
 use crate::conditions::{Durability, SyncMode};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Machine, Report};
+use crate::report::{Host, Report};
 use crate::{hgrm, html};
 
 /// The file that marks a directory as a run directory.
@@ -164,7 +164,7 @@ fn write(path: &Path, text: &str) -> Result<(), FilesError> {
     fs::write(path, text).map_err(failed("write", path))
 }
 
-impl Machine {
+impl Host {
     /// The current host.
     #[must_use]
     pub fn here() -> Self {
@@ -330,6 +330,6 @@ mod tests {
 
     #[test]
     fn the_machine_is_known() {
-        assert!(Machine::here().cpus.is_some_and(|cpus| 0 < cpus));
+        assert!(Host::here().cpus.is_some_and(|cpus| 0 < cpus));
     }
 }

@@ -115,8 +115,8 @@ impl LatencyHistogram {
     pub fn encode(&self) -> String {
         use std::fmt::Write as _;
         let mut text = format!("{TEXT_HEAD}{};", self.saturated);
-        for (place, step) in self.counts.iter_recorded().enumerate() {
-            let comma = if place == 0 { "" } else { "," };
+        for (position, step) in self.counts.iter_recorded().enumerate() {
+            let comma = if position == 0 { "" } else { "," };
             let value = self.counts.lowest_equivalent(step.value_iterated_to());
             write!(text, "{comma}{value}:{}", step.count_at_value()).expect("a String takes any text");
         }

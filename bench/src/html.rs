@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use crate::conditions::Disk;
 use crate::format::{ABSENT, count, decimal, mebibytes, micros, seconds};
 use crate::histogram::LatencyHistogram;
-use crate::report::{Phase, Report, judgement, setting, stalls};
+use crate::report::{Phase, Report, setting, stalls, verdict_lines};
 
 const STYLE: &str = include_str!("html/style.css");
 
@@ -73,7 +73,7 @@ fn head(report: &Report) -> String {
         Some(false) => "bad",
         None => "open",
     };
-    let mut lines = judgement(report).into_iter().map(|line| escape(&line));
+    let mut lines = verdict_lines(report).into_iter().map(|line| escape(&line));
     let gist = lines.next().unwrap_or_default();
     let rest: String = lines.map(|line| format!("<li>{line}</li>")).collect();
     let rest = if rest.is_empty() { rest } else { format!("<ul>{rest}</ul>") };

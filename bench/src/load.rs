@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use synod::{GroupId, Handle, LocalShard, Outcome, Producer, ProposeError, Rejection};
 
 use crate::messages::{LoadPlan, Sample};
-use crate::pace::{Chunk, Lane, Noise, Pace, Settled};
+use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
 use crate::verify::{Acknowledged, Stamp};
 
 thread_local! {
@@ -23,8 +23,8 @@ thread_local! {
 
 /// The interval for rechecking the groups that this node does not lead. It grows with their number, to bound the CPU
 /// cost.
-const LOOK_AGAIN_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
-const LOOK_AGAIN_GROUP_NS: u64 = 50_000;
+const RECHECK_NS: RangeInclusive<u64> = 10_000_000..=200_000_000;
+const RECHECK_GROUP_NS: u64 = 50_000;
 /// How long a stopped load waits for entries in flight.
 pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(30);
 /// The minimum timer interval of an open loop.
@@ -87,21 +87,21 @@ impl InsideLoad {
         while 0 < self.on_all(|load| load.outstanding()).sum::<u64>() && start.elapsed() < DRAIN_MAX {
             std::thread::sleep(Duration::from_millis(2));
         }
-        self.on_all(ShardLoad::told).flatten().collect()
+        self.on_all(ShardLoad::outcomes).flatten().collect()
     }
 }
 
 struct Group {
-    lane: Lane,
+    stream: Stream,
     /// The chunks in flight, in proposal order.
-    flying: VecDeque<Chunk>,
+    in_flight: VecDeque<Chunk>,
     /// The tag of the next entry, and of the first outstanding one.
     next_tag: u64,
-    settled_tag: u64,
+    completed_tag: u64,
     /// Whether the group is in [`ShardLoad::due`], to be visited in the next turn.
     due: bool,
     /// Whether this node is not the leader.
-    away: bool,
+    not_led: bool,
 }
 
 /// The load of one shard.
@@ -111,8 +111,8 @@ struct ShardLoad {
     first_group: GroupId,
     groups: Vec<Group>,
     due: Vec<u32>,
-    away_count: usize,
-    look_again_ns: u64,
+    not_led_count: usize,
+    recheck_ns: u64,
     /// Open loop: how many scheduled entries have been seen to be due.
     seen: u64,
     noise: Noise,
@@ -135,22 +135,22 @@ impl Producer for ShardProducer {
 impl ShardLoad {
     fn new(plan: &LoadPlan, shard: u64, pace: Pace) -> Self {
         let group = |group| Group {
-            lane: Lane::new(group, plan.origin),
-            flying: VecDeque::new(),
+            stream: Stream::new(group, plan.origin),
+            in_flight: VecDeque::new(),
             next_tag: 1,
-            settled_tag: 1,
+            completed_tag: 1,
             due: false,
-            away: true,
+            not_led: true,
         };
         let groups: Vec<Group> = plan.groups_of(shard).map(group).collect();
         Self {
             pace,
             shards: plan.shards,
-            first_group: groups.first().map_or(0, |g| g.lane.group),
+            first_group: groups.first().map_or(0, |g| g.stream.group),
             due: Vec::with_capacity(groups.len()),
-            away_count: groups.len(),
+            not_led_count: groups.len(),
             groups,
-            look_again_ns: 0,
+            recheck_ns: 0,
             seen: 0,
             noise: Noise::new(plan.payload),
             sample: Sample::default(),
@@ -158,102 +158,102 @@ impl ShardLoad {
         }
     }
 
-    fn place_of(&self, group: GroupId) -> usize {
+    fn index_of(&self, group: GroupId) -> usize {
         ((group - self.first_group) / self.shards) as usize
     }
 
-    fn set_due(&mut self, place: usize) {
-        let group = &mut self.groups[place];
-        if !group.due && !group.away {
+    fn set_due(&mut self, idx: usize) {
+        let group = &mut self.groups[idx];
+        if !group.due && !group.not_led {
             group.due = true;
-            self.due.push(place as u32);
+            self.due.push(idx as u32);
         }
     }
 
     fn completed(&mut self, group: GroupId, tag: u64, count: u64, outcome: Outcome, now_ns: u64) {
-        let place = self.place_of(group);
-        let group = &mut self.groups[place];
-        assert_eq!(tag, group.settled_tag, "outcomes come in the order of proposing");
-        group.settled_tag += count;
-        let settled = match outcome {
-            Ok(_) => Settled::Committed,
-            Err(ProposeError::Rejected(_) | ProposeError::Superseded) => Settled::Refused,
+        let idx = self.index_of(group);
+        let group = &mut self.groups[idx];
+        assert_eq!(tag, group.completed_tag, "outcomes come in the order of proposing");
+        group.completed_tag += count;
+        let completion = match outcome {
+            Ok(_) => Completion::Committed,
+            Err(ProposeError::Rejected(_) | ProposeError::Superseded) => Completion::Refused,
             Err(
                 ProposeError::Unknown
                 | ProposeError::Duplicate
                 | ProposeError::OutOfSession
                 | ProposeError::SessionExpired,
-            ) => Settled::Unknown,
+            ) => Completion::Unknown,
         };
         let mut rest = count;
         while 0 < rest {
-            let chunk = group.flying.front_mut().expect("what is told was proposed");
+            let chunk = group.in_flight.front_mut().expect("what is told was proposed");
             let part = chunk.split(rest, &self.pace);
             if chunk.count == 0 {
-                group.flying.pop_front();
+                group.in_flight.pop_front();
             }
             rest -= part.count;
-            group.lane.settle(part, settled, &self.pace, now_ns, &mut self.sample);
+            group.stream.complete(part, completion, &self.pace, now_ns, &mut self.sample);
         }
-        if settled != Settled::Committed && !group.away {
-            group.away = true;
-            self.away_count += 1;
+        if completion != Completion::Committed && !group.not_led {
+            group.not_led = true;
+            self.not_led_count += 1;
         }
-        self.set_due(place);
+        self.set_due(idx);
     }
 
     fn wake(&mut self, shard: &mut LocalShard<'_>) {
         let now_ns = shard.now_ns();
-        if 0 < self.away_count && self.look_again_ns <= now_ns {
-            let pause_ns = LOOK_AGAIN_GROUP_NS * self.away_count as u64;
-            self.look_again_ns = now_ns + pause_ns.clamp(*LOOK_AGAIN_NS.start(), *LOOK_AGAIN_NS.end());
-            self.look(shard, now_ns);
+        if 0 < self.not_led_count && self.recheck_ns <= now_ns {
+            let pause_ns = RECHECK_GROUP_NS * self.not_led_count as u64;
+            self.recheck_ns = now_ns + pause_ns.clamp(*RECHECK_NS.start(), *RECHECK_NS.end());
+            self.find_led_groups(shard, now_ns);
         }
         if let Pace::Open(schedule) = self.pace {
             let mut seen = self.seen;
-            for lane in schedule.newly_due(&mut seen, now_ns) {
-                let group = lane + 1;
+            for stream in schedule.newly_due(&mut seen, now_ns) {
+                let group = stream + 1;
                 if group % self.shards == self.first_group % self.shards {
-                    self.set_due(self.place_of(group));
+                    self.set_due(self.index_of(group));
                 }
             }
             self.seen = seen;
-            if self.away_count < self.groups.len() && !self.stopping {
+            if self.not_led_count < self.groups.len() && !self.stopping {
                 shard.wake_at(schedule.due_ns(seen).max(now_ns + PACER_STEP_NS));
             }
         }
-        for place in std::mem::take(&mut self.due) {
-            self.groups[place as usize].due = false;
+        for idx in std::mem::take(&mut self.due) {
+            self.groups[idx as usize].due = false;
             if !self.stopping {
-                self.refill(place as usize, shard, now_ns);
+                self.refill(idx as usize, shard, now_ns);
             }
         }
     }
 
     /// Finds the groups whose leader this node has become.
-    fn look(&mut self, shard: &LocalShard<'_>, now_ns: u64) {
-        for place in 0..self.groups.len() {
-            let group = &mut self.groups[place];
-            if group.away && shard.epoch(group.lane.group).is_some() {
-                group.away = false;
-                self.away_count -= 1;
+    fn find_led_groups(&mut self, shard: &LocalShard<'_>, now_ns: u64) {
+        for idx in 0..self.groups.len() {
+            let group = &mut self.groups[idx];
+            if group.not_led && shard.epoch(group.stream.group).is_some() {
+                group.not_led = false;
+                self.not_led_count -= 1;
                 // Entries that were due earlier were the previous leader's to propose.
-                group.lane.skip(&self.pace, now_ns);
-                self.set_due(place);
+                group.stream.skip(&self.pace, now_ns);
+                self.set_due(idx);
             }
         }
     }
 
     /// Proposes a group's due entries.
-    fn refill(&mut self, place: usize, shard: &mut LocalShard<'_>, now_ns: u64) {
-        let group = &mut self.groups[place];
-        let Stamp { producer, sequence } = group.lane.next();
-        let room = group.lane.room(&self.pace, now_ns);
+    fn refill(&mut self, idx: usize, shard: &mut LocalShard<'_>, now_ns: u64) {
+        let group = &mut self.groups[idx];
+        let Stamp { producer, sequence } = group.stream.next();
+        let room = group.stream.room(&self.pace, now_ns);
         let mut accepted = 0;
         let mut refused = None;
         while accepted < room {
             let entry = self.noise.entry(Stamp { producer, sequence: sequence + accepted });
-            if let Err(rejection) = shard.propose(group.lane.group, group.next_tag + accepted, entry) {
+            if let Err(rejection) = shard.propose(group.stream.group, group.next_tag + accepted, entry) {
                 refused = Some(rejection);
                 break;
             }
@@ -261,32 +261,32 @@ impl ShardLoad {
         }
         if 0 < accepted {
             group.next_tag += accepted;
-            let chunk = group.lane.take(accepted, &self.pace, now_ns);
-            if !group.flying.back_mut().is_some_and(|last| last.join(&chunk)) {
-                group.flying.push_back(chunk);
+            let chunk = group.stream.take(accepted, &self.pace, now_ns);
+            if !group.in_flight.back_mut().is_some_and(|last| last.join(&chunk)) {
+                group.in_flight.push_back(chunk);
             }
         }
         match refused {
             None => {}
-            Some(Rejection::Overloaded { .. }) => self.set_due(place),
+            Some(Rejection::Overloaded { .. }) => self.set_due(idx),
             Some(_) => {
-                group.away = true;
-                self.away_count += 1;
+                group.not_led = true;
+                self.not_led_count += 1;
             }
         }
     }
 
     fn outstanding(&mut self) -> u64 {
-        self.groups.iter().map(|group| group.lane.outstanding()).sum()
+        self.groups.iter().map(|group| group.stream.outstanding()).sum()
     }
 
-    fn told(&mut self) -> Vec<(GroupId, Acknowledged)> {
-        let tell = |group: &mut Group| {
-            for chunk in group.flying.drain(..) {
-                group.lane.settle(chunk, Settled::Unknown, &self.pace, 0, &mut self.sample);
+    fn outcomes(&mut self) -> Vec<(GroupId, Acknowledged)> {
+        let finish = |group: &mut Group| {
+            for chunk in group.in_flight.drain(..) {
+                group.stream.complete(chunk, Completion::Unknown, &self.pace, 0, &mut self.sample);
             }
-            (group.lane.group, group.lane.told().clone())
+            (group.stream.group, group.stream.outcomes().clone())
         };
-        self.groups.iter_mut().map(tell).collect()
+        self.groups.iter_mut().map(finish).collect()
     }
 }

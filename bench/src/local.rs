@@ -19,8 +19,8 @@ use crate::files::{FilesError, RunDir, prepare_reports, write_reports};
 use crate::histogram::LatencyHistogram;
 use crate::live::{Live, Sample as Shown, Stage};
 use crate::messages::{PhaseTimes, Sample};
-use crate::report::{Event, LatencyUs, Machine, PhaseUs, PhasesUs, ReplicaMemory, Report, Second, Verification};
-use crate::stalls::Lookout;
+use crate::report::{Event, Host, LatencyUs, PhaseUs, PhasesUs, ReplicaMemory, Report, Second, Verification};
+use crate::stalls::StallMonitor;
 use crate::verify::{Acknowledged, GroupEvidence, ReplicaEvidence, Verdict, verdict};
 use cluster::Cluster;
 
@@ -52,7 +52,7 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
     let dir = RunDir::open(&plan.dir)?;
     prepare_reports(&plan.outputs)?;
     let durability = dir.durability(conditions.sync);
-    let report = Report::unmeasured(conditions.clone(), durability, Machine::here(), command);
+    let report = Report::unmeasured(conditions.clone(), durability, Host::here(), command);
     let mut run = Run { plan, report, live: Live::stderr(), latencies: LatencyHistogram::new(), errors: 0 };
 
     run.idle(Stage::Start, Duration::ZERO);
@@ -60,7 +60,7 @@ pub fn run(plan: &Plan, command: String) -> Result<bool, LocalError> {
     if let Some(copies) = conditions.copies {
         cluster.place(conditions.groups, copies.into(), |elapsed| run.idle(Stage::Start, elapsed))?;
     }
-    cluster.settle(conditions.groups, |elapsed| run.idle(Stage::Start, elapsed))?;
+    cluster.wait_until_ready(conditions.groups, |elapsed| run.idle(Stage::Start, elapsed))?;
     cluster.load(conditions)?;
     run.warm_up(&mut cluster)?;
     run.measure(&mut cluster)?;
@@ -142,7 +142,7 @@ impl Run<'_> {
         let end = start + self.plan.conditions.measured();
         let cpu_before = cluster.cpu_seconds();
         let written_before = cluster.written_bytes().filter(|_| self.plan.conditions.kill_leader_after.is_none());
-        let lookout = Lookout::start();
+        let monitor = StallMonitor::start();
         let mut cpu_of_the_dead = 0.0;
         let mut kill = self.plan.conditions.kill_leader_after().map_or(Kill::None, |after| Kill::At(start + after));
         let (mut commits, mut refused, mut second) = (0, 0, 0);
@@ -191,7 +191,7 @@ impl Run<'_> {
                 break;
             }
         }
-        self.report.stalls = lookout.end();
+        self.report.stalls = monitor.end();
         self.report.measured(commits, last - start);
         self.report.refused = Some(refused);
         self.report.cpu_seconds =
@@ -245,15 +245,15 @@ impl Run<'_> {
         if !cluster.catch_up(|elapsed| self.idle(Stage::Verify, elapsed))? {
             self.live.note("the replicas did not catch up in time; verifying their current state");
         }
-        let mut told: BTreeMap<u64, Acknowledged> = BTreeMap::new();
+        let mut acknowledged_by_group: BTreeMap<u64, Acknowledged> = BTreeMap::new();
         for (group, outcomes) in &outcomes {
-            told.entry(*group).or_default().absorb(outcomes);
+            acknowledged_by_group.entry(*group).or_default().absorb(outcomes);
         }
         let evidence = cluster.evidence()?;
         let mut groups: BTreeMap<u64, GroupEvidence<'_>> = BTreeMap::new();
         let nothing = Acknowledged::new();
         for group in 1..=u64::from(self.plan.conditions.groups) {
-            let acknowledged = told.get(&group).unwrap_or(&nothing);
+            let acknowledged = acknowledged_by_group.get(&group).unwrap_or(&nothing);
             groups.insert(group, GroupEvidence { group, acknowledged, replicas: Vec::new() });
         }
         for (node, applied) in &evidence {

@@ -1,6 +1,6 @@
 //! The protocol between the controller and its child processes: one JSON value per line, over stdin and stdout.
 //!
-//! Invariant: every request gets exactly one response, in order. Only [`Answer::Ready`] and [`Answer::Failed`] may be
+//! Invariant: every request gets exactly one response, in order. Only [`Response::Ready`] and [`Response::Failed`] may be
 //! unsolicited.
 
 use serde::{Deserialize, Serialize};
@@ -12,20 +12,20 @@ use crate::verify::{Acknowledged, Observer};
 /// A request to a child.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Order {
-    /// Start proposing. Response: [`Answer::Done`].
+pub enum Request {
+    /// Start proposing. Response: [`Response::Done`].
     Load(LoadPlan),
-    /// Start the measurement, discarding earlier samples. Response: [`Answer::Done`].
+    /// Start the measurement, discarding earlier samples. Response: [`Response::Done`].
     Measure,
-    /// Report the results since the last sample. Response: [`Answer::Sample`].
+    /// Report the results since the last sample. Response: [`Response::Sample`].
     Sample,
-    /// Stop proposing, and wait for entries in flight. Response: [`Answer::Outcomes`].
+    /// Stop proposing, and wait for entries in flight. Response: [`Response::Outcomes`].
     StopLoad,
-    /// Report the commit phase latencies of the measurement. Response: [`Answer::Phases`].
+    /// Report the commit phase latencies of the measurement. Response: [`Response::Phases`].
     Phases,
-    /// Report each group's progress. Response: [`Answer::Status`].
+    /// Report each group's progress. Response: [`Response::Status`].
     Status,
-    /// Report the applied entries. Response: [`Answer::Evidence`].
+    /// Report the applied entries. Response: [`Response::Evidence`].
     Evidence,
 }
 
@@ -60,7 +60,7 @@ impl LoadPlan {
 /// A child's response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer {
+pub enum Response {
     /// The child has started and accepts requests.
     Ready,
     /// A fatal error.
@@ -158,17 +158,17 @@ mod tests {
             client: Client::Tasks,
         };
         assert_eq!(plan.groups_of(0).collect::<Vec<_>>(), [2, 4, 6, 8]);
-        for order in [Order::Load(plan), Order::Measure, Order::Evidence] {
-            let line = serde_json::to_string(&order).unwrap();
+        for request in [Request::Load(plan), Request::Measure, Request::Evidence] {
+            let line = serde_json::to_string(&request).unwrap();
             assert!(!line.contains('\n'));
-            assert_eq!(serde_json::from_str::<Order>(&line).unwrap(), order);
+            assert_eq!(serde_json::from_str::<Request>(&line).unwrap(), request);
         }
         let mut sample = Sample { commits: 3, ..Sample::default() };
         sample.latencies.record_n(7, 3);
-        for answer in [Answer::Ready, Answer::Sample(sample), Answer::Failed { text: "a\nb".into() }] {
-            let line = serde_json::to_string(&answer).unwrap();
+        for response in [Response::Ready, Response::Sample(sample), Response::Failed { text: "a\nb".into() }] {
+            let line = serde_json::to_string(&response).unwrap();
             assert!(!line.contains('\n'));
-            assert_eq!(serde_json::from_str::<Answer>(&line).unwrap(), answer);
+            assert_eq!(serde_json::from_str::<Response>(&line).unwrap(), response);
         }
     }
 }

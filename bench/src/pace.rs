@@ -27,36 +27,36 @@ pub enum Pace {
 pub struct Schedule {
     start_ns: u64,
     rate: u64,
-    lanes: u64,
+    streams: u64,
 }
 
 impl Pace {
-    /// The pace of `load` over `lanes` groups, from `now_ns` on.
+    /// The pace of `load` over `streams` groups, from `now_ns` on.
     ///
     /// # Panics
-    /// Without lanes, or at a rate of 0.
+    /// Without streams, or at a rate of 0.
     #[must_use]
-    pub fn new(load: Load, lanes: u64, now_ns: u64) -> Self {
-        assert!(0 < lanes, "a load has at least one group");
+    pub fn new(load: Load, streams: u64, now_ns: u64) -> Self {
+        assert!(0 < streams, "a load has at least one group");
         match load {
             Load::Closed { window } => Self::Closed { window: window.into() },
             Load::Open { rate } => {
                 assert!(0 < rate, "a rate is positive");
-                Self::Open(Schedule { start_ns: now_ns, rate, lanes })
+                Self::Open(Schedule { start_ns: now_ns, rate, streams })
             }
         }
     }
 }
 
 impl Schedule {
-    /// The time when entry `number` (over all lanes, from 0) is due.
+    /// The time when entry `number` (over all streams, from 0) is due.
     #[must_use]
     pub fn due_ns(&self, number: u64) -> u64 {
         let after = u128::from(number) * NS_PER_SECOND / u128::from(self.rate);
         self.start_ns.saturating_add(u64::try_from(after).unwrap_or(u64::MAX))
     }
 
-    /// How many entries, over all lanes, are due at `now_ns`.
+    /// How many entries, over all streams, are due at `now_ns`.
     #[must_use]
     pub fn due_count(&self, now_ns: u64) -> u64 {
         let Some(since_ns) = now_ns.checked_sub(self.start_ns) else { return 0 };
@@ -64,19 +64,19 @@ impl Schedule {
         u64::try_from(behind_the_first).unwrap_or(u64::MAX - 1) + 1
     }
 
-    /// The lanes in which entries became due after the first `seen` ones, each at most once; `seen` is updated.
+    /// The streams in which entries became due after the first `seen` ones, each at most once; `seen` is updated.
     pub fn newly_due(&self, seen: &mut u64, now_ns: u64) -> impl Iterator<Item = u64> + use<> {
         let due = self.due_count(now_ns);
-        let first = (*seen).max(due.saturating_sub(self.lanes));
+        let first = (*seen).max(due.saturating_sub(self.streams));
         *seen = due.max(*seen);
-        let lanes = self.lanes;
-        (first..due).map(move |number| number % lanes)
+        let streams = self.streams;
+        (first..due).map(move |number| number % streams)
     }
 
-    /// How many entries of `lane` are due at `now_ns`.
-    fn lane_due(&self, lane: u64, now_ns: u64) -> u64 {
+    /// How many entries of `stream` are due at `now_ns`.
+    fn stream_due(&self, stream: u64, now_ns: u64) -> u64 {
         let due = self.due_count(now_ns);
-        if due <= lane { 0 } else { (due - 1 - lane) / self.lanes + 1 }
+        if due <= stream { 0 } else { (due - 1 - stream) / self.streams + 1 }
     }
 }
 
@@ -118,7 +118,7 @@ impl Chunk {
 
 /// The outcome of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Settled {
+pub enum Completion {
     /// Committed.
     Committed,
     /// It may have been committed or not.
@@ -129,25 +129,25 @@ pub enum Settled {
 
 /// The stream of entries proposed to one group.
 #[derive(Debug)]
-pub struct Lane {
+pub struct Stream {
     /// The group.
     pub group: u64,
     next: Stamp,
     outstanding: u64,
     /// Open loop: the next entry's position in the schedule.
-    place: u64,
-    told: Acknowledged,
+    position: u64,
+    outcomes: Acknowledged,
 }
 
-impl Lane {
-    /// The lane of a group; `origin` is the upper half of its producer numbers.
+impl Stream {
+    /// The stream of a group; `origin` is the upper half of its producer numbers.
     #[must_use]
     pub fn new(group: u64, origin: u32) -> Self {
         let next = Stamp { producer: u64::from(origin) << 32, sequence: 1 };
-        Self { group, next, outstanding: 0, place: 0, told: Acknowledged::new() }
+        Self { group, next, outstanding: 0, position: 0, outcomes: Acknowledged::new() }
     }
 
-    /// The lane's number: groups count from 1, lanes from 0.
+    /// The stream's number: groups count from 1, streams from 0.
     #[must_use]
     pub const fn number(&self) -> u64 {
         self.group - 1
@@ -170,14 +170,14 @@ impl Lane {
     pub fn room(&self, pace: &Pace, now_ns: u64) -> u64 {
         match pace {
             Pace::Closed { window } => window.saturating_sub(self.outstanding),
-            Pace::Open(schedule) => schedule.lane_due(self.number(), now_ns).saturating_sub(self.place),
+            Pace::Open(schedule) => schedule.stream_due(self.number(), now_ns).saturating_sub(self.position),
         }
     }
 
     /// Skips all entries due so far, because another load has proposed them.
     pub fn skip(&mut self, pace: &Pace, now_ns: u64) {
         if let Pace::Open(schedule) = pace {
-            self.place = schedule.lane_due(self.number(), now_ns).max(self.place);
+            self.position = schedule.stream_due(self.number(), now_ns).max(self.position);
         }
     }
 
@@ -189,12 +189,12 @@ impl Lane {
         assert!(0 < count, "a chunk holds at least one entry");
         let from = match pace {
             Pace::Closed { .. } => now_ns,
-            Pace::Open(_) => self.place,
+            Pace::Open(_) => self.position,
         };
         let chunk = Chunk { first: self.next, count, from };
         self.next.sequence += count;
         self.outstanding += count;
-        self.place += count;
+        self.position += count;
         chunk
     }
 
@@ -202,32 +202,32 @@ impl Lane {
     ///
     /// # Panics
     /// If the chunk is larger than the number of entries in flight.
-    pub fn settle(&mut self, chunk: Chunk, settled: Settled, pace: &Pace, now_ns: u64, sample: &mut Sample) {
+    pub fn complete(&mut self, chunk: Chunk, completion: Completion, pace: &Pace, now_ns: u64, sample: &mut Sample) {
         assert!(chunk.count <= self.outstanding, "an entry is settled once");
         self.outstanding -= chunk.count;
         let Stamp { producer, sequence } = chunk.first;
-        match settled {
-            Settled::Committed => {
-                self.told.acknowledge(producer, sequence, chunk.count);
+        match completion {
+            Completion::Committed => {
+                self.outcomes.acknowledge(producer, sequence, chunk.count);
                 sample.commits += chunk.count;
                 match pace {
                     Pace::Closed { .. } => {
                         sample.latencies.record_n(now_ns.saturating_sub(chunk.from), chunk.count);
                     }
                     Pace::Open(schedule) => {
-                        for place in chunk.from..chunk.from + chunk.count {
-                            let due_ns = schedule.due_ns(place * schedule.lanes + self.number());
+                        for position in chunk.from..chunk.from + chunk.count {
+                            let due_ns = schedule.due_ns(position * schedule.streams + self.number());
                             sample.latencies.record_n(now_ns.saturating_sub(due_ns), 1);
                         }
                     }
                 }
                 return;
             }
-            Settled::Unknown => {
-                self.told.unknown(producer, sequence, chunk.count);
+            Completion::Unknown => {
+                self.outcomes.unknown(producer, sequence, chunk.count);
                 sample.unknown += chunk.count;
             }
-            Settled::Refused => sample.refused += chunk.count,
+            Completion::Refused => sample.refused += chunk.count,
         }
         // Switch producers, so that verification does not order new entries relative to failed ones.
         if producer == self.next.producer {
@@ -237,8 +237,8 @@ impl Lane {
 
     /// The outcomes of all entries, as reported to the load.
     #[must_use]
-    pub const fn told(&self) -> &Acknowledged {
-        &self.told
+    pub const fn outcomes(&self) -> &Acknowledged {
+        &self.outcomes
     }
 }
 
@@ -291,54 +291,54 @@ mod tests {
     #[test]
     fn a_closed_loop_refills_what_is_settled() {
         let (pace, mut sample) = (closed(10), Sample::default());
-        let mut lane = Lane::new(1, 2);
-        assert_eq!(lane.room(&pace, 0), 10);
-        let mut chunk = lane.take(10, &pace, 100);
-        assert_eq!(lane.room(&pace, 500), 0);
+        let mut stream = Stream::new(1, 2);
+        assert_eq!(stream.room(&pace, 0), 10);
+        let mut chunk = stream.take(10, &pace, 100);
+        assert_eq!(stream.room(&pace, 500), 0);
         let head = chunk.split(4, &pace);
-        lane.settle(head, Settled::Committed, &pace, 600, &mut sample);
-        assert_eq!((lane.room(&pace, 600), chunk.first.sequence, chunk.count), (4, 5, 6));
+        stream.complete(head, Completion::Committed, &pace, 600, &mut sample);
+        assert_eq!((stream.room(&pace, 600), chunk.first.sequence, chunk.count), (4, 5, 6));
         assert_eq!((sample.commits, sample.latencies.count()), (4, 4));
         assert_eq!(sample.latencies.max_us(), Some(0.5));
-        assert_eq!(lane.next(), Stamp { producer: 2 << 32, sequence: 11 });
+        assert_eq!(stream.next(), Stamp { producer: 2 << 32, sequence: 11 });
     }
 
     #[test]
     fn what_came_to_nothing_ends_its_producer() {
         let (pace, mut sample) = (closed(10), Sample::default());
-        let mut lane = Lane::new(1, 0);
-        let (one, two) = (lane.take(2, &pace, 0), lane.take(3, &pace, 0));
-        lane.settle(one, Settled::Unknown, &pace, 1, &mut sample);
-        assert_eq!(lane.next(), Stamp { producer: 1, sequence: 1 });
-        lane.settle(two, Settled::Refused, &pace, 1, &mut sample);
-        assert_eq!(lane.next(), Stamp { producer: 1, sequence: 1 });
-        assert_eq!((sample.commits, sample.unknown, sample.refused, lane.outstanding()), (0, 2, 3, 0));
-        assert_eq!((lane.told().acknowledged_count(), lane.told().unknown_count()), (0, 2));
+        let mut stream = Stream::new(1, 0);
+        let (one, two) = (stream.take(2, &pace, 0), stream.take(3, &pace, 0));
+        stream.complete(one, Completion::Unknown, &pace, 1, &mut sample);
+        assert_eq!(stream.next(), Stamp { producer: 1, sequence: 1 });
+        stream.complete(two, Completion::Refused, &pace, 1, &mut sample);
+        assert_eq!(stream.next(), Stamp { producer: 1, sequence: 1 });
+        assert_eq!((sample.commits, sample.unknown, sample.refused, stream.outstanding()), (0, 2, 3, 0));
+        assert_eq!((stream.outcomes().acknowledged_count(), stream.outcomes().unknown_count()), (0, 2));
     }
 
     #[test]
     fn an_open_loop_counts_a_stall_for_every_entry_it_delayed() {
         let pace = Pace::new(Load::Open { rate: 1_000_000 }, 2, 1_000);
         let mut sample = Sample::default();
-        let mut lane = Lane::new(2, 0);
-        // Entries of the second lane are due at 2, 4, 6 and so on, in microseconds.
-        assert_eq!((lane.room(&pace, 999), lane.room(&pace, 1_999), lane.room(&pace, 2_000)), (0, 0, 1));
-        assert_eq!(lane.room(&pace, 8_000), 4);
-        let chunk = lane.take(4, &pace, 8_000);
-        assert_eq!(lane.room(&pace, 8_000), 0);
-        lane.settle(chunk, Settled::Committed, &pace, 10_000, &mut sample);
+        let mut stream = Stream::new(2, 0);
+        // Entries of the second stream are due at 2, 4, 6 and so on, in microseconds.
+        assert_eq!((stream.room(&pace, 999), stream.room(&pace, 1_999), stream.room(&pace, 2_000)), (0, 0, 1));
+        assert_eq!(stream.room(&pace, 8_000), 4);
+        let chunk = stream.take(4, &pace, 8_000);
+        assert_eq!(stream.room(&pace, 8_000), 0);
+        stream.complete(chunk, Completion::Committed, &pace, 10_000, &mut sample);
         let near = |us: Option<f64>, expected: f64| (us.unwrap() / expected - 1.0).abs() < 0.001;
         assert!(near(sample.latencies.max_us(), 8.0), "due at 2, told at 10");
         assert!(near(sample.latencies.quantile_us(0.0), 2.0), "due at 8, told at 10");
-        lane.skip(&pace, 20_000);
-        assert_eq!(lane.room(&pace, 20_000), 0);
+        stream.skip(&pace, 20_000);
+        assert_eq!(stream.room(&pace, 20_000), 0);
     }
 
     #[test]
     fn chunks_join_only_when_nothing_tells_them_apart() {
         let pace = closed(100);
-        let mut lane = Lane::new(1, 0);
-        let (mut one, two, three) = (lane.take(2, &pace, 5), lane.take(3, &pace, 5), lane.take(1, &pace, 6));
+        let mut stream = Stream::new(1, 0);
+        let (mut one, two, three) = (stream.take(2, &pace, 5), stream.take(3, &pace, 5), stream.take(1, &pace, 6));
         assert!(one.join(&two));
         assert!(!one.join(&three));
         assert_eq!(one.count, 5);
@@ -358,19 +358,19 @@ mod tests {
     proptest! {
         #[test]
         fn every_entry_of_a_schedule_is_due_once(
-            rate in 1u64..3_000_000, lanes in 1u64..9, steps in prop::collection::vec(0u64..3_000_000, 1..20),
+            rate in 1u64..3_000_000, streams in 1u64..9, steps in prop::collection::vec(0u64..3_000_000, 1..20),
         ) {
-            let pace = Pace::new(Load::Open { rate }, lanes, 77);
+            let pace = Pace::new(Load::Open { rate }, streams, 77);
             let Pace::Open(schedule) = pace else { unreachable!() };
-            let mut all: Vec<Lane> = (1..=lanes).map(|group| Lane::new(group, 0)).collect();
+            let mut all: Vec<Stream> = (1..=streams).map(|group| Stream::new(group, 0)).collect();
             let (mut now_ns, mut taken, mut seen) = (0, 0, 0);
             for step in steps {
                 now_ns += step;
-                for lane in schedule.newly_due(&mut seen, now_ns) {
-                    let lane = &mut all[lane as usize];
-                    let room = lane.room(&pace, now_ns);
+                for stream in schedule.newly_due(&mut seen, now_ns) {
+                    let stream = &mut all[stream as usize];
+                    let room = stream.room(&pace, now_ns);
                     if 0 < room {
-                        lane.take(room, &pace, now_ns);
+                        stream.take(room, &pace, now_ns);
                         taken += room;
                     }
                 }

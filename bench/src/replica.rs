@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use synod::{Config, Handle, Node, Options};
 
-use crate::child::{answer, log, orders};
+use crate::child::{log, requests, respond};
 use crate::conditions::{Client, Machine};
 use crate::histogram::LatencyHistogram;
 use crate::load::InsideLoad;
-use crate::messages::{Answer, Applied, GroupStatus, LoadPlan, Order, PhaseTimes, Sample};
+use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::task_load::{Call, TaskLoad};
 use crate::watch::Observers;
 
@@ -21,12 +21,12 @@ pub fn run(config: &Path, machine: Machine) {
     log();
     match Replica::start(config, machine) {
         Ok(mut replica) => {
-            answer(&Answer::Ready);
-            for order in orders() {
-                answer(&replica.carry_out(order));
+            respond(&Response::Ready);
+            for request in requests() {
+                respond(&replica.handle_request(request));
             }
         }
-        Err(text) => answer(&Answer::Failed { text }),
+        Err(text) => respond(&Response::Failed { text }),
     }
 }
 
@@ -70,32 +70,34 @@ impl Replica {
         Ok(Self { _node: node, handle, groups, shards: shards as u64, observers, nodes, load: None, elections: 0 })
     }
 
-    fn carry_out(&mut self, order: Order) -> Answer {
-        match order {
-            Order::Load(plan) => match self.start_load(&plan) {
+    fn handle_request(&mut self, request: Request) -> Response {
+        match request {
+            Request::Load(plan) => match self.start_load(&plan) {
                 Ok(load) => {
                     self.load = Some(load);
-                    Answer::Done
+                    Response::Done
                 }
-                Err(text) => Answer::Failed { text },
+                Err(text) => Response::Failed { text },
             },
-            Order::Measure => {
+            Request::Measure => {
                 self.elections = self.elections_won();
                 for shard in 0..self.shards {
                     let _ = self.handle.on_shard(shard, |local| local.reset_phases());
                 }
                 self.sample();
-                Answer::Done
+                Response::Done
             }
-            Order::Sample => Answer::Sample(self.sample()),
-            Order::StopLoad => match &self.load {
-                None => Answer::Outcomes(Vec::new()),
-                Some(Load::Inside(load)) => Answer::Outcomes(load.stop()),
-                Some(Load::Tasks(load)) => load.stop().map_or_else(|text| Answer::Failed { text }, Answer::Outcomes),
+            Request::Sample => Response::Sample(self.sample()),
+            Request::StopLoad => match &self.load {
+                None => Response::Outcomes(Vec::new()),
+                Some(Load::Inside(load)) => Response::Outcomes(load.stop()),
+                Some(Load::Tasks(load)) => {
+                    load.stop().map_or_else(|text| Response::Failed { text }, Response::Outcomes)
+                }
             },
-            Order::Phases => Answer::Phases(self.phases()),
-            Order::Status => Answer::Status(self.status()),
-            Order::Evidence => Answer::Evidence(self.evidence()),
+            Request::Phases => Response::Phases(self.phases()),
+            Request::Status => Response::Status(self.status()),
+            Request::Evidence => Response::Evidence(self.evidence()),
         }
     }
 

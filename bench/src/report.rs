@@ -4,7 +4,7 @@
 
 mod text;
 
-pub(crate) use text::{judgement, setting, stalls};
+pub(crate) use text::{setting, stalls, verdict_lines};
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub struct Report {
     /// The effective durability of an acknowledgement, given the directory's file system.
     pub durability: Durability,
     /// The host.
-    pub machine: Machine,
+    pub machine: Host,
     /// Seconds actually measured.
     pub measured_seconds: Option<f64>,
     /// Entries committed in that time.
@@ -66,7 +66,7 @@ pub struct Report {
 impl Report {
     /// A report in which nothing is measured yet.
     #[must_use]
-    pub fn unmeasured(conditions: Conditions, durability: Durability, machine: Machine, command: String) -> Self {
+    pub fn unmeasured(conditions: Conditions, durability: Durability, machine: Host, command: String) -> Self {
         Self {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             command,
@@ -110,7 +110,7 @@ impl Report {
 
 /// The host of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct Host {
     /// CPUs that the run could use.
     pub cpus: Option<u32>,
     /// The kernel's release.

@@ -125,10 +125,10 @@ impl RunSet {
             self.runs.insert(from, Run { first, last });
             return last - first + 1;
         };
-        let melted = Run { first: first.min(low.first), last: last.max(high.last) };
+        let merged = Run { first: first.min(low.first), last: last.max(high.last) };
         let before: u64 = self.runs[from..to].iter().map(|run| run.count()).sum();
-        self.runs.splice(from..to, [melted]);
-        melted.count() - before
+        self.runs.splice(from..to, [merged]);
+        merged.count() - before
     }
 
     /// Everything in `self` or in `other`.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 /// The sleep time, and the lateness that counts as a stall.
-const NAP: Duration = Duration::from_millis(1);
+const SLEEP: Duration = Duration::from_millis(1);
 
 /// How often and for how long the host stalled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -25,13 +25,13 @@ pub struct Stalls {
 
 /// A thread that measures stalls until it is ended or dropped.
 #[derive(Debug)]
-pub struct Lookout {
+pub struct StallMonitor {
     /// The thread ends when this is dropped.
     until: Sender<()>,
     thread: JoinHandle<Stalls>,
 }
 
-impl Lookout {
+impl StallMonitor {
     /// Starts watching.
     #[must_use]
     pub fn start() -> Self {
@@ -50,10 +50,10 @@ impl Lookout {
 fn watch(over: &Receiver<()>) -> Stalls {
     let start = Instant::now();
     let (mut last, mut count, mut total, mut longest) = (start, 0, Duration::ZERO, Duration::ZERO);
-    while over.recv_timeout(NAP) == Err(RecvTimeoutError::Timeout) {
+    while over.recv_timeout(SLEEP) == Err(RecvTimeoutError::Timeout) {
         let now = Instant::now();
-        let late = (now - last).saturating_sub(NAP);
-        if NAP < late {
+        let late = (now - last).saturating_sub(SLEEP);
+        if SLEEP < late {
             (count, total, longest) = (count + 1, total + late, longest.max(late));
         }
         last = now;
@@ -68,9 +68,9 @@ mod tests {
 
     #[test]
     fn stalls_are_part_of_the_time() {
-        let lookout = Lookout::start();
-        std::thread::sleep(10 * NAP);
-        let seen = lookout.end().expect("its thread ends");
+        let monitor = StallMonitor::start();
+        std::thread::sleep(10 * SLEEP);
+        let seen = monitor.end().expect("its thread ends");
         assert!((0.0..=100.0).contains(&seen.percent), "{seen:?}");
         assert_eq!(0 < seen.count, 1.0 < seen.max_ms, "{seen:?}");
     }

@@ -12,7 +12,7 @@ use crate::bare_channel::BareChannel;
 use crate::conditions::Load;
 use crate::load::DRAIN_MAX;
 use crate::messages::{LoadPlan, Sample};
-use crate::pace::{Chunk, Lane, Noise, Pace, Settled};
+use crate::pace::{Chunk, Completion, Noise, Pace, Stream};
 use crate::verify::Acknowledged;
 
 /// How long a task waits after a failure.
@@ -48,7 +48,7 @@ struct ShardTasks {
 }
 
 struct State {
-    lanes: Vec<Lane>,
+    streams: Vec<Stream>,
     noise: Noise,
     sample: Sample,
     stopping: bool,
@@ -68,13 +68,13 @@ impl TaskLoad {
         };
         let mut shards = Vec::new();
         for shard in 0..plan.shards {
-            let lanes =
-                Vec::from_iter(plan.groups_of(shard).filter(is_ours).map(|group| Lane::new(group, plan.origin)));
-            let places = 0..lanes.len();
-            let bare = lanes.first().filter(|_| call == Call::Bare);
-            let bare = bare.map(|lane| BareChannel::open(handle, lane.group, plan.groups as usize));
+            let streams =
+                Vec::from_iter(plan.groups_of(shard).filter(is_ours).map(|group| Stream::new(group, plan.origin)));
+            let indexes = 0..streams.len();
+            let bare = streams.first().filter(|_| call == Call::Bare);
+            let bare = bare.map(|stream| BareChannel::open(handle, stream.group, plan.groups as usize));
             let state = Mutex::new(State {
-                lanes,
+                streams,
                 noise: Noise::new(plan.payload),
                 sample: Sample::default(),
                 stopping: false,
@@ -82,8 +82,8 @@ impl TaskLoad {
             let (bare, pace) = (bare.transpose().map_err(std::io::Error::other)?, Pace::new(plan.load, plan.groups, 0));
             let tasks = Arc::new(ShardTasks { handle: handle.clone(), bare, pace, state });
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_time().build()?;
-            for place in places.flat_map(|place| std::iter::repeat_n(place, window as usize)) {
-                runtime.spawn(Arc::clone(&tasks).run(place, call));
+            for idx in indexes.flat_map(|idx| std::iter::repeat_n(idx, window as usize)) {
+                runtime.spawn(Arc::clone(&tasks).run(idx, call));
             }
             shards.push((runtime, tasks));
         }
@@ -109,15 +109,16 @@ impl TaskLoad {
     pub fn stop(&self) -> Result<Vec<(GroupId, Acknowledged)>, String> {
         let start = Instant::now();
         self.states().for_each(|mut state| state.stopping = true);
-        while self.states().any(|state| state.lanes.iter().any(|lane| lane.outstanding() > 0)) {
+        while self.states().any(|state| state.streams.iter().any(|stream| stream.outstanding() > 0)) {
             if start.elapsed() > DRAIN_MAX {
                 return Err(format!("some entries have no outcome {} s after the load", DRAIN_MAX.as_secs()));
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        let told =
-            |state: MutexGuard<'_, State>| Vec::from_iter(state.lanes.iter().map(|of| (of.group, of.told().clone())));
-        Ok(self.states().flat_map(told).collect())
+        let outcomes = |state: MutexGuard<'_, State>| {
+            Vec::from_iter(state.streams.iter().map(|of| (of.group, of.outcomes().clone())))
+        };
+        Ok(self.states().flat_map(outcomes).collect())
     }
 }
 
@@ -126,39 +127,40 @@ impl ShardTasks {
         self.state.lock().expect("no holder panics")
     }
 
-    async fn run(self: Arc<Self>, place: usize, call: Call) {
+    async fn run(self: Arc<Self>, idx: usize, call: Call) {
         let handle = &self.handle;
         match call {
             Call::Propose | Call::Bare => {
-                let settled = |error| if error == ProposeError::Unknown { Settled::Unknown } else { Settled::Refused };
+                let completion =
+                    |error| if error == ProposeError::Unknown { Completion::Unknown } else { Completion::Refused };
                 match &self.bare {
-                    Some(bare) => self.repeat(place, |group, entry| bare.propose(group, entry), settled).await,
-                    None => self.repeat(place, |group, entry| handle.propose(group, entry), settled).await,
+                    Some(bare) => self.repeat(idx, |group, entry| bare.propose(group, entry), completion).await,
+                    None => self.repeat(idx, |group, entry| handle.propose(group, entry), completion).await,
                 }
             }
             Call::Submit { .. } => {
-                let settled = |error| match error {
-                    SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_) => Settled::Refused,
-                    SubmitError::AnswerLost(_) => Settled::Committed,
-                    _ => Settled::Unknown,
+                let completion = |error| match error {
+                    SubmitError::Rejected(_) | SubmitError::NeedsUpgrade(_) => Completion::Refused,
+                    SubmitError::AnswerLost(_) => Completion::Committed,
+                    _ => Completion::Unknown,
                 };
-                self.repeat(place, |group, entry| handle.submit(group, entry, SUBMIT_TIMEOUT), settled).await;
+                self.repeat(idx, |group, entry| handle.submit(group, entry, SUBMIT_TIMEOUT), completion).await;
             }
         }
     }
 
     async fn repeat<T, E, F: Future<Output = Result<T, E>>>(
         &self,
-        place: usize,
+        idx: usize,
         call: impl Fn(GroupId, &[u8]) -> F,
-        settled: impl Fn(E) -> Settled,
+        completion: impl Fn(E) -> Completion,
     ) {
         let mut last = None;
-        while let Some((chunk, pending)) = self.next(place, last.take(), &call) {
-            match pending.await.map_err(&settled) {
+        while let Some((chunk, pending)) = self.next(idx, last.take(), &call) {
+            match pending.await.map_err(&completion) {
                 Ok(_) => last = Some(chunk),
-                Err(settled) => {
-                    self.fail(place, chunk, settled);
+                Err(completion) => {
+                    self.fail(idx, chunk, completion);
                     tokio::time::sleep(PAUSE).await;
                 }
             }
@@ -166,21 +168,18 @@ impl ShardTasks {
     }
 
     /// Records the `committed` entry, and makes the next call unless the load is stopping.
-    fn next<F>(
-        &self,
-        place: usize,
-        committed: Option<Chunk>,
-        call: impl Fn(GroupId, &[u8]) -> F,
-    ) -> Option<(Chunk, F)> {
-        let (State { lanes, noise, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
-        let lane = &mut lanes[place];
-        committed.into_iter().for_each(|chunk| lane.settle(chunk, Settled::Committed, &self.pace, now_ns, sample));
-        let chunk = (!*stopping).then(|| lane.take(1, &self.pace, now_ns))?;
-        Some((chunk, call(lane.group, noise.entry(chunk.first))))
+    fn next<F>(&self, idx: usize, committed: Option<Chunk>, call: impl Fn(GroupId, &[u8]) -> F) -> Option<(Chunk, F)> {
+        let (State { streams, noise, sample, stopping }, now_ns) = (&mut *self.state(), synod::now_ns());
+        let stream = &mut streams[idx];
+        committed
+            .into_iter()
+            .for_each(|chunk| stream.complete(chunk, Completion::Committed, &self.pace, now_ns, sample));
+        let chunk = (!*stopping).then(|| stream.take(1, &self.pace, now_ns))?;
+        Some((chunk, call(stream.group, noise.entry(chunk.first))))
     }
 
-    fn fail(&self, place: usize, chunk: Chunk, settled: Settled) {
-        let State { lanes, sample, .. } = &mut *self.state();
-        lanes[place].settle(chunk, settled, &self.pace, synod::now_ns(), sample);
+    fn fail(&self, idx: usize, chunk: Chunk, completion: Completion) {
+        let State { streams, sample, .. } = &mut *self.state();
+        streams[idx].complete(chunk, completion, &self.pace, synod::now_ns(), sample);
     }
 }

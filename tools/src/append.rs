@@ -12,10 +12,10 @@ use synod::{Entries, GroupId, time_text};
 
 use crate::error::ToolError;
 use crate::lines::{BATCH_BYTES, LineTooLong, Lines};
-use crate::read_ahead::{Ahead, Pieces, read_ahead};
+use crate::read_ahead::{AheadReceiver, AheadSender, read_ahead};
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{Progress, complain};
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,14 +45,14 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     check_group(&cluster, args.group)?;
-    let waiting = Waiting::new(&cluster, Whom::Leader(args.group), "to append");
+    let waiting = Waiting::new(&cluster, WaitFor::Leader(args.group), "to append");
     let start = Instant::now();
     let mut client = cluster.client();
     let id = client
         .open_session(args.group)
         .map_err(|error| ToolError::Failed(format!("{error} (nothing was appended)")))?;
     let appender = client.appender(args.group, id, 1);
-    let mut session = Session { client, group: args.group, id, appender, before: 0, taken: 0, bytes: 0, waiting };
+    let mut session = Session { client, group: args.group, id, appender, before: 0, lines_read: 0, bytes: 0, waiting };
     let (input, batches) = read_ahead();
     // If the input never ends, this thread runs until the process exits.
     std::thread::spawn(move || read_all(&mut std::io::stdin().lock(), &input));
@@ -70,13 +70,13 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// Why the input ended.
 #[derive(Debug)]
 enum End {
-    Whole,
+    Eof,
     Unreadable(std::io::Error),
     Line(LineTooLong),
 }
 
 /// Splits the input into batches, until EOF or until the receiver is dropped.
-fn read_all(input: &mut impl Read, batches: &Ahead<Result<Entries, End>>) {
+fn read_all(input: &mut impl Read, batches: &AheadSender<Result<Entries, End>>) {
     let mut lines = Lines::default();
     let mut buffer = vec![0; BATCH_BYTES];
     loop {
@@ -92,7 +92,7 @@ fn read_all(input: &mut impl Read, batches: &Ahead<Result<Entries, End>>) {
         loop {
             let batch = match if read == 0 { lines.last() } else { lines.next_batch() } {
                 Ok(Some(batch)) => Ok(batch),
-                Ok(None) if read == 0 => Err(End::Whole),
+                Ok(None) if read == 0 => Err(End::Eof),
                 Ok(None) => break,
                 Err(error) => Err(End::Line(error)),
             };
@@ -113,69 +113,69 @@ struct Session {
     /// Entries acknowledged in earlier sessions.
     before: u64,
     /// Entries read from the input.
-    taken: u64,
+    lines_read: u64,
     /// Bytes read from the input.
     bytes: u64,
     waiting: Waiting,
 }
 
 impl Session {
-    fn append_all(&mut self, input: &Pieces<Result<Entries, End>>) -> Result<(), ToolError> {
+    fn append_all(&mut self, input: &AheadReceiver<Result<Entries, End>>) -> Result<(), ToolError> {
         let mut progress = Progress::new();
         let end = loop {
-            match input.next(|look| self.wait(look, &mut progress))? {
+            match input.next(|limit| self.wait(limit, &mut progress))? {
                 Ok(batch) => {
-                    self.taken += batch.len() as u64;
+                    self.lines_read += batch.len() as u64;
                     self.bytes += batch.iter().map(|entry| entry.len() as u64).sum::<u64>();
-                    self.waiting.note(false, true);
+                    self.waiting.update(false, true);
                     let appended = self.appender.append(&batch);
-                    self.see_to(appended)?;
+                    self.on_appended(appended)?;
                 }
                 Err(end) => break end,
             }
         };
         // Even after an input error, the lines read before it are appended.
         while self.wait(Duration::from_secs(1), &mut progress)? {}
-        assert_eq!(self.entries(), self.taken, "every line was appended");
+        assert_eq!(self.entries(), self.lines_read, "every line was appended");
         match end {
-            End::Whole => Ok(()),
-            End::Unreadable(error) => Err(ToolError::Io { what: self.so_far("cannot read stdin"), error }),
-            End::Line(error) => Err(ToolError::Failed(self.so_far(error))),
+            End::Eof => Ok(()),
+            End::Unreadable(error) => Err(ToolError::Io { what: self.with_progress("cannot read stdin"), error }),
+            End::Line(error) => Err(ToolError::Failed(self.with_progress(error))),
         }
     }
 
     /// Handles responses for at most `limit`. Returns false if no batch is in flight.
     fn wait(&mut self, limit: Duration, progress: &mut Progress) -> Result<bool, ToolError> {
         if self.appender.is_settled() {
-            self.waiting.note(false, false);
+            self.waiting.update(false, false);
             return Ok(false);
         }
         let appended = self.appender.wait(limit);
-        self.see_to(appended)?;
+        self.on_appended(appended)?;
         progress.update(|| format!("{} entries, {} bytes read", self.entries(), self.bytes));
         Ok(true)
     }
 
     /// Handles an append result. If the session has expired, resends the unacknowledged batches in a new one.
-    fn see_to(&mut self, mut appended: Result<Vec<Appended>, ClientError>) -> Result<(), ToolError> {
+    fn on_appended(&mut self, mut appended: Result<Vec<Appended>, ClientError>) -> Result<(), ToolError> {
         let mut left = VecDeque::new();
         loop {
             match appended {
-                Ok(told) => self.waiting.note(!told.is_empty(), true),
+                Ok(acked) => self.waiting.update(!acked.is_empty(), true),
                 // The input was idle for too long. None of the unacknowledged batches was committed.
                 Err(ClientError::SessionExpired { perhaps_committed: false, .. }) => {
                     let opened = self.client.open_session(self.group);
-                    self.id = opened.map_err(|error| ToolError::Failed(self.so_far(error)))?;
+                    self.id = opened.map_err(|error| ToolError::Failed(self.with_progress(error)))?;
                     self.before = self.entries();
                     let next = self.client.appender(self.group, self.id, 1);
                     let ended = std::mem::replace(&mut self.appender, next).into_unsettled();
                     ended.into_iter().rev().for_each(|batch| left.push_front(batch));
                 }
                 Err(error) => {
-                    let (first, last) = (self.entries() + 1, self.taken);
-                    return Err(ToolError::Failed(
-                        self.so_far(format_args!("{error}; lines {first} to {last} may or may not have been appended")),
-                    ));
+                    let (first, last) = (self.entries() + 1, self.lines_read);
+                    return Err(ToolError::Failed(self.with_progress(format_args!(
+                        "{error}; lines {first} to {last} may or may not have been appended"
+                    ))));
                 }
             }
             let Some(batch) = left.pop_front() else { return Ok(()) };
@@ -189,7 +189,7 @@ impl Session {
     }
 
     /// Adds the number of appended lines to an error message.
-    fn so_far(&self, failure: impl std::fmt::Display) -> String {
+    fn with_progress(&self, failure: impl std::fmt::Display) -> String {
         format!("{failure} ({} earlier lines were appended)", self.entries())
     }
 }

@@ -11,11 +11,11 @@ use synod::{GroupId, MembershipChange, NodeId, directory_group};
 
 use crate::error::ToolError;
 use crate::placement::{PAUSE, list, moved, still_moving};
-use crate::retry::{insist, may_have_taken_effect};
+use crate::retry::{may_have_taken_effect, retry_unknown};
 use crate::target::ClusterFile;
 use crate::terminal::{Progress, say};
-use crate::waiting::{Waiting, Whom};
-use drain_flags::{Marks, drained_nodes};
+use crate::waiting::{WaitFor, Waiting};
+use drain_flags::{DrainFlags, drained_nodes};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,7 @@ deleted. A group placed with --zones stays in those zones. A group placed with -
 
 To balance automatically, by replica and leader counts only, set `balance_seconds` in the node configs.";
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retries of a rejected admin command while the layout is unchanged: a concurrent command may be in flight.
 const RETRIES: u32 = 2;
 /// The sampling period for commit rates.
@@ -75,10 +75,10 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
-    let mut waiting = Waiting::new(&cluster, Whom::Leader(directory_group(0)), "to report the placement");
-    let layout = with_marks(&client.current_layout()?, args)?;
+    let mut waiting = Waiting::new(&cluster, WaitFor::Leader(directory_group(0)), "to report the placement");
+    let layout = with_flags(&client.current_layout()?, args)?;
     let layout = with_voters(&mut client, layout)?;
-    waiting.note(true, false);
+    waiting.update(true, false);
     let loads = measure(&mut client, &layout);
     let moves = planned(&layout, &loads, args)?;
     if args.dry_run {
@@ -86,22 +86,22 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         say(format_args!("groups that would move: {}\n", moves.len()));
         return Ok(());
     }
-    let mut marks = Marks::default();
-    let outcome = set_marks(&mut client, &mut marks, args).and_then(|()| balance(&mut client, loads, args));
-    let count = outcome.map_err(|error| marks.undo(&mut client, error))?;
+    let mut flags = DrainFlags::default();
+    let outcome = set_flags(&mut client, &mut flags, args).and_then(|()| balance(&mut client, loads, args));
+    let count = outcome.map_err(|error| flags.undo(&mut client, error))?;
     say(format_args!("groups that have moved: {count}\n"));
     args.drain.iter().for_each(|node| say(format_args!("node {node} is drained: you can stop it\n")));
     Ok(())
 }
 
 /// Applies `--drain` and `--undrain`, if the resulting layout has a feasible plan.
-fn set_marks(client: &mut Client, marks: &mut Marks, args: &Args) -> Result<(), ToolError> {
+fn set_flags(client: &mut Client, flags: &mut DrainFlags, args: &Args) -> Result<(), ToolError> {
     let (mut refusals, mut tried) = (0, None);
-    while args.marks().next().is_some() {
+    while args.flags().next().is_some() {
         let before = client.current_layout()?;
-        let layout = with_voters(client, with_marks(&before, args)?)?;
+        let layout = with_voters(client, with_flags(&before, args)?)?;
         planned(&layout, &BTreeMap::new(), args)?;
-        let Err(error) = args.marks().try_for_each(|mark| marks.set(client, (&before, &layout), mark, args.timeout()))
+        let Err(error) = args.flags().try_for_each(|flag| flags.set(client, (&before, &layout), flag, args.timeout()))
         else {
             break;
         };
@@ -125,17 +125,17 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
         }
         let layout = with_voters(client, layout)?;
         let moves = planned(&layout, &loads, args)?;
-        let is_done = moves.is_empty() && under_way(&layout).next().is_none();
+        let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
         // A healthy node keeps its catalog votes until all moves are done, because until then the drain can still fail.
         let loses_vote = |of: &NodeLayout| of.drained && (is_done || !of.up || of.full);
         for directory in 0..layout.directories {
-            drain_directory(client, &layout, directory, loses_vote)?;
+            drain_catalog(client, &layout, directory, loses_vote)?;
         }
         if is_done {
             return Ok(count);
         }
         // The first plan omits groups that were already moving. Only that plan uses the loads, which go stale.
-        count += carry_out(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
+        count += execute(client, (&layout, &std::mem::take(&mut loads)), moves.into(), args)?;
     }
 }
 
@@ -145,15 +145,15 @@ impl Args {
     }
 
     /// Each node from `--undrain` and `--drain`, with its new drain flag.
-    fn marks(&self) -> impl Iterator<Item = (NodeId, bool)> {
+    fn flags(&self) -> impl Iterator<Item = (NodeId, bool)> {
         self.undrain.iter().map(|node| (*node, false)).chain(self.drain.iter().map(|node| (*node, true)))
     }
 }
 
 /// The layout with `--drain` and `--undrain` applied.
-fn with_marks(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
+fn with_flags(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     let mut layout = layout.clone();
-    for (node, drained) in args.marks() {
+    for (node, drained) in args.flags() {
         let known = list(&layout.nodes.iter().map(|of| of.node).collect::<Vec<_>>());
         let unknown = || ToolError::Failed(format!("there is no node {node}: the cluster's nodes are {known}"));
         layout.nodes.iter_mut().find(|of| of.node == node).ok_or_else(unknown)?.drained = drained;
@@ -173,7 +173,7 @@ fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
     let mut sample = || {
         let mut logs = BTreeMap::<GroupId, (u64, u64)>::new();
         for node in layout.nodes.iter().filter(|of| of.up) {
-            for log in client.logs(node.node, PATIENCE).unwrap_or_default() {
+            for log in client.logs(node.node, NODE_TIMEOUT).unwrap_or_default() {
                 let (next_index, bytes) = logs.entry(log.group).or_default();
                 (*next_index, *bytes) = (log.next_index.max(*next_index), log.bytes.max(*bytes));
             }
@@ -202,7 +202,7 @@ fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Res
 }
 
 /// The moving groups, with their placement versions. A move to a node that is down counts only if it blocks a drain.
-fn under_way(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
+fn moves_in_progress(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
     let any =
         |nodes: &[NodeId], is: fn(&NodeLayout) -> bool| nodes.iter().filter_map(|node| layout.node(*node)).any(is);
     let moving = layout.groups.iter().filter(|of| of.moving && !of.is_dropped());
@@ -217,16 +217,16 @@ fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
 }
 
 /// Executes the moves, `--at-once` at a time. Returns the number of moves started.
-fn carry_out(
+fn execute(
     client: &mut Client,
     (layout, loads): (&Layout, &BTreeMap<GroupId, Load>),
     mut moves: VecDeque<Move>,
     args: &Args,
 ) -> Result<usize, ToolError> {
-    let mut moving: BTreeMap<GroupId, u64> = under_way(layout).collect();
+    let mut moving: BTreeMap<GroupId, u64> = moves_in_progress(layout).collect();
     moving.retain(|group, _| moves.iter().all(|step| step.group != *group));
-    let mut waiting = Waiting::new(client.connector(), Whom::All, "to finish a move");
-    let (mut ordered, mut free, mut got_on, mut progress) = (0, Instant::now(), Instant::now(), Progress::new());
+    let mut waiting = Waiting::new(client.connector(), WaitFor::All, "to finish a move");
+    let (mut started, mut free, mut progressed, mut progress) = (0, Instant::now(), Instant::now(), Progress::new());
     while !moves.is_empty() || !moving.is_empty() {
         while moving.len() < args.at_once.into()
             && free <= Instant::now()
@@ -242,8 +242,8 @@ fn carry_out(
             let new = step.nodes.iter().filter(|node| layout.group(step.group).is_some_and(|of| !of.is_on(**node)));
             let mib =
                 (new.count() as u64 * loads.get(&step.group).map_or(0, |load| load.bytes)) as f64 / f64::from(1 << 20);
-            (ordered, got_on) = (ordered + 1, Instant::now());
-            free = got_on + Duration::from_secs_f64(mib / f64::from(args.mib_per_second));
+            (started, progressed) = (started + 1, Instant::now());
+            free = progressed + Duration::from_secs_f64(mib / f64::from(args.mib_per_second));
             moving.insert(step.group, version);
         }
         std::thread::sleep(PAUSE);
@@ -252,22 +252,22 @@ fn carry_out(
             moved(client, *group, *version).is_none() && !matches!(client.locate(*group), Ok(None))
         });
         if moving.len() < before {
-            got_on = Instant::now();
+            progressed = Instant::now();
         }
-        waiting.note(moving.len() < before, !moving.is_empty());
+        waiting.update(moving.len() < before, !moving.is_empty());
         progress.update(|| format!("{} moving, {} to go", moving.len(), moves.len()));
-        if let Some(group) = moving.keys().next().filter(|_| got_on.elapsed() >= args.timeout()) {
+        if let Some(group) = moving.keys().next().filter(|_| progressed.elapsed() >= args.timeout()) {
             return Err(still_moving(*group));
         }
     }
-    Ok(ordered)
+    Ok(started)
 }
 
 /// Starts a move and returns the group's new placement version, or `None` if the plan is stale.
 fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> Result<Option<u64>, ToolError> {
     let order = Order::Move(step.clone());
     // The version check makes retries safe, for example after a leader change.
-    let mut place = || insist(limit, None, || client.place(&order));
+    let mut place = || retry_unknown(limit, None, || client.place(&order));
     let placed = place().or_else(|_| {
         std::thread::sleep(SAMPLE);
         place()
@@ -283,14 +283,14 @@ fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> 
 }
 
 /// Moves the catalog votes of the `loses_vote` nodes to other nodes, preferring zones with few voters.
-fn drain_directory(
+fn drain_catalog(
     client: &mut Client,
     layout: &Layout,
     number: u64,
     loses_vote: impl Fn(&NodeLayout) -> bool,
 ) -> Result<(), ToolError> {
     let directory = directory_group(number);
-    let _waiting = Waiting::new(client.connector(), Whom::Leader(directory), "to change the voters");
+    let _waiting = Waiting::new(client.connector(), WaitFor::Leader(directory), "to change the voters");
     let (mut failures, mut version) = (0, None);
     loop {
         let now = client.membership(directory)?;
@@ -302,9 +302,10 @@ fn drain_directory(
         let may_vote =
             |of: &&NodeLayout| of.obstacle().is_none() && of.witness == old.witness && !now.voters.contains(&of.node);
         let neighbours = |of: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(of)).count();
-        let heir = layout.nodes.iter().filter(may_vote).min_by_key(neighbours);
-        let change =
-            heir.map_or(MembershipChange::Remove(old.node), |heir| MembershipChange::Replace(old.node, heir.node));
+        let successor = layout.nodes.iter().filter(may_vote).min_by_key(neighbours);
+        let change = successor.map_or(MembershipChange::Remove(old.node), |successor| {
+            MembershipChange::Replace(old.node, successor.node)
+        });
         match client.change_membership(directory, now.version, change) {
             Ok(next) => say(format_args!("directory {number}: {} -> {}\n", list(&now.voters), list(&next.voters))),
             // The leader or the version may have changed in between.

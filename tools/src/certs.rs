@@ -30,11 +30,11 @@ within a second. docs/security.md explains how to use your own CA, and how to sw
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(clap::Subcommand)]
-enum What {
+enum Action {
     /// Create a development CA and certificates
     #[command(after_help = EXAMPLES)]
     Dev {
@@ -51,11 +51,13 @@ enum What {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let What::Dev { cluster: file, dir, renew } = &args.what;
+    let Action::Dev { cluster: file, dir, renew } = &args.action;
     let cluster = Cluster::read(file).map_err(|error| ToolError::in_file(file, error))?;
-    let made = issue(dir, &cluster, *renew)?;
-    made.iter().for_each(|made| say(format_args!("{} is for {made}\n", DevAuthority::file(dir, *made).display())));
-    if made.is_empty() {
+    let issued = issue(dir, &cluster, *renew)?;
+    issued
+        .iter()
+        .for_each(|issued| say(format_args!("{} is for {issued}\n", DevAuthority::file(dir, *issued).display())));
+    if issued.is_empty() {
         say(format_args!("{} has all certificates; --renew replaces them\n", dir.display()));
     }
     Ok(())

@@ -7,8 +7,8 @@ use std::time::Instant;
 
 use synod::{GroupId, NodeId, time_text};
 
-use crate::backup::file_lock::{hold, sync_name};
-use crate::backup::format::{Origin, Totals, Writer, number_of};
+use crate::backup::file_lock::{open_locked, sync_parent};
+use crate::backup::format::{Origin, Totals, Writer, cluster_id};
 use crate::backup::log::Log;
 use crate::error::{ToolError, at};
 use crate::target::{ClusterFile, check_group, check_node};
@@ -65,21 +65,21 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let start = Instant::now();
     let unfinished = if args.out == Path::new("-") { None } else { Some(Unfinished::begin(&args.out)?) };
     let mut log = Log::open(&cluster, args.group, args.node)?;
-    log.hold(args.from.unwrap_or(1));
+    log.pin(args.from.unwrap_or(1));
     let last_index = log.last_index()?;
     let first_index = first_index(args, &mut log, last_index)?;
     if let Some(to) = args.to.filter(|to| !(first_index..=last_index).contains(to)) {
         return Err(ToolError::Failed(format!("--to {to} is outside the index range {first_index} to {last_index}")));
     }
     let last_index = args.to.unwrap_or(last_index);
-    let origin = Origin { cluster: number_of(&cluster), group: args.group, first_index };
+    let origin = Origin { cluster: cluster_id(&cluster), group: args.group, first_index };
     let totals = match unfinished {
         None => copy(&mut log, origin, last_index, std::io::stdout().lock(), "cannot write to stdout")?,
         Some(mut unfinished) => {
             let what = format!("cannot write {}, so the unfinished file is deleted", args.out.display());
             let totals = copy(&mut log, origin, last_index, &unfinished.file, &what)?;
             unfinished.finish().map_err(|error| ToolError::Io { what, error })?;
-            sync_name(&unfinished.target).map_err(at(&args.out))?;
+            sync_parent(&unfinished.target).map_err(at(&args.out))?;
             totals
         }
     };
@@ -171,15 +171,16 @@ impl Unfinished {
         let mut unfinished = name.to_owned();
         unfinished.push(".unfinished");
         let (path, target) = (target.with_file_name(unfinished), target.with_file_name(name));
-        let file = hold(&path).map_err(|error| match error.kind() {
+        let file = open_locked(&path).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => ToolError::Failed(format!("another export to {} is running", out.display())),
             _ => at(&path)(error),
         })?;
         let unfinished = Self { path, target, file, renamed: false };
         // Truncate any leftover of a killed export, and keep the permissions of the file being replaced.
-        let made = unfinished.file.set_len(0);
-        let made = made.and_then(|()| before.map_or(Ok(()), |old| unfinished.file.set_permissions(old.permissions())));
-        made.map_err(at(&unfinished.path))?;
+        let prepared = unfinished.file.set_len(0);
+        let prepared =
+            prepared.and_then(|()| before.map_or(Ok(()), |old| unfinished.file.set_permissions(old.permissions())));
+        prepared.map_err(at(&unfinished.path))?;
         Ok(unfinished)
     }
 

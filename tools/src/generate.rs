@@ -16,11 +16,11 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(clap::Subcommand)]
-enum What {
+enum Action {
     /// Print the completions for a shell
     #[command(after_help = EXAMPLES)]
     Completions {
@@ -36,14 +36,14 @@ enum What {
 }
 
 pub(crate) fn run(args: &Args, mut command: clap::Command) -> Result<(), ToolError> {
-    match &args.what {
-        What::Completions { shell } => {
+    match &args.action {
+        Action::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut command, "synod", &mut script);
             say(String::from_utf8_lossy(&script));
             Ok(())
         }
-        What::Man { dir } => {
+        Action::Man { dir } => {
             std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir)).map_err(at(dir))
         }
     }

@@ -7,10 +7,10 @@ use synod::placement::{GroupLayout, Order, Policy, Replicas};
 
 use crate::error::ToolError;
 use crate::placement::{self, Where};
-use crate::retry::insist;
-use crate::target::{ClusterFile, Target, made_groups};
+use crate::retry::retry_unknown;
+use crate::target::{ClusterFile, Target, dynamic_groups};
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -73,7 +73,7 @@ enum Action {
     /// Migrate a group to another shard on every node
     Move(Move),
     /// Set a group's log retention
-    Keep(Keeping),
+    Keep(SetKeep),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -95,7 +95,7 @@ impl From<Keep> for synod::Keep {
 }
 
 #[derive(clap::Args)]
-struct Keeping {
+struct SetKeep {
     #[command(flatten)]
     target: Target,
     /// The log retention
@@ -147,16 +147,16 @@ struct List {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
         Action::Create(args) => create(args)?,
-        Action::Keep(Keeping { target, keep }) => {
-            tell(&mut target.client()?, target.group, *keep)?;
+        Action::Keep(SetKeep { target, keep }) => {
+            set_keep(&mut target.client()?, target.group, *keep)?;
         }
         Action::Place(Place { target, on, force }) => {
             let mut client = target.client()?;
-            let _waiting = orders(&client, format!("to move group {}", target.group));
+            let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
             let replicas = on.replicas().expect("one of the flags must be given");
             let order = Order::Place { group: target.group, replicas: replicas.clone(), force: *force };
             let version = loop {
-                match insist(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place(&order))? {
+                match retry_unknown(target.timeout(), Some(ErrorKind::AlreadyMoving), || client.place(&order))? {
                     Some(version) => break version,
                     // The move in progress may be another client's, so wait for it and retry.
                     None => drop(placement::wait(&mut client, (target.group, 0), target.timeout())?),
@@ -174,17 +174,17 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
         Action::Drop(target) => {
             let mut client = target.client()?;
-            let _waiting = orders(&client, format!("to drop group {}", target.group));
+            let _waiting = waiting_for_catalog(&client, format!("to drop group {}", target.group));
             let MadeGroupV1 { group, uid, .. } = client.drop_group(target.group)?;
             say(format_args!("group {group}, uid {uid:032x}, is dropped\n"));
         }
         Action::Move(Move { target, to_shard }) => {
             let mut client = target.client()?;
-            let _waiting = orders(&client, format!("to move group {}", target.group));
-            insist(target.timeout(), None, || client.place_group(target.group, *to_shard))?;
+            let _waiting = waiting_for_catalog(&client, format!("to move group {}", target.group));
+            retry_unknown(target.timeout(), None, || client.place_group(target.group, *to_shard))?;
             say(format_args!("group {} goes to shard {to_shard} on every node\n", target.group));
         }
-        Action::List(list) => show(&made_groups(&list.cluster.read()?)?),
+        Action::List(list) => show(&dynamic_groups(&list.cluster.read()?)?),
     }
     Ok(())
 }
@@ -192,24 +192,24 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 /// Creates a group. The retention is set only if this command created it, and is addressed to that group's uid.
 fn create(Create { target, phase_2, keep, on }: &Create) -> Result<(), ToolError> {
     let (mut client, group, replicas) = (target.client()?, target.group, on.replicas());
-    let _waiting = orders(&client, format!("to create group {group}"));
-    let made = match &replicas {
+    let _waiting = waiting_for_catalog(&client, format!("to create group {group}"));
+    let created = match &replicas {
         Some(replicas) => client.create_group_on(group, *phase_2, replicas)?,
         None => client.create_group(group, *phase_2)?,
     };
     let keep = keep.map(synod::Keep::from);
     if let Some(keep) = keep {
-        client.keep_log_of(made, keep).map_err(|error| {
+        client.keep_log_of(created, keep).map_err(|error| {
             ToolError::Failed(format!(
                 "group {group} was created, but setting its retention failed ({error}): if `synod group list` \
                  still shows uid {:032x}, run `synod group keep --cluster FILE --group {group} {keep}`",
-                made.uid
+                created.uid
             ))
         })?;
     }
     match replicas {
         Some(_) => show_placed(&placement::wait(&mut client, (group, 0), target.timeout())?),
-        None => show(&[made]),
+        None => show(&[created]),
     }
     keep.into_iter().for_each(|keep| show_keep(group, keep));
     Ok(())
@@ -234,17 +234,17 @@ fn show_keep(group: GroupId, keep: synod::Keep) {
     say(format_args!("the log of group {group} keeps entries: {keep}\n"));
 }
 
-fn tell(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
+fn set_keep(client: &mut Client, group: GroupId, keep: Keep) -> Result<(), ToolError> {
     let keep = keep.into();
-    let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to set the retention");
+    let _waiting = Waiting::new(client.connector(), WaitFor::Leader(group), "to set the retention");
     client.keep_log(group, keep)?;
     show_keep(group, keep);
     Ok(())
 }
 
 /// Reports a slow admin command. The catalog's leader executes it, and may be any node.
-fn orders(client: &Client, what: String) -> Waiting {
-    Waiting::new(client.connector(), Whom::All, what)
+fn waiting_for_catalog(client: &Client, what: String) -> Waiting {
+    Waiting::new(client.connector(), WaitFor::All, what)
 }
 
 fn show(groups: &[MadeGroupV1]) {

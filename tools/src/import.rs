@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use synod::client::{Appended, Appender, ClientError, Connector};
 use synod::{Entries, GroupId, time_text};
 
-use crate::backup::format::{Broken, Origin, Reader, Totals, number_of};
+use crate::backup::format::{FormatError, Origin, Reader, Totals, cluster_id};
 use crate::backup::log::Log;
-use crate::backup::progress_file::Note;
+use crate::backup::progress_file::ProgressFile;
 use crate::backup::retention::Retention;
 use crate::error::{ToolError, at};
 use crate::read_ahead::read_ahead;
@@ -89,9 +89,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         let size = file.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.len());
         (args.export.display().to_string(), size, Box::new(file))
     };
-    let broken = |broken: Broken, before: &str| ToolError::Failed(format!("{name}: {broken}; {before}"));
+    let broken = |broken: FormatError, before: &str| ToolError::Failed(format!("{name}: {broken}; {before}"));
     let mut export = Reader::open(input).map_err(|error| broken(error, "nothing was appended"))?;
-    let note = Note::open(&args.note(&cluster), (number_of(&cluster), args.group), export.origin)?;
+    let note = ProgressFile::open(&args.note(&cluster), (cluster_id(&cluster), args.group), export.origin)?;
     let mut import = Import::begin(&cluster, args, export.origin, note)?;
     let found = import.found;
     let mut progress = Progress::new();
@@ -107,11 +107,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
     });
     let Totals { entries, bytes } = loop {
-        let (before, block) = blocks.next(|look| import.wait(look))?;
+        let (before, block) = blocks.next(|limit| import.wait(limit))?;
         let Totals { entries, bytes } = before;
         import.bytes_left = size.map(|size| size.saturating_sub(before.encoded_bytes()));
         match block {
-            Ok(Some(block)) => import.bring(entries, &block)?,
+            Ok(Some(block)) => import.import_block(entries, &block)?,
             Ok(None) => break before,
             Err(error) if entries == 0 => return Err(broken(error, "nothing was appended")),
             Err(error) => {
@@ -142,12 +142,12 @@ struct Import {
     log: Log,
     group: GroupId,
     origin: Origin,
-    note: Note,
+    note: ProgressFile,
     session: Option<Session>,
     /// The group's entry count when the import started.
     found: u64,
     /// The group's last known entry count.
-    held: u64,
+    last_index: u64,
     retention: Retention,
     /// The approximate remaining size of the export, if known.
     bytes_left: Option<u64>,
@@ -158,12 +158,12 @@ struct Import {
 
 impl Import {
     /// Closes the session of an interrupted import, and then reads the group's commit index.
-    fn begin(cluster: &Connector, args: &Args, origin: Origin, note: Note) -> Result<Self, ToolError> {
+    fn begin(cluster: &Connector, args: &Args, origin: Origin, note: ProgressFile) -> Result<Self, ToolError> {
         let group = args.group;
         let mut log = Log::open(cluster, group, None)?;
         let retention = match (log.has_machine(), args.window) {
             (true, _) => Retention::Machine,
-            (false, true) => Retention::AsItIs,
+            (false, true) => Retention::Unchanged,
             (false, false) => Retention::All,
         };
         if retention == Retention::Machine && origin.first_index > 1 && !args.partial {
@@ -178,8 +178,8 @@ impl Import {
             // Does nothing if the session has already expired.
             log.client.close_session(group, session)?;
         }
-        let held = log.last_index()?;
-        let trimmed = (log.first_index - 1).min(held);
+        let last_index = log.last_index()?;
+        let trimmed = (log.first_index - 1).min(last_index);
         if note.entries < trimmed {
             return Err(ToolError::Failed(format!(
                 "the log of group {group} was trimmed and begins at index {}: earlier entries cannot be compared with \
@@ -193,8 +193,8 @@ impl Import {
             origin,
             note,
             session: None,
-            found: held,
-            held,
+            found: last_index,
+            last_index,
             retention,
             bytes_left: None,
             is_prepared: false,
@@ -202,17 +202,17 @@ impl Import {
     }
 
     /// Appends the entries of `block` that the group lacks. `before` is the block's position in the export.
-    fn bring(&mut self, before: u64, block: &Entries) -> Result<(), ToolError> {
+    fn import_block(&mut self, before: u64, block: &Entries) -> Result<(), ToolError> {
         let mut left = VecDeque::from([(before, Cow::Borrowed(block))]);
         while let Some((before, block)) = left.pop_front() {
-            let there = self.compare(before, &block)?;
-            if there == block.len() {
+            let present = self.compare(before, &block)?;
+            if present == block.len() {
                 continue;
             }
-            let rest = without_first(&block, there);
-            let appended = self.session(before + there as u64)?.appender.append(&rest);
+            let rest = without_first(&block, present);
+            let appended = self.session(before + present as u64)?.appender.append(&rest);
             left = self
-                .see_to(appended)?
+                .on_appended(appended)?
                 .into_iter()
                 .map(|(before, block)| (before, Cow::Owned(block)))
                 .chain(left)
@@ -224,27 +224,28 @@ impl Import {
     /// Handles responses for at most `limit`. Returns false if no batch is in flight.
     fn wait(&mut self, limit: Duration) -> Result<bool, ToolError> {
         let Some(session) = self.session.as_mut().filter(|session| !session.appender.is_settled()) else {
-            self.log.waiting.note(false, false);
+            self.log.waiting.update(false, false);
             return Ok(false);
         };
         let appended = session.appender.wait(limit);
-        for (before, block) in self.see_to(appended)? {
-            self.bring(before, &block)?;
+        for (before, block) in self.on_appended(appended)? {
+            self.import_block(before, &block)?;
         }
         Ok(true)
     }
 
     /// Verifies the indexes of acknowledged batches. If the session has expired, returns the unacknowledged batches,
     /// each with its position in the export.
-    fn see_to(&mut self, appended: Result<Vec<Appended>, ClientError>) -> Result<Vec<(u64, Entries)>, ToolError> {
+    fn on_appended(&mut self, appended: Result<Vec<Appended>, ClientError>) -> Result<Vec<(u64, Entries)>, ToolError> {
         let Some(session) = &mut self.session else { return Ok(Vec::new()) };
-        let held = session.opened + session.appender.unsettled_sequence() - 1;
-        self.log.waiting.note(self.held < held, true);
+        let last_index = session.opened + session.appender.unsettled_sequence() - 1;
+        self.log.waiting.update(self.last_index < last_index, true);
         match appended {
             Ok(appended) => {
                 // A batch acknowledged without an index is verified by the next batch, or by the final log length.
-                let places = appended.iter().filter_map(|of| Some((session.opened + of.sequence, of.committed?)));
-                for (index, committed) in places {
+                let indexes =
+                    appended.iter().filter_map(|batch| Some((session.opened + batch.sequence, batch.committed?)));
+                for (index, committed) in indexes {
                     if committed.first_index != index {
                         return Err(ToolError::Failed(format!(
                             "somebody else has written to group {} during the import: the entry for index {index} was \
@@ -253,9 +254,9 @@ impl Import {
                         )));
                     }
                 }
-                if self.held < held {
-                    self.held = held;
-                    self.note.advance(held)?;
+                if self.last_index < last_index {
+                    self.last_index = last_index;
+                    self.note.advance(last_index)?;
                 }
                 Ok(Vec::new())
             }
@@ -263,16 +264,16 @@ impl Import {
             // longer can.
             Err(ClientError::SessionExpired { .. }) => {
                 let unsettled = self.session.take().map_or_else(Vec::new, |session| session.appender.into_unsettled());
-                self.held = self.log.last_index()?;
-                let mut before = held;
-                let with_place = |batch: Entries| {
+                self.last_index = self.log.last_index()?;
+                let mut before = last_index;
+                let with_position = |batch: Entries| {
                     before += batch.len() as u64;
                     (before - batch.len() as u64, batch)
                 };
-                Ok(unsettled.into_iter().map(with_place).collect())
+                Ok(unsettled.into_iter().map(with_position).collect())
             }
             Err(error) => Err(ToolError::Failed(format!(
-                "{error} ({held} entries are in group {}; run the same command again to append the others)",
+                "{error} ({last_index} entries are in group {}; run the same command again to append the others)",
                 self.group
             ))),
         }
@@ -282,14 +283,14 @@ impl Import {
     /// compared: the progress file shows that an earlier import appended them.
     fn compare(&mut self, before: u64, block: &Entries) -> Result<usize, ToolError> {
         let of_block = |index: u64| index.saturating_sub(before).min(block.len() as u64) as usize;
-        let there = of_block(self.held);
-        let mut same = of_block(self.log.first_index - 1).min(there);
-        while same < there {
+        let present = of_block(self.last_index);
+        let mut same = of_block(self.log.first_index - 1).min(present);
+        while same < present {
             let index = before + same as u64 + 1;
-            let pairs = self.log.entries_from(index)?.zip(block.iter().take(there).skip(same));
+            let pairs = self.log.entries_from(index)?.zip(block.iter().take(present).skip(same));
             let mut differs = false;
-            let equal = pairs.take_while(|(held, exported)| {
-                differs = held != exported;
+            let equal = pairs.take_while(|(existing, exported)| {
+                differs = existing != exported;
                 !differs
             });
             same += equal.count();
@@ -297,7 +298,7 @@ impl Import {
                 return Err(self.differs(before + same as u64 + 1, "it holds another entry"));
             }
         }
-        Ok(there)
+        Ok(present)
     }
 
     fn session(&mut self, before: u64) -> Result<&mut Session, ToolError> {
@@ -321,9 +322,9 @@ impl Import {
                 // All entries are committed, and an unused session expires anyway.
                 complain(format_args!("the session was not closed: {error}"));
             }
-            self.held = self.log.last_index()?;
+            self.last_index = self.log.last_index()?;
         }
-        let more = (entries < self.held).then(|| self.differs(entries + 1, "the export ends before that"));
+        let more = (entries < self.last_index).then(|| self.differs(entries + 1, "the export ends before that"));
         self.note.end();
         more.map_or_else(|| self.retention.verify(&mut self.log), Err)
     }
@@ -332,7 +333,7 @@ impl Import {
     fn differs(&self, index: u64, why: &str) -> ToolError {
         let Self { group, origin, found, .. } = self;
         // Indexes differ if the export does not start at 1.
-        let there = match origin.first_index {
+        let present = match origin.first_index {
             1 => String::new(),
             first => format!(" ({} in the export)", first + index - 1),
         };
@@ -341,18 +342,18 @@ impl Import {
             count => format!("{count} entries before that were appended"),
         };
         ToolError::Failed(format!(
-            "group {group} differs from the export at index {index}{there}: {why}; {appended}; import into a new group"
+            "group {group} differs from the export at index {index}{present}: {why}; {appended}; import into a new group"
         ))
     }
 }
 
-/// `block` without its first `there` entries. Needed when an earlier import used different block boundaries.
-fn without_first(block: &Entries, there: usize) -> Cow<'_, Entries> {
-    if there == 0 {
+/// `block` without its first `present` entries. Needed when an earlier import used different block boundaries.
+fn without_first(block: &Entries, present: usize) -> Cow<'_, Entries> {
+    if present == 0 {
         return Cow::Borrowed(block);
     }
     let mut rest = Entries::new();
-    for entry in block.iter().skip(there) {
+    for entry in block.iter().skip(present) {
         rest.push(entry).expect("a part of a block fits where the block does");
     }
     Cow::Owned(rest)

@@ -76,7 +76,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let config = Config::read(&args.config).map_err(|error| ToolError::in_file(&args.config, error))?;
-    let made = if args.replace {
+    let outcome = if args.replace {
         Node::init_replacement(&config)?;
         "initialized as a replacement"
     } else if args.join {
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Node::init(&config)?;
         "initialized"
     };
-    say(format_args!("node {} of cluster {} is {made} in {}\n", config.node, config.cluster, config.dir.display()));
+    say(format_args!("node {} of cluster {} is {outcome} in {}\n", config.node, config.cluster, config.dir.display()));
     if config.tls.is_none() && config.allow_plaintext {
         complain("without TLS, anyone who can reach the port can read and change all data: see `synod help certs`");
     }

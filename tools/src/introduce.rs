@@ -10,10 +10,10 @@ use synod::{Introduction, Member, NodeId, hosts};
 use crate::error::ToolError;
 use crate::target::{ClusterFile, check_node};
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 /// Allows for a disk sync on the node.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -35,33 +35,33 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let cluster = args.cluster.read()?;
     let mut client = cluster.client();
     let member = Member { node: args.node, address: args.address };
-    let _waiting = Waiting::new(&cluster, Whom::All, format!("to register node {}", args.node));
+    let _waiting = Waiting::new(&cluster, WaitFor::All, format!("to register node {}", args.node));
     let (mut known, mut failure) = (false, None);
     let forgotten = forgotten(&cluster);
     if forgotten.contains(&args.node) {
         return Err(was_forgotten(args.node));
     }
     // Skip the new node itself.
-    let is_asked = |asked: &NodeId| *asked != args.node && !forgotten.contains(asked);
-    for asked in cluster.members.iter().map(|member| member.node).filter(is_asked) {
-        match client.introduce(asked, member, args.witness, PATIENCE) {
+    let is_peer = |peer: &NodeId| *peer != args.node && !forgotten.contains(peer);
+    for peer in cluster.members.iter().map(|member| member.node).filter(is_peer) {
+        match client.introduce(peer, member, args.witness, TIMEOUT) {
             Ok(of) => {
                 known = true;
-                say(format_args!("node {asked} knows node {} at {}{}\n", of.node, of.address, origin(&of)));
+                say(format_args!("node {peer} knows node {} at {}{}\n", of.node, of.address, origin(&of)));
             }
             Err(error @ ClientError::Connection { .. }) => {
-                say(format_args!("node {asked} does not answer: the other nodes will notify it when it is back\n"));
+                say(format_args!("node {peer} does not answer: the other nodes will notify it when it is back\n"));
                 failure.get_or_insert(error.to_string());
             }
             // The registration has already taken effect, and cannot be undone.
             Err(error) if known => {
                 return Err(ToolError::Failed(format!(
-                    "node {} is registered with the nodes above, which propagate the registration, but node {asked} \
+                    "node {} is registered with the nodes above, which propagate the registration, but node {peer} \
                      rejects it: {error}",
                     args.node
                 )));
             }
-            Err(error) => return Err(ToolError::Failed(format!("node {asked}: {error}"))),
+            Err(error) => return Err(ToolError::Failed(format!("node {peer}: {error}"))),
         }
     }
     match failure {
@@ -82,10 +82,10 @@ fn origin(of: &Introduction) -> String {
 /// Each registration (node, version, address), with the nodes that know it.
 fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec<NodeId>> {
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to list the registered nodes");
+    let _waiting = Waiting::new(cluster, WaitFor::All, "to list the registered nodes");
     let mut knowing = BTreeMap::<_, Vec<NodeId>>::new();
     for member in &cluster.members {
-        for of in client.introductions(member.node, PATIENCE).unwrap_or_default() {
+        for of in client.introductions(member.node, TIMEOUT).unwrap_or_default() {
             knowing.entry((of.node, of.version, of.address)).or_default().push(member.node);
         }
     }
@@ -95,7 +95,7 @@ fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec
 /// The nodes that any node has forgotten.
 fn forgotten(cluster: &Connector) -> BTreeSet<NodeId> {
     let mut client = cluster.client();
-    cluster.members.iter().flat_map(|member| client.forgotten(member.node, PATIENCE).unwrap_or_default()).collect()
+    cluster.members.iter().flat_map(|member| client.forgotten(member.node, TIMEOUT).unwrap_or_default()).collect()
 }
 
 fn was_forgotten(node: NodeId) -> ToolError {

@@ -28,11 +28,11 @@ Without --users, anyone who can reach the port can read and change all data.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Action {
     Local(serve::LocalArgs),
     Serve(serve::ServeArgs),
     Start(serve::StartArgs),
@@ -43,13 +43,13 @@ enum What {
 }
 
 pub(crate) fn run(args: Args) -> Result<(), ToolError> {
-    match args.what {
-        What::Local(args) => serve::local(&args),
-        What::Serve(args) => serve::serve(args),
-        What::Start(args) => serve::start(args),
-        What::User(args) => user::run(args),
-        What::Backup(args) => backup::backup(&args),
-        What::Restore(args) => backup::restore(&args),
-        What::Copy(args) => backup::copy(&args),
+    match args.action {
+        Action::Local(args) => serve::local(&args),
+        Action::Serve(args) => serve::serve(args),
+        Action::Start(args) => serve::start(args),
+        Action::User(args) => user::run(args),
+        Action::Backup(args) => backup::backup(&args),
+        Action::Restore(args) => backup::restore(&args),
+        Action::Copy(args) => backup::copy(&args),
     }
 }

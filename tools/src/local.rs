@@ -20,7 +20,7 @@ use synod::{Cluster, NodeId};
 use crate::error::{ToolError, at};
 use crate::survey::Survey;
 use crate::terminal::{complain, say};
-use crate::waiting::{QUIET, note};
+use crate::waiting::{REPORT_AFTER, report_wait};
 use layout::{Layout, Wanted};
 
 const EXAMPLES: &str = "\
@@ -49,7 +49,7 @@ const NODES: u64 = 3;
 const GROUPS: u64 = 1;
 const SHARDS: usize = 1;
 /// Shutdown can take many seconds on a busy disk.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Run a cluster on this host, in the foreground
 #[derive(clap::Args)]
@@ -107,8 +107,8 @@ pub(crate) fn run_with(
     for member in &layout.cluster.members {
         nodes.start(&layout, member.node)?;
     }
-    let made = if layout.new { "a new" } else { "the" };
-    say(format_args!("{made} cluster of {} nodes starts in {}\n", nodes.running.len(), layout.dir.display()));
+    let article = if layout.new { "a new" } else { "the" };
+    say(format_args!("{article} cluster of {} nodes starts in {}\n", nodes.running.len(), layout.dir.display()));
     let ready = ready(&layout.cluster, &layout.cluster_file());
     announce_leaders(Connector::read(&layout.cluster_file())?, layout.cluster_file(), ready);
     for signal in signals.forever() {
@@ -129,11 +129,11 @@ fn announce_leaders(cluster: Connector, file: PathBuf, ready: String) {
     const PAUSE: Duration = Duration::from_millis(100);
     std::thread::spawn(move || {
         let mut client = cluster.client();
-        let (start, mut told) = (Instant::now(), false);
+        let (start, mut reported) = (Instant::now(), false);
         while let Some(group) = Survey::take(&mut client, &cluster).leaderless(&cluster) {
-            if !told && QUIET <= start.elapsed() {
-                told = true;
-                note(format_args!(
+            if !reported && REPORT_AFTER <= start.elapsed() {
+                reported = true;
+                report_wait(format_args!(
                     "group {group} has no leader yet: the nodes are starting, or else see their log files next to {}",
                     file.display()
                 ));
@@ -187,8 +187,8 @@ impl Nodes {
                 Ok(Some(status)) => status.to_string(),
                 Err(error) => error.to_string(),
             };
-            running.forget_pid();
-            let why = last_complaint(&running.log_file).map_or(String::new(), |line| format!(": {line}"));
+            running.remove_pid_file();
+            let why = last_error(&running.log_file).map_or(String::new(), |line| format!(": {line}"));
             complain(format_args!(
                 "node {} has exited ({ended}){why}; it is not restarted, and its log is {}",
                 running.node,
@@ -207,7 +207,7 @@ impl Nodes {
         let start = Instant::now();
         for mut running in self.running.drain(..) {
             while let Ok(None) = running.child.try_wait() {
-                if STOP_PATIENCE <= start.elapsed() {
+                if STOP_TIMEOUT <= start.elapsed() {
                     complain(format_args!("node {} did not stop in time: killing it", running.node));
                     let _ = running.child.kill();
                     let _ = running.child.wait();
@@ -215,7 +215,7 @@ impl Nodes {
                 }
                 std::thread::sleep(Duration::from_millis(10));
             }
-            running.forget_pid();
+            running.remove_pid_file();
         }
     }
 }
@@ -228,13 +228,13 @@ impl Drop for Nodes {
 
 impl Running {
     /// Deletes the pid file, because the process id may be reused.
-    fn forget_pid(&self) {
+    fn remove_pid_file(&self) {
         let _ = fs::remove_file(&self.pid_file);
     }
 }
 
 /// The node's fatal error, if its log file ends with one.
-fn last_complaint(log_file: &Path) -> Option<String> {
+fn last_error(log_file: &Path) -> Option<String> {
     // A log may be long, but an error is a single line.
     const LINE_BYTES_MAX: u64 = 4096;
     let mut log = File::open(log_file).ok()?;

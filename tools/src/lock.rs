@@ -97,15 +97,15 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let failed = |error: &dyn std::fmt::Display| ToolError::Failed(error.to_string());
     let lease = Duration::from_secs(args.lease);
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP]).map_err(io("cannot wait for signals".into()))?;
-    let patience = args.wait.map_or(Duration::MAX, Duration::from_secs);
+    let timeout = args.wait.map_or(Duration::MAX, Duration::from_secs);
     let nodes = args.store.iter().map(|address| args.access.to(address)).collect::<Result<Vec<_>, _>>()?;
     let client = LockClient::with_endpoints(&nodes).map_err(|error| failed(&error))?;
     let mut ended = None;
-    let goes_on = |waited| {
+    let keep_waiting = |waited| {
         ended = ended.or_else(|| signals.pending().next());
-        ended.is_none() && waited < patience
+        ended.is_none() && waited < timeout
     };
-    let held = client.lock_while(&args.name, lease, goes_on).map_err(|error| failed(&error))?;
+    let held = client.lock_while(&args.name, lease, keep_waiting).map_err(|error| failed(&error))?;
     if let Some(signal) = ended {
         drop(held);
         std::process::exit(128 + signal);
@@ -123,8 +123,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     }
     let program = &args.command[0];
     let child = command.spawn().map_err(io(format!("cannot start {program:?}")))?;
-    let attended = attend(child, has_group, &held, &mut signals, lease / 20);
-    let (status, is_lost) = attended.map_err(io(format!("{program:?}")))?;
+    let supervised = supervise(child, has_group, &held, &mut signals, lease / 20);
+    let (status, is_lost) = supervised.map_err(io(format!("{program:?}")))?;
     drop(held);
     if is_lost {
         return Err(ToolError::Failed(format!("the lock {:?} is lost: {program:?} was terminated", args.name)));
@@ -137,7 +137,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 /// Waits for the command to exit. If the lock is lost, sends SIGTERM and, after `grace`, SIGKILL. Returns the exit
 /// status and whether the lock was lost.
-fn attend(
+fn supervise(
     mut child: Child,
     has_group: bool,
     held: &HeldLock,

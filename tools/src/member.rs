@@ -9,7 +9,7 @@ use crate::introduce;
 use crate::placement::list;
 use crate::target::VotersOf;
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -92,7 +92,7 @@ enum Action {
 #[derive(clap::Args)]
 struct Change {
     #[command(flatten)]
-    at: At,
+    at: Versioned,
     /// The node
     #[arg(long)]
     node: NodeId,
@@ -119,14 +119,14 @@ struct Replace {
 #[derive(clap::Args)]
 struct Quorum {
     #[command(flatten)]
-    at: At,
+    at: Versioned,
     /// The commit quorum size; 0 means a majority
     #[arg(long, value_name = "VOTERS")]
     phase_2: u16,
 }
 
 #[derive(clap::Args)]
-struct At {
+struct Versioned {
     #[command(flatten)]
     of: VotersOf,
     /// Fail unless the membership still has this version [default: the current version]
@@ -138,7 +138,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
         Action::Show(of) => {
             let mut client = of.client()?;
-            let waiting = Waiting::new(client.connector(), Whom::Leader(of.group()), "to report the voters");
+            let waiting = Waiting::new(client.connector(), WaitFor::Leader(of.group()), "to report the voters");
             let membership = client.membership(of.group())?;
             drop(waiting);
             show(&membership);
@@ -146,29 +146,29 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         }
         Action::Introduce(args) => introduce::run(args)?,
         Action::Forget(args) => forget::run(args)?,
-        Action::Add(Add { change, witness: false }) => change.carry_out(MembershipChange::Add(change.node))?,
-        Action::Add(Add { change, witness: true }) => change.carry_out(MembershipChange::AddWitness(change.node))?,
-        Action::Remove(change) => change.carry_out(MembershipChange::Remove(change.node))?,
+        Action::Add(Add { change, witness: false }) => change.execute(MembershipChange::Add(change.node))?,
+        Action::Add(Add { change, witness: true }) => change.execute(MembershipChange::AddWitness(change.node))?,
+        Action::Remove(change) => change.execute(MembershipChange::Remove(change.node))?,
         Action::Replace(Replace { change, with }) => {
             introduce::check_member(&change.at.of.cluster()?, *with)?;
-            change.carry_out(MembershipChange::Replace(change.node, *with))?;
+            change.execute(MembershipChange::Replace(change.node, *with))?;
         }
-        Action::Quorum(Quorum { at, phase_2 }) => at.carry_out(MembershipChange::Quorum(*phase_2))?,
+        Action::Quorum(Quorum { at, phase_2 }) => at.execute(MembershipChange::Quorum(*phase_2))?,
     }
     Ok(())
 }
 
 impl Change {
-    fn carry_out(&self, change: MembershipChange) -> Result<(), ToolError> {
+    fn execute(&self, change: MembershipChange) -> Result<(), ToolError> {
         introduce::check_member(&self.at.of.cluster()?, self.node)?;
-        self.at.carry_out(change)
+        self.at.execute(change)
     }
 }
 
-impl At {
-    fn carry_out(&self, change: MembershipChange) -> Result<(), ToolError> {
+impl Versioned {
+    fn execute(&self, change: MembershipChange) -> Result<(), ToolError> {
         let (mut client, group) = (self.of.client()?, self.of.group());
-        let _waiting = Waiting::new(client.connector(), Whom::Leader(group), "to change the voters");
+        let _waiting = Waiting::new(client.connector(), WaitFor::Leader(group), "to change the voters");
         let version = match self.version {
             Some(version) => version,
             None => client.membership(group)?.version,

@@ -25,11 +25,11 @@ The command is read-only, and the node may be running. Besides values from the n
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(clap::Subcommand)]
-enum What {
+enum Action {
     /// Print a data directory's metadata
     #[command(after_help = EXAMPLES)]
     Show {
@@ -49,7 +49,7 @@ pub(crate) fn open(dir: &Path) -> Result<Inspector, ToolError> {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    let What::Show { dir } = &args.what;
+    let Action::Show { dir } = &args.action;
     open(dir)?.facts().iter().for_each(|(name, value)| say(format_args!("{name:<13} {value}\n")));
     Ok(())
 }

@@ -7,7 +7,7 @@ use synod::Consistency;
 use crate::error::ToolError;
 use crate::tail;
 use crate::target::Source;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     let (mut client, node) = args.of.open()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
-    let waiting = Waiting::new(client.connector(), Whom::Node(node), "to reach the read index");
+    let waiting = Waiting::new(client.connector(), WaitFor::Node(node), "to reach the read index");
     let last = client.read_index(node, args.of.group, consistency, wait)?;
     drop(waiting);
     tail::copy(&mut client, node, args.of.group, args.from, last.saturating_add(1))

@@ -11,61 +11,61 @@ use crate::error::ToolError;
 /// link, and sending would stall until the next poll.
 const AHEAD_BYTES: usize = 4 << 20;
 /// The minimum size that an item counts for.
-const PIECE_BYTES_MIN: usize = 64 << 10;
+const ITEM_BYTES_MIN: usize = 64 << 10;
 /// How long to wait for responses between polls of the input: the initial and the maximum interval.
-const LOOK: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
+const POLL: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(10));
 
 /// The sending half, owned by the input thread.
-pub(crate) struct Ahead<T> {
-    pieces: Sender<(T, usize)>,
+pub(crate) struct AheadSender<T> {
+    items: Sender<(T, usize)>,
     bytes: Arc<AtomicUsize>,
 }
 
 /// The receiving half.
-pub(crate) struct Pieces<T> {
-    pieces: Receiver<(T, usize)>,
+pub(crate) struct AheadReceiver<T> {
+    items: Receiver<(T, usize)>,
     bytes: Arc<AtomicUsize>,
 }
 
-pub(crate) fn read_ahead<T>() -> (Ahead<T>, Pieces<T>) {
-    let ((ahead, pieces), bytes) = (channel(), Arc::<AtomicUsize>::default());
-    (Ahead { pieces: ahead, bytes: Arc::clone(&bytes) }, Pieces { pieces, bytes })
+pub(crate) fn read_ahead<T>() -> (AheadSender<T>, AheadReceiver<T>) {
+    let ((ahead, items), bytes) = (channel(), Arc::<AtomicUsize>::default());
+    (AheadSender { items: ahead, bytes: Arc::clone(&bytes) }, AheadReceiver { items, bytes })
 }
 
-impl<T> Ahead<T> {
+impl<T> AheadSender<T> {
     /// Queues an item of `bytes`, blocking while the buffer is full. One item may exceed the limit. Returns false if
     /// the receiver was dropped.
-    pub(crate) fn send(&self, piece: T, bytes: usize) -> bool {
+    pub(crate) fn send(&self, item: T, bytes: usize) -> bool {
         while AHEAD_BYTES <= self.bytes.load(Ordering::Acquire) {
             if Arc::strong_count(&self.bytes) == 1 {
                 return false;
             }
-            std::thread::sleep(LOOK.0);
+            std::thread::sleep(POLL.0);
         }
-        let bytes = bytes.max(PIECE_BYTES_MIN);
+        let bytes = bytes.max(ITEM_BYTES_MIN);
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        self.pieces.send((piece, bytes)).is_ok()
+        self.items.send((item, bytes)).is_ok()
     }
 }
 
-impl<T> Pieces<T> {
+impl<T> AheadReceiver<T> {
     /// Returns the next item. Until it arrives, calls `wait`, which handles responses for at most the given time and
     /// returns whether any request was in flight.
     ///
     /// # Panics
     /// If the input thread exited without sending a final item.
     pub(crate) fn next(&self, mut wait: impl FnMut(Duration) -> Result<bool, ToolError>) -> Result<T, ToolError> {
-        let mut look = LOOK.0;
-        let (piece, bytes) = loop {
-            match self.pieces.try_recv() {
-                Ok(piece) => break piece,
-                Err(TryRecvError::Empty) if wait(look)? => look = (2 * look).min(LOOK.1),
+        let mut interval = POLL.0;
+        let (item, bytes) = loop {
+            match self.items.try_recv() {
+                Ok(item) => break item,
+                Err(TryRecvError::Empty) if wait(interval)? => interval = (2 * interval).min(POLL.1),
                 // No request is in flight, so block on the input.
-                Err(_) => break self.pieces.recv().expect("the thread that reads says when it ends"),
+                Err(_) => break self.items.recv().expect("the thread that reads says when it ends"),
             }
         };
         self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        Ok(piece)
+        Ok(item)
     }
 }
 
@@ -75,15 +75,15 @@ mod tests {
 
     #[test]
     fn no_more_is_read_ahead_than_may_be_in_flight() {
-        let (ahead, pieces) = read_ahead();
+        let (ahead, items) = read_ahead();
         let reader = std::thread::spawn(move || (0..).take_while(|number| ahead.send(*number, 1 << 20)).count());
-        while pieces.bytes.load(Ordering::Acquire) < AHEAD_BYTES {
+        while items.bytes.load(Ordering::Acquire) < AHEAD_BYTES {
             std::thread::yield_now();
         }
-        let next = || pieces.next(|_| unreachable!("there is more")).unwrap();
+        let next = || items.next(|_| unreachable!("there is more")).unwrap();
         assert_eq!([next(), next()], [0, 1]);
-        assert!(pieces.bytes.load(Ordering::Acquire) <= AHEAD_BYTES);
-        drop(pieces);
+        assert!(items.bytes.load(Ordering::Acquire) <= AHEAD_BYTES);
+        drop(items);
         assert!(reader.join().unwrap() <= 6);
     }
 }

@@ -19,7 +19,7 @@ use crate::survey::Survey;
 use crate::tail::Output;
 use crate::target::{ClusterFile, check_group};
 use crate::terminal::{complain, say};
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,9 +41,9 @@ Drop readers that are no longer used, or the logs grow until proposals are rejec
 first, or it creates the reader again.";
 
 /// A node persists cursors at most twice a second, and its disk may be busy.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the final update on a node that has been unreachable.
-const LITTLE_PATIENCE: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between cursor updates.
 const PERIOD: Duration = Duration::from_secs(1);
 /// The retry interval for a node that cannot store cursors: a witness, or an older release.
@@ -60,13 +60,13 @@ pub(crate) struct Args {
 #[derive(clap::Subcommand)]
 enum Action {
     /// Show all readers and their cursors
-    List(Listed),
+    List(ListArgs),
     /// Delete a reader on all nodes, so that the log can be trimmed
-    Drop(Dropped),
+    Drop(DropArgs),
 }
 
 #[derive(clap::Args)]
-struct Listed {
+struct ListArgs {
     #[command(flatten)]
     cluster: ClusterFile,
     /// Only the readers of this group
@@ -75,7 +75,7 @@ struct Listed {
 }
 
 #[derive(clap::Args)]
-struct Dropped {
+struct DropArgs {
     #[command(flatten)]
     cluster: ClusterFile,
     /// The reader's group
@@ -89,7 +89,7 @@ struct Dropped {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
         Action::List(list) => show(&list.cluster.read()?, list.group),
-        Action::Drop(Dropped { cluster, group, name }) => {
+        Action::Drop(DropArgs { cluster, group, name }) => {
             check_reader_name(name).map_err(ToolError::Usage)?;
             let cluster = cluster.read()?;
             check_group(&cluster, *group)?;
@@ -103,17 +103,17 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
         check_group(cluster, group)?;
     }
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to list the readers");
-    let (mut places, mut failures) = (Vec::new(), Vec::new());
+    let _waiting = Waiting::new(cluster, WaitFor::All, "to list the readers");
+    let (mut cursors, mut failures) = (Vec::new(), Vec::new());
     let nodes = Survey::take(&mut client, cluster).nodes;
     let asked = nodes.len();
-    for (node, answer) in nodes {
-        match answer.and_then(|_| client.readers(node, group, PATIENCE)) {
-            Ok(readers) => places.extend(readers.into_iter().map(|reader| (node, reader))),
+    for (node, response) in nodes {
+        match response.and_then(|_| client.readers(node, group, TIMEOUT)) {
+            Ok(readers) => cursors.extend(readers.into_iter().map(|reader| (node, reader))),
             Err(error) => failures.push(error),
         }
     }
-    say(table(places));
+    say(table(cursors));
     failures.iter().for_each(complain);
     if failures.len() == asked {
         return Err(ToolError::Failed("no node can list its readers".into()));
@@ -122,10 +122,11 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
 }
 
 /// The name comes last, since it may contain spaces.
-fn table(mut places: Vec<(NodeId, ReaderPlace)>) -> String {
-    let end = |group| places.iter().filter(|(_, of)| of.group == group).map(|(_, of)| of.next_index).max().unwrap_or(0);
-    let ends: Vec<u64> = places.iter().map(|(_, of)| end(of.group)).collect();
-    let mut lines: Vec<_> = places.drain(..).zip(ends).collect();
+fn table(mut cursors: Vec<(NodeId, ReaderPlace)>) -> String {
+    let end =
+        |group| cursors.iter().filter(|(_, of)| of.group == group).map(|(_, of)| of.next_index).max().unwrap_or(0);
+    let ends: Vec<u64> = cursors.iter().map(|(_, of)| end(of.group)).collect();
+    let mut lines: Vec<_> = cursors.drain(..).zip(ends).collect();
     lines.sort_by(|((a, of_a), _), ((b, of_b), _)| (of_a.group, &of_a.name, a).cmp(&(of_b.group, &of_b.name, b)));
     let mut out = format!("{:>7} {:>5} {:>10} {:>10}  reader\n", "group", "node", "place", "behind");
     for ((node, ReaderPlace { group, name, index, .. }), end) in lines {
@@ -137,14 +138,14 @@ fn table(mut places: Vec<(NodeId, ReaderPlace)>) -> String {
 
 fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(), ToolError> {
     let nodes = holders(&cluster, group);
-    let _waiting = Waiting::new(&cluster, Whom::All, format!("to drop reader {name:?}"));
+    let _waiting = Waiting::new(&cluster, WaitFor::All, format!("to drop reader {name:?}"));
     let mut client = cluster.client();
     let (mut dropped, mut failures) = (Vec::new(), Vec::new());
     for node in nodes {
-        let known = client.readers(node, Some(group), PATIENCE);
+        let known = client.readers(node, Some(group), TIMEOUT);
         match known.map(|readers| readers.iter().any(|reader| reader.name == name)) {
             Ok(false) => {}
-            Ok(true) => match client.drop_reader(node, group, name, PATIENCE) {
+            Ok(true) => match client.drop_reader(node, group, name, TIMEOUT) {
                 Ok(()) => dropped.push(node.to_string()),
                 Err(error) => failures.push((node, error)),
             },
@@ -173,35 +174,35 @@ fn drop_everywhere(cluster: Connector, group: GroupId, name: &str) -> Result<(),
 
 /// Returns the index at which a reader resumes, and pins `node`'s log there. A new reader starts at `from`, or at the
 /// first retained entry.
-pub(crate) fn find_place(
+pub(crate) fn find_cursor(
     client: &mut Client,
     node: NodeId,
     group: GroupId,
     name: &str,
     from: Option<u64>,
 ) -> Result<u64, ClientError> {
-    let Some(log) = client.log(node, group, PATIENCE)? else {
+    let Some(log) = client.log(node, group, TIMEOUT)? else {
         return Err(ClientError::Unknown(format!("group {group}, as far as node {node} knows")));
     };
     let mut first = log.first_index;
     let nodes = holders(client.connector(), group);
     // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
-    let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), PATIENCE).ok()).flatten();
+    let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), TIMEOUT).ok()).flatten();
     // A node that was down for long may still have a dropped group with the same number.
-    let place = known.filter(|of| of.name == name && of.uid == log.uid).map(|of| of.index).max();
-    if let Some(place) = place {
-        client.place_reader(node, group, name, place, PATIENCE)?;
-        return Ok(place);
+    let cursor = known.filter(|of| of.name == name && of.uid == log.uid).map(|of| of.index).max();
+    if let Some(cursor) = cursor {
+        client.place_reader(node, group, name, cursor, TIMEOUT)?;
+        return Ok(cursor);
     }
     loop {
         let begin = from.unwrap_or(first);
         if begin < first {
-            client.drop_reader(node, group, name, PATIENCE)?;
+            client.drop_reader(node, group, name, TIMEOUT)?;
             return Err(ClientError::Trimmed { group, first_index: first });
         }
-        client.place_reader(node, group, name, begin, PATIENCE)?;
+        client.place_reader(node, group, name, begin, TIMEOUT)?;
         // The log may have been trimmed before the pin took effect.
-        first = client.log(node, group, PATIENCE)?.map_or(first, |log| log.first_index);
+        first = client.log(node, group, TIMEOUT)?.map_or(first, |log| log.first_index);
         if first <= begin {
             return Ok(begin);
         }
@@ -209,7 +210,7 @@ pub(crate) fn find_place(
 }
 
 /// Stores a reader's cursor periodically on every replica, in the background.
-pub(crate) struct Places {
+pub(crate) struct CursorUpdater {
     name: String,
     /// Returns the result of each node's final update.
     thread: JoinHandle<Vec<Result<(), String>>>,
@@ -217,7 +218,7 @@ pub(crate) struct Places {
     over: Sender<()>,
 }
 
-impl Places {
+impl CursorUpdater {
     pub(crate) fn keep(cluster: &Connector, group: GroupId, name: &str, output: &Arc<Output>) -> Self {
         let (cluster, reader, output) = (cluster.clone(), name.to_owned(), Arc::clone(output));
         let (over, ends) = mpsc::channel();
@@ -226,7 +227,7 @@ impl Places {
             let start = |node| {
                 let (over, ends) = mpsc::channel();
                 let (note, client) =
-                    (Note { node, group, name: reader.clone(), output: Arc::clone(&output) }, cluster.client());
+                    (NodeUpdater { node, group, name: reader.clone(), output: Arc::clone(&output) }, cluster.client());
                 (std::thread::spawn(move || note.keep(client, &ends)), over)
             };
             let mut threads: BTreeMap<_, _> =
@@ -250,9 +251,9 @@ impl Places {
     pub(crate) fn finish(self) -> Result<(), ToolError> {
         drop(self.over);
         let ends = self.thread.join().unwrap_or_default();
-        let is_noted = ends.iter().any(Result::is_ok);
+        let is_stored = ends.iter().any(Result::is_ok);
         let failure = ends.into_iter().filter_map(Result::err).next_back().unwrap_or("the group is gone".into());
-        if is_noted {
+        if is_stored {
             return Ok(());
         }
         let name = self.name;
@@ -263,26 +264,26 @@ impl Places {
 }
 
 /// Updates the cursor on one node.
-struct Note {
+struct NodeUpdater {
     node: NodeId,
     group: GroupId,
     name: String,
     output: Arc<Output>,
 }
 
-impl Note {
+impl NodeUpdater {
     fn keep(&self, mut client: Client, over: &Receiver<()>) -> Result<(), ClientError> {
-        let (mut noted, mut answers, mut rest) = (None, true, Duration::ZERO);
+        let (mut stored, mut reachable, mut rest) = (None, true, Duration::ZERO);
         loop {
             let is_last = over.recv_timeout(rest) != Err(RecvTimeoutError::Timeout);
-            let place = self.output.place();
+            let cursor = self.output.cursor();
             rest = PERIOD;
-            let patience = if is_last && !answers { LITTLE_PATIENCE } else { PATIENCE };
-            if noted != Some(place) {
-                match client.place_reader(self.node, self.group, &self.name, place, patience) {
-                    Ok(()) => (noted, answers) = (Some(place), true),
+            let timeout = if is_last && !reachable { SHORT_TIMEOUT } else { TIMEOUT };
+            if stored != Some(cursor) {
+                match client.place_reader(self.node, self.group, &self.name, cursor, timeout) {
+                    Ok(()) => (stored, reachable) = (Some(cursor), true),
                     Err(error) if is_last => return Err(error),
-                    Err(ClientError::Connection { .. }) => answers = false,
+                    Err(ClientError::Connection { .. }) => reachable = false,
                     // The replica may still be moving to this node.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     Err(_) => rest = LONG_PERIOD,

@@ -14,15 +14,15 @@ pub(crate) fn may_have_taken_effect(error: &ClientError) -> bool {
 /// Sends a command, and retries for up to `limit` while its outcome is unknown. A retry may be rejected because an
 /// earlier attempt succeeded, so a rejection of kind `done` after a retry gives `None`. Another client's command could
 /// cause the same rejection.
-pub(crate) fn insist<T>(
+pub(crate) fn retry_unknown<T>(
     limit: Duration,
     done: Option<ErrorKind>,
-    mut order: impl FnMut() -> Result<T, ClientError>,
+    mut command: impl FnMut() -> Result<T, ClientError>,
 ) -> Result<Option<T>, ClientError> {
     let start = Instant::now();
     let mut is_repeated = false;
     loop {
-        match order() {
+        match command() {
             Err(error) if may_have_taken_effect(&error) && start.elapsed() < limit => is_repeated = true,
             Err(error) if is_repeated && done == Some(error.kind()) => return Ok(None),
             outcome => return outcome.map(Some),
@@ -42,8 +42,9 @@ mod tests {
         let exists = GroupError::Exists(9).to_string();
         let create = |seconds, outcomes: &[Result<u8, GroupError>]| {
             let mut outcomes = outcomes.iter().cloned();
-            let order = || outcomes.next().unwrap().map_err(|error| ClientError::Failed(error.to_string()));
-            insist(Duration::from_secs(seconds), Some(ErrorKind::Exists), order).map_err(|error| error.to_string())
+            let command = || outcomes.next().unwrap().map_err(|error| ClientError::Failed(error.to_string()));
+            retry_unknown(Duration::from_secs(seconds), Some(ErrorKind::Exists), command)
+                .map_err(|error| error.to_string())
         };
         let unknown = || Err(GroupError::Unknown);
         assert_eq!(create(60, &[unknown(), unknown(), Ok(7)]), Ok(Some(7)));

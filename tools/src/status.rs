@@ -21,7 +21,7 @@ use crate::target::ClusterFile;
 use crate::terminal::{complain, say};
 use report::Report;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// The escape sequence that clears a terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
@@ -127,10 +127,10 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
     };
     // For each missing node, quote the first node that reports it, unless a later one knows the reason.
     let mut missing = BTreeMap::<NodeId, (NodeId, PeerInfo)>::new();
-    for (node, told) in peers.iter().flat_map(of_node) {
+    for (node, reported) in peers.iter().flat_map(of_node) {
         let known = missing.get(&node).is_some_and(|(_, info)| info.away.is_some());
         if !known {
-            missing.insert(node, told);
+            missing.insert(node, reported);
         }
     }
     if !missing.is_empty() {
@@ -153,10 +153,10 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
 }
 
 /// The log status of each replica.
-type Logs = BTreeMap<(NodeId, GroupId), Held>;
+type Logs = BTreeMap<(NodeId, GroupId), LogStatus>;
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Held {
+struct LogStatus {
     first_index: u64,
     keep: Option<Keep>,
     bytes: u64,
@@ -171,15 +171,15 @@ fn lacks_room(logs: &Logs) -> Vec<String> {
     let of_node = |node: NodeId| {
         let logs = || logs.range((node, 0)..(node, directory_group(0))).map(|((_, group), log)| (*group, log));
         let (refused, (why, seconds)) = logs().find_map(|(group, log)| Some((group, log.refuses?)))?;
-        let (largest, Held { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
-        let (what, cure) = match why {
+        let (largest, LogStatus { bytes, .. }) = logs().max_by_key(|(_, log)| log.bytes)?;
+        let (what, remedy) = match why {
             Overload::Disk => ("its disk is full", "free disk space"),
             Overload::Index => ("its log has more slots than fit into `index_mib`", "raise `index_mib`"),
             _ => ("its log has reached `wal_mib_max`", "raise `wal_mib_max`"),
         };
         Some(format!(
             "node {node} has rejected proposals of group {refused} for {}: {what}. Group {largest} is the largest, {} \
-             MiB: trim old entries (`synod trim`), or {cure}",
+             MiB: trim old entries (`synod trim`), or {remedy}",
             time_text(Duration::from_secs(seconds)),
             bytes >> 20
         ))
@@ -310,7 +310,7 @@ mod tests {
         let two = up(2, vec![info(1, 2, 5)]);
         let survey = Survey { layout: Default::default(), nodes: vec![one, two, down] };
         // Node 1 runs an older release.
-        let held = Held { first_index: 501, keep: Some(Keep::UntilTrimmed), ..Held::default() };
+        let held = LogStatus { first_index: 501, keep: Some(Keep::UntilTrimmed), ..LogStatus::default() };
         let logs = Logs::from([((2, 1), held)]);
         let table = table(&cluster(), &survey, &logs);
         let words: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn a_node_without_room_says_since_when_and_what_would_help() {
-        let held = |mib: u64, refuses| Held { bytes: mib << 20, refuses, ..Held::default() };
+        let held = |mib: u64, refuses| LogStatus { bytes: mib << 20, refuses, ..LogStatus::default() };
         let full = Some((Overload::Disk, 31));
         let logs = Logs::from([((1, 1), held(7, None)), ((2, 1), held(9, full)), ((2, 2), held(812, full))]);
         let lines = lacks_room(&logs);

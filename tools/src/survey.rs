@@ -10,7 +10,7 @@ use synod::placement::Layout;
 use synod::{Cluster, GroupId, NodeId, directory_group};
 
 /// A running node responds immediately, so this only limits the wait for a hung one.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Each node's response: first those in the cluster file, in order, then nodes with placed groups or added later.
 #[derive(Default)]
@@ -23,24 +23,24 @@ pub(crate) struct Survey {
 impl Survey {
     pub(crate) fn take(client: &mut Client, cluster: &Cluster) -> Self {
         let mut nodes: Vec<_> =
-            cluster.members.iter().map(|member| (member.node, client.info(member.node, PATIENCE))).collect();
+            cluster.members.iter().map(|member| (member.node, client.info(member.node, TIMEOUT))).collect();
         let mut up: Vec<NodeId> = nodes.iter().filter(|(_, answer)| answer.is_ok()).map(|(node, _)| *node).collect();
         // The cluster file may still name a forgotten node, and that node may still run.
         let forgotten: BTreeSet<NodeId> =
-            up.iter().flat_map(|node| client.forgotten(*node, PATIENCE).unwrap_or_default()).collect();
+            up.iter().flat_map(|node| client.forgotten(*node, TIMEOUT).unwrap_or_default()).collect();
         nodes.retain(|(node, _)| !forgotten.contains(node));
         up.retain(|node| !forgotten.contains(node));
         // Prefer the layout from the node with the most up-to-date catalog.
         up.sort_by_cached_key(|node| {
             Reverse(
                 client
-                    .group_info(*node, directory_group(0), PATIENCE)
+                    .group_info(*node, directory_group(0), TIMEOUT)
                     .ok()
                     .flatten()
                     .map(|of| (of.applied_slot, of.epoch)),
             )
         });
-        let mut layout = up.into_iter().find_map(|node| client.layout(node, PATIENCE).ok()).unwrap_or_default();
+        let mut layout = up.into_iter().find_map(|node| client.layout(node, TIMEOUT).ok()).unwrap_or_default();
         layout.groups.retain(|of| of.policy.is_some());
         let holders = layout.groups.iter().flat_map(|of| of.nodes.iter().chain(&of.leaving)).copied().collect();
         let mut survey = Self { nodes, layout };
@@ -51,7 +51,7 @@ impl Survey {
     /// Queries the `nodes` that are not in the survey yet.
     pub(crate) fn add(&mut self, client: &mut Client, mut nodes: BTreeSet<NodeId>) {
         nodes.retain(|node| self.nodes.iter().all(|(asked, _)| asked != node));
-        self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, PATIENCE))));
+        self.nodes.extend(nodes.into_iter().map(|node| (node, client.info(node, TIMEOUT))));
     }
 
     /// The replicas of a group on the nodes that are up.

@@ -22,9 +22,9 @@ use synod::{CommittedEntries, GroupId, NodeId, time_text};
 
 use crate::error::ToolError;
 use crate::placement::{holders, list, placed};
-use crate::reader::{self, Places};
+use crate::reader::{self, CursorUpdater};
 use crate::target::Source;
-use crate::waiting::{QUIET, note};
+use crate::waiting::{REPORT_AFTER, report_wait};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -53,22 +53,22 @@ exits. After SIGKILL, up to a second of entries may be delivered again. After SI
 is.";
 
 /// The long-poll duration of a read. Between reads, the command checks whether stdout is still open.
-const HOLD: Duration = Duration::from_secs(1);
+const LONG_POLL: Duration = Duration::from_secs(1);
 /// The maximum retry backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The response timeout before reconnecting: the initial value, and the maximum after repeated timeouts.
-const ANSWER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+const RESPONSE_TIMEOUT: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
 /// The default of `--patience`.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for finding the leader, as in the other commands.
-const LEADER_TIME: Duration = Duration::from_secs(30);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// `PIPE_BUF`: a write of this size to a writable pipe never blocks. Regular files get larger writes.
-const PIECE_BYTES: usize = 4096;
-const FILE_PIECE_BYTES: usize = 256 << 10;
+const PIPE_WRITE_BYTES: usize = 4096;
+const FILE_WRITE_BYTES: usize = 256 << 10;
 /// The polling interval for a full pipe.
-const LOOK: Duration = Duration::from_millis(100);
+const PIPE_POLL: Duration = Duration::from_millis(100);
 /// After a signal, how long to wait for the consumer to drain the pipe.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Write a group's committed entries to stdout, and follow the log
 #[derive(clap::Args)]
@@ -95,43 +95,43 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         check_reader_name(name).map_err(ToolError::Usage)?;
     }
     let ((mut client, node), group) = (args.of.open()?, args.of.group);
-    let patience = args.patience.map_or(PATIENCE, |seconds| Duration::from_secs(seconds.into()));
-    let patience = args.until_end.then_some(patience);
-    let end = match patience {
-        Some(patience) => find_end(&mut client, (node, group), patience)?,
+    let timeout = args.patience.map_or(STALL_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
+    let timeout = args.until_end.then_some(timeout);
+    let end = match timeout {
+        Some(timeout) => find_end(&mut client, (node, group), timeout)?,
         None => u64::MAX,
     };
     let output = Output::new()?;
-    let mut copying = Copying::new(&mut client, (node, group), end, patience);
-    copying.follows = args.of.node.is_none();
-    let Some(name) = &args.reader else { return copying.copy(args.from.unwrap_or(1), &output) };
+    let mut copier = Copier::new(&mut client, (node, group), end, timeout);
+    copier.follows = args.of.node.is_none();
+    let Some(name) = &args.reader else { return copier.copy(args.from.unwrap_or(1), &output) };
 
-    let from = copying.find_place(name, args.from)?;
+    let from = copier.find_cursor(name, args.from)?;
     output.begin_at(from);
     output.end_with_signals()?;
     let output = Arc::new(output);
-    let places = Places::keep(copying.client.connector(), group, name, &output);
-    let copied = copying.copy(from, &output);
+    let updater = CursorUpdater::keep(copier.client.connector(), group, name, &output);
+    let copied = copier.copy(from, &output);
     output.drain();
-    copied.and(places.finish())
+    copied.and(updater.finish())
 }
 
 /// Writes a node's entries from index `from` up to, but not including, `end` to stdout.
 pub(crate) fn copy(client: &mut Client, node: NodeId, group: GroupId, from: u64, end: u64) -> Result<(), ToolError> {
-    Copying::new(client, (node, group), end, Some(PATIENCE)).copy(from, &Output::new()?)
+    Copier::new(client, (node, group), end, Some(STALL_TIMEOUT)).copy(from, &Output::new()?)
 }
 
 /// The group's next index, according to its leader.
-fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), patience: Duration) -> Result<u64, ToolError> {
-    let patience = patience.min(LEADER_TIME);
-    client.set_timeout(patience.min(QUIET));
+fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), timeout: Duration) -> Result<u64, ToolError> {
+    let timeout = timeout.min(LEADER_TIMEOUT);
+    client.set_timeout(timeout.min(REPORT_AFTER));
     let found = match client.leader(group) {
-        Err(error @ ClientError::NoLeader { .. }) if QUIET < patience => {
+        Err(error @ ClientError::NoLeader { .. }) if REPORT_AFTER < timeout => {
             if let Some(reason) = client.refusal(node) {
                 return Err(ToolError::Failed(format!("node {node}: {reason}")));
             }
-            note(error);
-            client.set_timeout(patience - QUIET);
+            report_wait(error);
+            client.set_timeout(timeout - REPORT_AFTER);
             client.leader(group)
         }
         found => found,
@@ -141,7 +141,7 @@ fn find_end(client: &mut Client, (node, group): (NodeId, GroupId), patience: Dur
 
 /// Why no entries arrive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Why {
+enum Stall {
     Unreachable,
     /// The node responds with an error.
     Refused,
@@ -152,61 +152,61 @@ enum Why {
 }
 
 /// Copies a node's entries to stdout, retrying on transient errors.
-struct Copying<'a> {
+struct Copier<'a> {
     client: &'a mut Client,
     node: NodeId,
     group: GroupId,
     /// The end index, exclusive.
     end: u64,
     /// The timeout without progress. `None` means no timeout once the node has responded.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
     /// The value of `--reader`.
     reader: Option<String>,
     /// Whether to switch to the leader if the node fails; true without `--node`.
     follows: bool,
     /// Whether the node has ever responded.
-    met: bool,
+    has_responded: bool,
     /// When entries last arrived.
-    came: Instant,
+    last_entries: Instant,
     /// When entries last arrived or the node last applied a slot.
-    got_on: Instant,
+    last_progress: Instant,
     /// The node's applied slot at the last query.
     applied: Option<u64>,
     /// The reason last reported for the current wait.
-    told: Option<Why>,
+    reported: Option<Stall>,
     pause: Duration,
-    answer: Duration,
+    response_timeout: Duration,
 }
 
-impl<'a> Copying<'a> {
-    fn new(client: &'a mut Client, (node, group): (NodeId, GroupId), end: u64, patience: Option<Duration>) -> Self {
+impl<'a> Copier<'a> {
+    fn new(client: &'a mut Client, (node, group): (NodeId, GroupId), end: u64, timeout: Option<Duration>) -> Self {
         let now = Instant::now();
         Self {
             client,
             node,
             group,
             end,
-            patience,
+            timeout,
             reader: None,
             follows: false,
-            met: false,
-            came: now,
-            got_on: now,
+            has_responded: false,
+            last_entries: now,
+            last_progress: now,
             applied: None,
-            told: None,
+            reported: None,
             pause: Duration::ZERO,
             // Without a timeout, the first connection failure is fatal, so give the node more time.
-            answer: if patience.is_none() { ANSWER.1 } else { ANSWER.0 },
+            response_timeout: if timeout.is_none() { RESPONSE_TIMEOUT.1 } else { RESPONSE_TIMEOUT.0 },
         }
     }
 
     /// The index at which a reader resumes or starts.
-    fn find_place(&mut self, name: &str, from: Option<u64>) -> Result<u64, ToolError> {
+    fn find_cursor(&mut self, name: &str, from: Option<u64>) -> Result<u64, ToolError> {
         self.reader = Some(name.to_owned());
         loop {
-            match reader::find_place(self.client, self.node, self.group, name, from) {
-                Ok(place) => return Ok(place),
-                Err(error @ ClientError::Connection { .. }) => self.wait_out(error, from.unwrap_or(1))?,
+            match reader::find_cursor(self.client, self.node, self.group, name, from) {
+                Ok(cursor) => return Ok(cursor),
+                Err(error @ ClientError::Connection { .. }) => self.back_off(error, from.unwrap_or(1))?,
                 Err(error @ ClientError::Trimmed { first_index, .. }) => {
                     return Err(ToolError::Failed(format!("{error}; begin with `--from {first_index}`")));
                 }
@@ -218,11 +218,15 @@ impl<'a> Copying<'a> {
     /// Writes entries from index `next` on, until `end`, a signal, or a closed stdout.
     fn copy(&mut self, mut next: u64, output: &Output) -> Result<(), ToolError> {
         while next < self.end && !output.is_over() {
-            match self.client.read_within(self.node, self.group, next, HOLD, self.answer) {
+            match self.client.read_within(self.node, self.group, next, LONG_POLL, self.response_timeout) {
                 Ok(read) => {
                     // Shrink the timeout gradually, to avoid reconnecting to a slow node repeatedly.
-                    self.answer = if self.met { (self.answer / 2).max(ANSWER.0) } else { ANSWER.0 };
-                    (self.met, self.pause) = (true, Duration::ZERO);
+                    self.response_timeout = if self.has_responded {
+                        (self.response_timeout / 2).max(RESPONSE_TIMEOUT.0)
+                    } else {
+                        RESPONSE_TIMEOUT.0
+                    };
+                    (self.has_responded, self.pause) = (true, Duration::ZERO);
                     if read.entries.is_empty() {
                         self.wait_for_entries(next)?;
                         continue;
@@ -236,10 +240,10 @@ impl<'a> Copying<'a> {
                     }
                     next = output.write(&read, self.end)?;
                     // Time spent blocked on stdout does not count towards the timeout.
-                    self.came = Instant::now();
-                    (self.got_on, self.told) = (self.came, None);
+                    self.last_entries = Instant::now();
+                    (self.last_progress, self.reported) = (self.last_entries, None);
                 }
-                Err(error) => self.wait_out(error, next)?,
+                Err(error) => self.back_off(error, next)?,
             }
         }
         Ok(())
@@ -247,36 +251,36 @@ impl<'a> Copying<'a> {
 
     /// Handles an empty response, which is normal when following the log.
     fn wait_for_entries(&mut self, next: u64) -> Result<(), ToolError> {
-        if self.patience.is_none() {
-            (self.came, self.told) = (Instant::now(), None);
+        if self.timeout.is_none() {
+            (self.last_entries, self.reported) = (Instant::now(), None);
             return Ok(());
         }
-        let info = match self.client.group_info(self.node, self.group, self.answer) {
+        let info = match self.client.group_info(self.node, self.group, self.response_timeout) {
             Ok(Some(info)) => info,
             // The group has just been removed. The next read reports that.
             Ok(None) => return Ok(()),
-            Err(error) => return self.wait_out(error, next),
+            Err(error) => return self.back_off(error, next),
         };
-        let gets_on = self.applied.replace(info.applied_slot).is_none_or(|before| before < info.applied_slot);
-        if gets_on {
-            self.got_on = Instant::now();
+        let progresses = self.applied.replace(info.applied_slot).is_none_or(|before| before < info.applied_slot);
+        if progresses {
+            self.last_progress = Instant::now();
         }
         let Self { node, group, end, .. } = *self;
         let (why, text) = if info.leader == 0 {
             let text = format!(
                 "node {node} knows no leader of group {group}: enough voters must be up, and it must reach them"
             );
-            (Why::Leaderless, text)
+            (Stall::Leaderless, text)
         } else {
-            let how = if gets_on { "makes progress" } else { "makes no progress" };
+            let how = if progresses { "makes progress" } else { "makes no progress" };
             let text = format!("node {node} lags and {how}: it has entry {} of {} in group {group}", next - 1, end - 1);
-            (Why::Lags(gets_on), text)
+            (Stall::Lags(progresses), text)
         };
         self.wait(why, &text, next)
     }
 
     /// Backs off after a transient error, and returns a permanent one.
-    fn wait_out(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
+    fn back_off(&mut self, error: ClientError, next: u64) -> Result<(), ToolError> {
         if self.follows
             && matches!(error, ClientError::Connection { .. } | ClientError::Failed(_))
             && let Ok((leader, _)) = self.client.leader(self.group)
@@ -287,10 +291,10 @@ impl<'a> Copying<'a> {
         }
         let why = match &error {
             ClientError::Connection { .. } => {
-                if !self.met && self.patience.is_none() {
-                    return Err(ToolError::Failed(format!("{error}; {}", self.how_to_go_on(next))));
+                if !self.has_responded && self.timeout.is_none() {
+                    return Err(ToolError::Failed(format!("{error}; {}", self.resume_hint(next))));
                 }
-                Why::Unreachable
+                Stall::Unreachable
             }
             ClientError::Failed(_) if error.kind() == ErrorKind::Witness => return Err(error.into()),
             ClientError::Failed(_) if error.kind() == ErrorKind::NotFound => {
@@ -299,15 +303,15 @@ impl<'a> Copying<'a> {
                     return Err(ToolError::Failed(format!(
                         "{error}: it is on nodes {}; leave out --node, and {}",
                         list(&of.nodes),
-                        self.how_to_go_on(next)
+                        self.resume_hint(next)
                     )));
                 }
                 if !self.is_anywhere() {
                     return Err(error.into());
                 }
-                Why::Refused
+                Stall::Refused
             }
-            ClientError::Failed(_) => Why::Refused,
+            ClientError::Failed(_) => Stall::Refused,
             ClientError::Trimmed { first_index, .. } => {
                 return Err(ToolError::Failed(match &self.reader {
                     None => format!("{error}; read the remaining entries with `--from {first_index}`"),
@@ -320,11 +324,11 @@ impl<'a> Copying<'a> {
             _ => return Err(error.into()),
         };
         self.wait(why, &error.to_string(), next)?;
-        if why == Why::Unreachable && self.told == Some(why) && self.client.refusal(self.node).is_some() {
+        if why == Stall::Unreachable && self.reported == Some(why) && self.client.refusal(self.node).is_some() {
             return Err(error.into());
         }
         self.pause = (self.pause * 2).clamp(Duration::from_millis(10), PAUSE_MAX);
-        self.answer = (self.answer * 2).min(ANSWER.1);
+        self.response_timeout = (self.response_timeout * 2).min(RESPONSE_TIMEOUT.1);
         std::thread::sleep(self.pause);
         Ok(())
     }
@@ -332,26 +336,28 @@ impl<'a> Copying<'a> {
     /// Whether any node has the group. A new group does not exist on every node yet.
     fn is_anywhere(&mut self) -> bool {
         let nodes = holders(self.client.connector(), self.group);
-        nodes.into_iter().any(|node| matches!(self.client.group_info(node, self.group, ANSWER.0), Ok(Some(_))))
+        nodes
+            .into_iter()
+            .any(|node| matches!(self.client.group_info(node, self.group, RESPONSE_TIMEOUT.0), Ok(Some(_))))
     }
 
     /// Reports a long stall once per reason, and fails when the timeout expires.
-    fn wait(&mut self, why: Why, text: &str, next: u64) -> Result<(), ToolError> {
-        if self.patience.is_some_and(|patience| patience <= self.got_on.elapsed()) {
+    fn wait(&mut self, why: Stall, text: &str, next: u64) -> Result<(), ToolError> {
+        if self.timeout.is_some_and(|timeout| timeout <= self.last_progress.elapsed()) {
             return Err(ToolError::Failed(format!(
                 "{text}; there was no progress for {}: {}",
-                time_text(self.got_on.elapsed()),
-                self.how_to_go_on(next)
+                time_text(self.last_progress.elapsed()),
+                self.resume_hint(next)
             )));
         }
-        if self.told != Some(why) && QUIET <= self.came.elapsed() {
-            self.told = Some(why);
-            note(text);
+        if self.reported != Some(why) && REPORT_AFTER <= self.last_entries.elapsed() {
+            self.reported = Some(why);
+            report_wait(text);
         }
         Ok(())
     }
 
-    fn how_to_go_on(&self, next: u64) -> String {
+    fn resume_hint(&self, next: u64) -> String {
         match &self.reader {
             None => format!("resume with `--from {next}`"),
             Some(name) => format!("reader {name:?} resumes with the same command"),
@@ -364,18 +370,18 @@ pub(crate) struct Output {
     out: File,
     is_pipe: bool,
     piece_bytes: usize,
-    taken: Mutex<Taken>,
+    consumed: Mutex<Consumed>,
     /// Set by SIGINT or SIGTERM, to stop writing.
     over: Arc<AtomicBool>,
 }
 
 /// The consumer's progress.
 #[derive(Default)]
-struct Taken {
+struct Consumed {
     /// Bytes written.
     written: u64,
     /// For each entry that may still be in the pipe: its end offset in the output, and the next index.
-    on_their_way: VecDeque<(u64, u64)>,
+    in_pipe: VecDeque<(u64, u64)>,
     /// The first unconsumed index.
     next: u64,
 }
@@ -386,14 +392,14 @@ impl Output {
         // Bypass the standard library's buffer, which would accept entries that never reach the consumer.
         let out = File::from(std::io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
         let kind = fstat(&out).map(|stat| FileType::from_raw_mode(stat.st_mode));
-        let piece_bytes = if kind == Ok(FileType::RegularFile) { FILE_PIECE_BYTES } else { PIECE_BYTES };
+        let piece_bytes = if kind == Ok(FileType::RegularFile) { FILE_WRITE_BYTES } else { PIPE_WRITE_BYTES };
         let is_pipe = kind == Ok(FileType::Fifo);
-        Ok(Self { out, is_pipe, piece_bytes, taken: Mutex::default(), over: Arc::default() })
+        Ok(Self { out, is_pipe, piece_bytes, consumed: Mutex::default(), over: Arc::default() })
     }
 
     /// Sets the first index that will be written.
     fn begin_at(&self, index: u64) {
-        self.taken().next = index;
+        self.consumed().next = index;
     }
 
     /// Makes the first SIGINT or SIGTERM stop the output. A second signal terminates the process.
@@ -446,7 +452,7 @@ impl Output {
             ends.clear();
         }
         // Prunes the list of entries in the pipe.
-        self.place();
+        self.cursor();
         Ok(whole)
     }
 
@@ -454,22 +460,22 @@ impl Output {
     /// possibly after a partial entry.
     fn write_piece(&self, mut piece: &[u8], ends: &[(u64, u64)]) -> std::io::Result<bool> {
         {
-            let mut taken = self.taken();
-            let before = taken.written;
-            taken.on_their_way.extend(ends.iter().map(|(end, next)| (before + end, *next)));
+            let mut consumed = self.consumed();
+            let before = consumed.written;
+            consumed.in_pipe.extend(ends.iter().map(|(end, next)| (before + end, *next)));
         }
         while !piece.is_empty() {
             // After a signal, finish the current entry unless that would block.
-            if self.poll(PollFlags::OUT, LOOK).is_empty() {
+            if self.poll(PollFlags::OUT, PIPE_POLL).is_empty() {
                 if self.over.load(Ordering::Relaxed) {
                     return Ok(false);
                 }
                 continue;
             }
-            let mut taken = self.taken();
+            let mut consumed = self.consumed();
             match (&self.out).write(&piece[..piece.len().min(self.piece_bytes)]) {
                 Ok(bytes) => {
-                    taken.written += bytes as u64;
+                    consumed.written += bytes as u64;
                     piece = &piece[bytes..];
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -481,16 +487,16 @@ impl Output {
     }
 
     /// The first index that the consumer has not read.
-    pub(crate) fn place(&self) -> u64 {
-        let mut taken = self.taken();
-        let read = taken.written.saturating_sub(self.unread());
-        while let Some((end, next)) = taken.on_their_way.front().copied()
+    pub(crate) fn cursor(&self) -> u64 {
+        let mut consumed = self.consumed();
+        let read = consumed.written.saturating_sub(self.unread());
+        while let Some((end, next)) = consumed.in_pipe.front().copied()
             && end <= read
         {
-            taken.next = next;
-            taken.on_their_way.pop_front();
+            consumed.next = next;
+            consumed.in_pipe.pop_front();
         }
-        taken.next
+        consumed.next
     }
 
     /// Bytes that are still in the pipe, if it is one.
@@ -502,15 +508,15 @@ impl Output {
     fn drain(&self) {
         let begun = Instant::now();
         while self.unread() > 0 && !self.has_no_reader() {
-            if self.over.load(Ordering::Relaxed) && LAST_WORDS <= begun.elapsed() {
+            if self.over.load(Ordering::Relaxed) && DRAIN_TIMEOUT <= begun.elapsed() {
                 return;
             }
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
+    fn consumed(&self) -> MutexGuard<'_, Consumed> {
         // Each change is a single step, so a panicking thread leaves consistent data.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.consumed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,7 +8,7 @@ use synod::client::{Client, ClientError, Connector};
 use synod::{ClusterConfig, GroupId, NodeId, TlsConfig, directory_group};
 
 use crate::error::ToolError;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 /// The flags shared by all client commands.
 #[derive(clap::Args)]
@@ -88,7 +88,7 @@ pub(crate) struct VotersOf {
     #[command(flatten)]
     cluster: ClusterFile,
     #[command(flatten)]
-    whose: Whose,
+    subject: GroupOrCatalog,
     /// Timeout in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     timeout: u32,
@@ -96,7 +96,7 @@ pub(crate) struct VotersOf {
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = false)]
-struct Whose {
+struct GroupOrCatalog {
     /// The group
     #[arg(long)]
     group: Option<GroupId>,
@@ -112,14 +112,14 @@ impl VotersOf {
 
     /// The id of the group or catalog.
     pub(crate) fn group(&self) -> GroupId {
-        let directory = self.whose.directory.map(directory_group);
-        self.whose.group.or(directory).expect("one of them must be given")
+        let directory = self.subject.directory.map(directory_group);
+        self.subject.group.or(directory).expect("one of them must be given")
     }
 
     /// A client. Fails if the group does not exist.
     pub(crate) fn client(&self) -> Result<Client, ToolError> {
         let cluster = self.cluster()?;
-        if let Some(group) = self.whose.group {
+        if let Some(group) = self.subject.group {
             check_group(&cluster, group)?;
         }
         Ok(client(cluster, self.timeout))
@@ -171,7 +171,7 @@ impl Source {
         if let Some(node) = self.node {
             return check_node(&cluster, node).map(|()| (client, node));
         }
-        let _waiting = Waiting::new(&cluster, Whom::Leader(self.group), "to answer");
+        let _waiting = Waiting::new(&cluster, WaitFor::Leader(self.group), "to answer");
         let (leader, _) = client.leader(self.group)?;
         Ok((client, leader))
     }
@@ -181,8 +181,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Fails unless the cluster has the group.
 pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), ToolError> {
-    let is_made = || ask_all(cluster).iter().flatten().flatten().any(|made| made.group == group);
-    if (1..=cluster.groups).contains(&group) || (group > cluster.groups && is_made()) {
+    let is_dynamic = || query_all(cluster).iter().flatten().flatten().any(|made| made.group == group);
+    if (1..=cluster.groups).contains(&group) || (group > cluster.groups && is_dynamic()) {
         Ok(())
     } else {
         Err(ToolError::Failed(format!(
@@ -193,17 +193,17 @@ pub(crate) fn check_group(cluster: &Connector, group: GroupId) -> Result<(), Too
 }
 
 /// Each node's list of dynamic groups.
-fn ask_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
+fn query_all(cluster: &Connector) -> Vec<Result<Vec<MadeGroupV1>, ClientError>> {
     let mut client = cluster.client();
-    let _waiting = Waiting::new(cluster, Whom::All, "to list the dynamic groups");
+    let _waiting = Waiting::new(cluster, WaitFor::All, "to list the dynamic groups");
     cluster.members.iter().map(|member| client.made_groups(member.node, LIST_TIMEOUT)).collect()
 }
 
 /// The list of dynamic groups that most nodes report, or the longest in a tie. Lists differ while a node lags.
-pub(crate) fn made_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolError> {
+pub(crate) fn dynamic_groups(cluster: &Connector) -> Result<Vec<MadeGroupV1>, ToolError> {
     let mut made = Vec::new();
     let mut failure = None;
-    for answer in ask_all(cluster) {
+    for answer in query_all(cluster) {
         match answer {
             Ok(groups) => made.push(groups),
             Err(error) => failure = Some(error),

@@ -7,7 +7,7 @@ use synod::{GroupId, NodeId};
 use crate::error::ToolError;
 use crate::target::{ClusterFile, check_group, check_node};
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,7 +41,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     check_group(&cluster, args.group)?;
     check_node(&cluster, args.to)?;
     let _waiting =
-        Waiting::new(&cluster, Whom::Leader(args.group), format!("to transfer leadership to node {}", args.to));
+        Waiting::new(&cluster, WaitFor::Leader(args.group), format!("to transfer leadership to node {}", args.to));
     cluster.client().transfer(args.group, args.to, Duration::from_millis(u64::from(args.timeout_ms)))?;
     say(format_args!("node {} leads group {}\n", args.to, args.group));
     Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::error::ToolError;
 use crate::target::Replica;
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +37,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
     let mut client = args.of.client()?;
-    let _waiting = Waiting::new(client.connector(), Whom::Node(args.of.node), "to trim its log");
+    let _waiting = Waiting::new(client.connector(), WaitFor::Node(args.of.node), "to trim its log");
     let first_index = client.trim(args.of.node, args.of.group, args.before, wait)?;
     say(format_args!("the log of group {} on node {} begins at index {first_index}\n", args.of.group, args.of.node));
     Ok(())

@@ -9,12 +9,12 @@ use synod::hosts::show;
 use synod::{GroupId, Member, NodeId, directory_group};
 
 /// Shorter waits are not reported.
-pub(crate) const QUIET: Duration = Duration::from_secs(2);
+pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// The timeout for probing whether a node is up.
 const PROBE: Duration = Duration::from_millis(500);
 
 /// Prints the reason for a wait on stderr, with a prefix that differs from that of errors.
-pub(crate) fn note(text: impl std::fmt::Display) {
+pub(crate) fn report_wait(text: impl std::fmt::Display) {
     let mut err = std::io::stderr();
     // Overwrites the progress line.
     let line = if err.is_terminal() { "\r\x1b[K" } else { "" };
@@ -23,7 +23,7 @@ pub(crate) fn note(text: impl std::fmt::Display) {
 
 /// The party that the command waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Whom {
+pub(crate) enum WaitFor {
     Node(NodeId),
     /// The leader of a group or catalog, and a quorum of its voters.
     Leader(GroupId),
@@ -32,44 +32,44 @@ pub(crate) enum Whom {
 
 /// A wait that lasts until dropped. A background thread reports it, because the waiting thread is blocked.
 pub(crate) struct Waiting {
-    told: Sender<bool>,
+    update_tx: Sender<bool>,
     waits: bool,
 }
 
 impl Waiting {
     /// Starts a wait. `what` is an infinitive, such as "to trim its log".
-    pub(crate) fn new(cluster: &Connector, whom: Whom, what: impl Into<String>) -> Self {
-        let (told, tells) = channel();
+    pub(crate) fn new(cluster: &Connector, party: WaitFor, what: impl Into<String>) -> Self {
+        let (update_tx, updates) = channel();
         let (cluster, what) = (cluster.clone(), what.into());
-        std::thread::spawn(move || watch(&cluster, whom, &what, &tells));
-        Self { told, waits: true }
+        std::thread::spawn(move || watch(&cluster, party, &what, &updates));
+        Self { update_tx, waits: true }
     }
 
     /// Restarts the timer on `progress`. If `waits` is false, pauses the timer until the next call.
-    pub(crate) fn note(&mut self, progress: bool, waits: bool) {
+    pub(crate) fn update(&mut self, progress: bool, waits: bool) {
         if progress || self.waits != waits {
             self.waits = waits;
             // The receiving thread outlives this sender.
-            let _ = self.told.send(waits);
+            let _ = self.update_tx.send(waits);
         }
     }
 }
 
-fn watch(cluster: &Connector, whom: Whom, what: &str, tells: &Receiver<bool>) {
+fn watch(cluster: &Connector, party: WaitFor, what: &str, updates: &Receiver<bool>) {
     let mut waits = true;
     loop {
-        let told = if waits { tells.recv_timeout(QUIET) } else { tells.recv().map_err(Into::into) };
-        match told {
+        let update = if waits { updates.recv_timeout(REPORT_AFTER) } else { updates.recv().map_err(Into::into) };
+        match update {
             Ok(next) => waits = next,
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
-                let text = describe(cluster, whom, what);
+                let text = describe(cluster, party, what);
                 // The wait may have ended in the meantime.
-                match tells.try_recv() {
+                match updates.try_recv() {
                     Ok(next) => waits = next,
                     Err(std::sync::mpsc::TryRecvError::Disconnected) => return,
                     Err(std::sync::mpsc::TryRecvError::Empty) => {
-                        note(text);
+                        report_wait(text);
                         waits = false;
                     }
                 }
@@ -79,9 +79,9 @@ fn watch(cluster: &Connector, whom: Whom, what: &str, tells: &Receiver<bool>) {
 }
 
 /// Describes the wait, and the nodes that may be causing it.
-fn describe(cluster: &Connector, whom: Whom, what: &str) -> String {
-    let group = if let Whom::Leader(group) = whom { group } else { directory_group(0) };
-    let is_asked = |member: &&Member| !matches!(whom, Whom::Node(node) if node != member.node);
+fn describe(cluster: &Connector, party: WaitFor, what: &str) -> String {
+    let group = if let WaitFor::Leader(group) = party { group } else { directory_group(0) };
+    let is_asked = |member: &&Member| !matches!(party, WaitFor::Node(node) if node != member.node);
     let asked = || cluster.members.iter().filter(is_asked).copied();
     // Probe in parallel, because any node may hang.
     let probes: Vec<_> = asked()
@@ -94,24 +94,24 @@ fn describe(cluster: &Connector, whom: Whom, what: &str) -> String {
         })
         .collect();
     let leads = probes.into_iter().map(|probe| probe.join().ok().flatten());
-    text(whom, what, &asked().zip(leads).collect::<Vec<_>>())
+    text(party, what, &asked().zip(leads).collect::<Vec<_>>())
 }
 
 /// `answers` says whether each probed node leads the group; `None` if it did not respond.
-fn text(whom: Whom, what: &str, answers: &[(Member, Option<bool>)]) -> String {
+fn text(party: WaitFor, what: &str, answers: &[(Member, Option<bool>)]) -> String {
     let name = |member: &Member| format!("node {} at {}", member.node, show(member.address));
     let silent: Vec<String> =
         answers.iter().filter(|(_, leads)| leads.is_none()).map(|(member, _)| name(member)).collect();
-    let who = match whom {
-        Whom::Node(node) => format!("node {node}"),
-        Whom::Leader(group) => match group.checked_sub(directory_group(0)) {
+    let who = match party {
+        WaitFor::Node(node) => format!("node {node}"),
+        WaitFor::Leader(group) => match group.checked_sub(directory_group(0)) {
             Some(number) => format!("the leader of directory {number}"),
             None => format!("the leader of group {group}"),
         },
-        Whom::All => "the cluster".into(),
+        WaitFor::All => "the cluster".into(),
     };
     let mut reasons = Vec::new();
-    if matches!(whom, Whom::Leader(_)) && answers.iter().all(|(_, leads)| *leads != Some(true)) {
+    if matches!(party, WaitFor::Leader(_)) && answers.iter().all(|(_, leads)| *leads != Some(true)) {
         reasons.push("no node leads it".to_owned());
     }
     match &silent[..] {
@@ -131,7 +131,7 @@ mod tests {
     fn who_is_silent_is_named() {
         let member = |node: NodeId| Member { node, address: format!("127.0.0.1:{}", 7000 + node).parse().unwrap() };
         let answers = |leads: [Option<bool>; 3]| (1..).map(member).zip(leads).collect::<Vec<_>>();
-        let leader = |group, leads| text(Whom::Leader(group), "to append", &answers(leads));
+        let leader = |group, leads| text(WaitFor::Leader(group), "to append", &answers(leads));
         assert_eq!(
             leader(1, [Some(false), None, None]),
             "for the leader of group 1 to append: no node leads it, and node 2 at 127.0.0.1:7002 and node 3 at \
@@ -140,10 +140,10 @@ mod tests {
         assert_eq!(leader(directory_group(1), [Some(true); 3]), "for the leader of directory 1 to append");
         let named = Member { node: 4, address: synod::hosts::parse("db-4.internal:7004").unwrap() };
         assert!(
-            text(Whom::All, "to append", &[(named, None)]).ends_with("node 4 at db-4.internal:7004 does not answer")
+            text(WaitFor::All, "to append", &[(named, None)]).ends_with("node 4 at db-4.internal:7004 does not answer")
         );
         assert_eq!(
-            text(Whom::Node(2), "to trim its log", &answers([None; 3])[1..2]),
+            text(WaitFor::Node(2), "to trim its log", &answers([None; 3])[1..2]),
             "for node 2 to trim its log: node 2 at 127.0.0.1:7002 does not answer"
         );
     }

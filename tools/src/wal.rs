@@ -30,11 +30,11 @@ before the damage are still shown.
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(clap::Subcommand)]
-enum What {
+enum Action {
     /// Verify all checksums, the chain of WAL frames, and that no slot is missing
     #[command(after_help = EXAMPLES)]
     Verify(Logs),
@@ -83,21 +83,21 @@ struct Dump {
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
-    match &args.what {
-        What::Verify(logs) => logs.each(|_, survey| {
+    match &args.action {
+        Action::Verify(logs) => logs.each(|_, survey| {
             say(verdict(survey));
             Ok(())
         }),
-        What::Stat { logs, top } => logs.each(|_, survey| {
+        Action::Stat { logs, top } => logs.each(|_, survey| {
             say(verdict(survey) + &usage(survey, *top));
             Ok(())
         }),
-        What::Dump(dump) => match dump.logs.each(|inspector, survey| dump.print(inspector, survey)) {
+        Action::Dump(dump) => match dump.logs.each(|inspector, survey| dump.print(inspector, survey)) {
             // The consumer closed the pipe, as `head` does.
             Err(ToolError::Io { error, .. }) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             printed => printed,
         },
-        What::Fetch(args) => export::run(args),
+        Action::Fetch(args) => export::run(args),
     }
 }
 

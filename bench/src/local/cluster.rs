@@ -12,13 +12,13 @@ use synod::{ClusterConfig, Config, DiskBackend, Member, Node, StartError, Sync, 
 use super::process::{Process, ProcessError};
 use crate::conditions::{Client, Conditions, Disk, Leaders, Machine, SyncMode};
 use crate::files::RunDir;
-use crate::messages::{Answer, Applied, GroupStatus, LoadPlan, Order, PhaseTimes, Sample};
+use crate::messages::{Applied, GroupStatus, LoadPlan, PhaseTimes, Request, Response, Sample};
 use crate::verify::Acknowledged;
 
 /// How long a child may take to start: it may have to read a log.
 const START_MAX: Duration = Duration::from_secs(60);
 /// The response timeout. Stopping a load can take 30 seconds.
-const ANSWER_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_MAX: Duration = Duration::from_secs(30);
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 /// The timeout for preallocating WAL segments, which writes them in full.
@@ -61,7 +61,7 @@ pub enum ClusterError {
     NoPort,
     /// A timeout.
     #[error("{what} after {waited:?}; the logs are {}", logs.display())]
-    TooLong {
+    Timeout {
         /// What did not happen.
         what: String,
         /// How long the controller waited.
@@ -112,20 +112,24 @@ impl Cluster {
             cluster.replicas.push(Replica { node: config.node, config, process, down: false });
         }
         for replica in &mut cluster.replicas {
-            hear_ready(&mut replica.process)?;
+            wait_ready(&mut replica.process)?;
         }
         if conditions.client == Client::Process {
             let log = dir.path().join("client.log");
             let arguments = ["client".as_ref(), cluster_file.as_os_str()];
             let mut client = Process::start("the client".to_owned(), &arguments, &log)?;
-            hear_ready(&mut client)?;
+            wait_ready(&mut client)?;
             cluster.client = Some(client);
         }
         Ok(cluster)
     }
 
     /// Waits until every group has a leader and all WAL segments are preallocated. Calls `alive` between polls.
-    pub(super) fn settle(&mut self, groups: u32, mut alive: impl FnMut(Duration)) -> Result<(), ClusterError> {
+    pub(super) fn wait_until_ready(
+        &mut self,
+        groups: u32,
+        mut alive: impl FnMut(Duration),
+    ) -> Result<(), ClusterError> {
         let start = Instant::now();
         while leaders(&self.status()?).len() < groups as usize {
             self.in_time(start, ELECTION_MAX, "not all groups have a leader")?;
@@ -154,7 +158,7 @@ impl Cluster {
         copies: usize,
         mut alive: impl FnMut(Duration),
     ) -> Result<(), ClusterError> {
-        self.settle(groups, &mut alive)?;
+        self.wait_until_ready(groups, &mut alive)?;
         let failed = |error: &dyn std::error::Error| ClusterError::Place(error.to_string());
         let mut client = Connector::read(&self.dir.join("cluster.toml")).map_err(|error| failed(&error))?.client();
         let start = Instant::now();
@@ -166,7 +170,8 @@ impl Cluster {
         }
         let wanted = self.replicas[0].config.preferred_leader;
         loop {
-            let (layout, status) = (client.layout(1, ANSWER_MAX).map_err(|error| failed(&error))?, self.status()?);
+            let (layout, status) =
+                (client.layout(1, RESPONSE_TIMEOUT).map_err(|error| failed(&error))?, self.status()?);
             let is_right = |node: u64, of: &GroupStatus| {
                 layout.group(of.group).is_some_and(|placed| {
                     let leader = wanted.filter(|node| placed.is_on(*node)).or(placed.nodes.first().copied());
@@ -190,7 +195,7 @@ impl Cluster {
         if start.elapsed() < limit {
             return Ok(());
         }
-        Err(ClusterError::TooLong { what: what.to_owned(), waited: limit, logs: self.dir.join("node-*.log") })
+        Err(ClusterError::Timeout { what: what.to_owned(), waited: limit, logs: self.dir.join("node-*.log") })
     }
 
     /// The segment files of all replicas, sorted.
@@ -231,7 +236,7 @@ impl Cluster {
                 load: conditions.load,
                 origin: at as u32 + 1,
             };
-            ask(process, &Order::Load(plan), done)?;
+            call(process, &Request::Load(plan), done)?;
         }
         Ok(())
     }
@@ -241,14 +246,14 @@ impl Cluster {
         // The load comes last, so that it measures only the requested time.
         let replicas = self.replicas.iter_mut().map(|replica| &mut replica.process);
         let mut all: Vec<_> = replicas.chain(self.client.as_mut()).collect();
-        ask_all(&mut all, &Order::Measure, done)?;
+        call_all(&mut all, &Request::Measure, done)?;
         Ok(())
     }
 
     /// The combined results of all loads since the last call.
     pub(super) fn sample(&mut self) -> Result<Sample, ClusterError> {
-        let samples = ask_all(&mut self.loads(), &Order::Sample, |answer| match answer {
-            Answer::Sample(sample) => Some(sample),
+        let samples = call_all(&mut self.loads(), &Request::Sample, |response| match response {
+            Response::Sample(sample) => Some(sample),
             _ => None,
         })?;
         let mut sum = Sample::default();
@@ -258,8 +263,8 @@ impl Cluster {
 
     /// Stops the load and collects its outcomes, by group.
     pub(super) fn stop_load(&mut self) -> Result<Vec<(u64, Acknowledged)>, ClusterError> {
-        let all = ask_all(&mut self.loads(), &Order::StopLoad, |answer| match answer {
-            Answer::Outcomes(outcomes) => Some(outcomes),
+        let all = call_all(&mut self.loads(), &Request::StopLoad, |response| match response {
+            Response::Outcomes(outcomes) => Some(outcomes),
             _ => None,
         })?;
         Ok(all.into_iter().flatten().collect())
@@ -272,8 +277,8 @@ impl Cluster {
     /// The phases and elections of all replicas that are up.
     pub(super) fn phases(&mut self) -> Result<Vec<PhaseTimes>, ClusterError> {
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
-        ask_all(&mut up, &Order::Phases, |answer| match answer {
-            Answer::Phases(times) => Some(times),
+        call_all(&mut up, &Request::Phases, |response| match response {
+            Response::Phases(times) => Some(times),
             _ => None,
         })
     }
@@ -282,8 +287,8 @@ impl Cluster {
     pub(super) fn status(&mut self) -> Result<Vec<(u64, Vec<GroupStatus>)>, ClusterError> {
         let nodes: Vec<u64> = self.up().map(|replica| replica.node).collect();
         let mut up: Vec<_> = self.up().map(|replica| &mut replica.process).collect();
-        let status = ask_all(&mut up, &Order::Status, |answer| match answer {
-            Answer::Status(status) => Some(status),
+        let status = call_all(&mut up, &Request::Status, |response| match response {
+            Response::Status(status) => Some(status),
             _ => None,
         })?;
         Ok(nodes.into_iter().zip(status).collect())
@@ -293,8 +298,8 @@ impl Cluster {
     pub(super) fn evidence(&mut self) -> Result<Vec<(u64, Vec<Applied>)>, ClusterError> {
         let mut evidence = Vec::new();
         for replica in &mut self.replicas {
-            let applied = ask(&mut replica.process, &Order::Evidence, |answer| match answer {
-                Answer::Evidence(applied) => Some(applied),
+            let applied = call(&mut replica.process, &Request::Evidence, |response| match response {
+                Response::Evidence(applied) => Some(applied),
                 _ => None,
             })?;
             evidence.push((replica.node, applied));
@@ -306,7 +311,7 @@ impl Cluster {
     /// difference.
     pub(super) fn catch_up(&mut self, mut alive: impl FnMut(Duration)) -> Result<bool, ClusterError> {
         for replica in self.replicas.iter_mut().filter(|replica| replica.down) {
-            hear_ready(&mut replica.process)?;
+            wait_ready(&mut replica.process)?;
             replica.down = false;
         }
         let start = Instant::now();
@@ -384,37 +389,37 @@ fn start_replica(dir: &Path, config: &Config, machine: Machine) -> Result<Proces
     )?)
 }
 
-fn hear_ready(process: &mut Process) -> Result<(), ProcessError> {
-    match process.hear(START_MAX)? {
-        Answer::Ready => Ok(()),
-        _ => Err(process.out_of_turn()),
+fn wait_ready(process: &mut Process) -> Result<(), ProcessError> {
+    match process.receive(START_MAX)? {
+        Response::Ready => Ok(()),
+        _ => Err(process.unexpected_response()),
     }
 }
 
-fn done(answer: Answer) -> Option<()> {
-    (answer == Answer::Done).then_some(())
+fn done(response: Response) -> Option<()> {
+    (response == Response::Done).then_some(())
 }
 
-fn ask<T>(process: &mut Process, order: &Order, want: fn(Answer) -> Option<T>) -> Result<T, ClusterError> {
-    let mut answers = ask_all(&mut [process], order, want)?;
-    Ok(answers.pop().expect("one was asked"))
+fn call<T>(process: &mut Process, request: &Request, want: fn(Response) -> Option<T>) -> Result<T, ClusterError> {
+    let mut responses = call_all(&mut [process], request, want)?;
+    Ok(responses.pop().expect("one was asked"))
 }
 
 /// Sends a request to all processes before waiting for any response, so that they work in parallel.
-fn ask_all<T>(
+fn call_all<T>(
     processes: &mut [&mut Process],
-    order: &Order,
-    want: fn(Answer) -> Option<T>,
+    request: &Request,
+    want: fn(Response) -> Option<T>,
 ) -> Result<Vec<T>, ClusterError> {
     for process in &mut *processes {
-        process.tell(order)?;
+        process.send_request(request)?;
     }
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for process in processes {
-        let answer = process.hear(ANSWER_MAX)?;
-        answers.push(want(answer).ok_or_else(|| process.out_of_turn())?);
+        let response = process.receive(RESPONSE_TIMEOUT)?;
+        responses.push(want(response).ok_or_else(|| process.unexpected_response())?);
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 fn write_toml(path: &Path, value: &impl serde::Serialize) -> Result<(), ClusterError> {

@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use crate::messages::{Answer, Order};
+use crate::messages::{Request, Response};
 
 /// How much of a dead child's log is shown.
 const TAIL_LINES: usize = 12;
@@ -63,7 +63,7 @@ pub enum ProcessError {
     },
     /// The response does not match the request.
     #[error("{name} sent an unexpected response; this is a bug, please report it with the log {}", log.display())]
-    OutOfTurn {
+    UnexpectedResponse {
         /// The child.
         name: String,
         /// Its log.
@@ -77,7 +77,7 @@ pub(super) struct Process {
     name: String,
     child: Child,
     stdin: ChildStdin,
-    answers: Receiver<Answer>,
+    responses: Receiver<Response>,
     log: PathBuf,
 }
 
@@ -96,31 +96,31 @@ impl Process {
         let mut child = spawn().map_err(|source| ProcessError::Start { name: name.clone(), source })?;
         let stdin = child.stdin.take().expect("it was asked for");
         let stdout = child.stdout.take().expect("it was asked for");
-        let (send, answers) = channel();
+        let (send, responses) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines() {
-                let answer = line.ok().and_then(|line| serde_json::from_str(&line).ok());
-                let Some(answer) = answer else { return };
-                if send.send(answer).is_err() {
+                let response = line.ok().and_then(|line| serde_json::from_str(&line).ok());
+                let Some(response) = response else { return };
+                if send.send(response).is_err() {
                     return;
                 }
             }
         });
-        Ok(Self { name, child, stdin, answers, log: log.to_owned() })
+        Ok(Self { name, child, stdin, responses, log: log.to_owned() })
     }
 
     /// Sends a request.
-    pub(super) fn tell(&mut self, order: &Order) -> Result<(), ProcessError> {
-        let mut line = serde_json::to_string(order).expect("an order has string keys only");
+    pub(super) fn send_request(&mut self, request: &Request) -> Result<(), ProcessError> {
+        let mut line = serde_json::to_string(request).expect("a request has string keys only");
         line.push('\n');
         self.stdin.write_all(line.as_bytes()).map_err(|_| self.died())
     }
 
     /// Waits for the next response.
-    pub(super) fn hear(&mut self, timeout: Duration) -> Result<Answer, ProcessError> {
-        match self.answers.recv_timeout(timeout) {
-            Ok(Answer::Failed { text }) => Err(ProcessError::Failed { name: self.name.clone(), text }),
-            Ok(answer) => Ok(answer),
+    pub(super) fn receive(&mut self, timeout: Duration) -> Result<Response, ProcessError> {
+        match self.responses.recv_timeout(timeout) {
+            Ok(Response::Failed { text }) => Err(ProcessError::Failed { name: self.name.clone(), text }),
+            Ok(response) => Ok(response),
             Err(RecvTimeoutError::Disconnected) => Err(self.died()),
             Err(RecvTimeoutError::Timeout) => {
                 Err(ProcessError::Silent { name: self.name.clone(), waited: timeout, log: self.log.clone() })
@@ -129,8 +129,8 @@ impl Process {
     }
 
     /// The error for a response that does not match the request.
-    pub(super) fn out_of_turn(&self) -> ProcessError {
-        ProcessError::OutOfTurn { name: self.name.clone(), log: self.log.clone() }
+    pub(super) fn unexpected_response(&self) -> ProcessError {
+        ProcessError::UnexpectedResponse { name: self.name.clone(), log: self.log.clone() }
     }
 
     /// Fails if the child has exited.

@@ -20,14 +20,14 @@ pub(crate) fn histogram() -> LatencyHistogram {
 
 /// A report in which nothing was measured.
 pub(crate) fn empty() -> Report {
-    let machine = Machine { cpus: None, kernel: None };
+    let machine = Host { cpus: None, kernel: None };
     Report::unmeasured(crate::conditions::sample(), Durability::Durable, machine, "synod-bench local".into())
 }
 
 /// A report of a clean run in which a leader was killed.
 pub(crate) fn full() -> Report {
     let histogram = histogram();
-    let machine = Machine { cpus: Some(2), kernel: Some("6.18.5".into()) };
+    let machine = Host { cpus: Some(2), kernel: Some("6.18.5".into()) };
     let command = "synod-bench local --kill-leader-after 6".to_owned();
     let mut conditions = crate::conditions::sample();
     conditions.kill_leader_after = Some(6.0);

@@ -20,8 +20,8 @@ pub(super) fn render(report: &Report, files: &[&Path]) -> String {
     if !files.is_empty() {
         out.push('\n');
     }
-    for (place, file) in files.iter().enumerate() {
-        let head = if place == 0 { "report" } else { "" };
+    for (position, file) in files.iter().enumerate() {
+        let head = if position == 0 { "report" } else { "" };
         line(&mut out, format_args!("  {head:<8}{}", file.display()));
     }
     out
@@ -58,11 +58,11 @@ pub(crate) fn setting(report: &Report) -> [String; 3] {
     };
     let kill = run.kill_leader_after.map_or_else(String::new, |at| format!(", leader killed after {}", seconds(at)));
     let time = format!("{} measured after {} of warm-up", seconds(run.seconds), seconds(run.warmup));
-    [format!("{shape}; {load}"), format!("{client}, {leaders}{machine}; {time}{kill}"), worth(report)]
+    [format!("{shape}; {load}"), format!("{client}, {leaders}{machine}; {time}{kill}"), durability_and_host(report)]
 }
 
 /// Describes the effective durability and the host.
-fn worth(report: &Report) -> String {
+fn durability_and_host(report: &Report) -> String {
     let durability = match (report.durability, report.conditions.sync) {
         (Durability::Durable, _) => "durable (synced to disk before the ack)",
         (Durability::Os, _) => "os (handed to the kernel, not synced)",
@@ -158,15 +158,15 @@ pub(crate) fn stalls(report: &Report) -> String {
 
 fn verification(report: &Report) -> String {
     let mut out = String::new();
-    for (place, sentence) in judgement(report).into_iter().enumerate() {
-        let indent = if place == 0 { "" } else { "  " };
+    for (position, sentence) in verdict_lines(report).into_iter().enumerate() {
+        let indent = if position == 0 { "" } else { "  " };
         line(&mut out, format_args!("  {indent}{sentence}"));
     }
     out
 }
 
 /// Describes the verdict, summary first.
-pub(crate) fn judgement(report: &Report) -> Vec<String> {
+pub(crate) fn verdict_lines(report: &Report) -> Vec<String> {
     let seen = &report.verification;
     let replicas = plural(report.conditions.copies.unwrap_or(report.conditions.replicas).into(), "replica");
     let unknown =

@@ -42,8 +42,8 @@ impl Acknowledged {
         let outcomes = self.producers.entry(producer).or_default();
         outcomes.repeated += count - outcomes.acknowledged.insert(first, last);
         if first <= outcomes.unknown.last() {
-            let settled = one_run(first, last);
-            outcomes.unknown = outcomes.unknown.difference(&settled);
+            let completion = one_run(first, last);
+            outcomes.unknown = outcomes.unknown.difference(&completion);
         }
     }
 

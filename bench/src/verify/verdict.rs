@@ -197,7 +197,7 @@ impl Judge {
         let mut lost: BTreeMap<u64, RunSet> = BTreeMap::new();
         let mut alien: BTreeMap<u64, RunSet> = BTreeMap::new();
         let mut unknown: BTreeMap<u64, RunSet> = BTreeMap::new();
-        let gather = |into: &mut BTreeMap<u64, RunSet>, producer: u64, found: RunSet| {
+        let add_to = |into: &mut BTreeMap<u64, RunSet>, producer: u64, found: RunSet| {
             if !found.is_empty() {
                 let all = into.entry(producer).or_default();
                 *all = all.union(&found);
@@ -206,19 +206,19 @@ impl Judge {
         for replica in &group.replicas {
             let present: BTreeMap<u64, &RunSet> =
                 replica.observer.producers().iter().map(|log| (log.producer, &log.runs)).collect();
-            for (&producer, told) in group.acknowledged.producers() {
+            for (&producer, outcomes) in group.acknowledged.producers() {
                 let there = present.get(&producer).copied().unwrap_or(&nothing);
-                let missing = told.acknowledged.difference(there);
+                let missing = outcomes.acknowledged.difference(there);
                 if !missing.is_empty() {
                     self.detail(found("lacks acknowledged", group.group, replica.node, producer, &missing));
                 }
-                gather(&mut lost, producer, missing);
-                let never = told.unknown.difference(there);
-                gather(&mut unknown, producer, told.unknown.difference(&never));
+                add_to(&mut lost, producer, missing);
+                let never = outcomes.unknown.difference(there);
+                add_to(&mut unknown, producer, outcomes.unknown.difference(&never));
             }
             for (&producer, &there) in &present {
                 let strange = match group.acknowledged.producers().get(&producer) {
-                    Some(told) => there.difference(&told.acknowledged).difference(&told.unknown),
+                    Some(outcomes) => there.difference(&outcomes.acknowledged).difference(&outcomes.unknown),
                     None => there.clone(),
                 };
                 if !strange.is_empty() {
@@ -230,7 +230,7 @@ impl Judge {
                         &strange,
                     ));
                 }
-                gather(&mut alien, producer, strange);
+                add_to(&mut alien, producer, strange);
             }
         }
         let total = |sets: BTreeMap<u64, RunSet>| sets.values().map(RunSet::count).fold(0, u64::saturating_add);
@@ -269,14 +269,14 @@ mod tests {
     }
 
     /// Producer 1 had 1..=3 acknowledged, 4 refused, and 5..=6 left unknown.
-    fn told() -> Acknowledged {
-        let mut told = Acknowledged::new();
-        told.acknowledge(1, 1, 3);
-        told.unknown(1, 5, 2);
-        told
+    fn outcomes() -> Acknowledged {
+        let mut outcomes = Acknowledged::new();
+        outcomes.acknowledge(1, 1, 3);
+        outcomes.unknown(1, 5, 2);
+        outcomes
     }
 
-    fn judge(told: &Acknowledged, logs: &[&[(u64, u64)]]) -> Verdict {
+    fn judge(outcomes: &Acknowledged, logs: &[&[(u64, u64)]]) -> Verdict {
         let observers: Vec<_> = logs.iter().map(|log| replica(log)).collect();
         let replicas = observers.iter().zip(1..).map(|(observer, node)| ReplicaEvidence {
             node,
@@ -284,14 +284,14 @@ mod tests {
             applied: observer.entries(),
             chain: 5,
         });
-        verdict(&[GroupEvidence { group: 0, acknowledged: told, replicas: replicas.collect() }], 3)
+        verdict(&[GroupEvidence { group: 0, acknowledged: outcomes, replicas: replicas.collect() }], 3)
     }
 
     const GOOD: &[(u64, u64)] = &[(1, 1), (1, 2), (1, 3), (1, 5)];
 
     #[test]
     fn a_clean_run() {
-        let verdict = judge(&told(), &[GOOD; 3]);
+        let verdict = judge(&outcomes(), &[GOOD; 3]);
         assert!(verdict.is_clean(), "{verdict:?}");
         assert_eq!((verdict.acked, verdict.unknown, verdict.unknown_applied), (3, 2, 1));
         assert_eq!(verdict.details, Vec::<String>::new());
@@ -310,7 +310,7 @@ mod tests {
             ("malformed", &[(1, 1), (1, 2), (1, 3), (8, 0)], |v| v.alien, "without a stamp of this load: 1"),
         ];
         for (name, log, count, detail) in table {
-            let verdict = judge(&told(), &[log; 3]);
+            let verdict = judge(&outcomes(), &[log; 3]);
             assert!(!verdict.is_clean(), "{name}");
             assert!(verdict.replicas_agree, "{name}");
             assert_eq!(count(&verdict), 1, "{name}: {verdict:?}");
@@ -322,33 +322,33 @@ mod tests {
 
     #[test]
     fn a_fault_of_one_replica_is_enough() {
-        let verdict = judge(&told(), &[GOOD, GOOD, &[(1, 1), (1, 2)]]);
+        let verdict = judge(&outcomes(), &[GOOD, GOOD, &[(1, 1), (1, 2)]]);
         assert_eq!((verdict.lost, verdict.replicas_agree), (1, false));
         assert!(verdict.details.iter().any(|line| line.contains("node 3 lacks")), "{:?}", verdict.details);
     }
 
     #[test]
     fn what_nobody_applied_is_lost() {
-        let verdict = judge(&told(), &[[].as_slice(); 3]);
+        let verdict = judge(&outcomes(), &[[].as_slice(); 3]);
         assert_eq!((verdict.lost, verdict.unknown_applied, verdict.replicas_agree), (3, 0, true));
     }
 
     #[test]
     fn a_missing_replica_is_no_agreement() {
-        let verdict = judge(&told(), &[GOOD, GOOD]);
+        let verdict = judge(&outcomes(), &[GOOD, GOOD]);
         assert!(!verdict.is_clean());
         assert!(verdict.details[0].contains("2 of 3 replicas"), "{:?}", verdict.details);
-        assert!(!judge(&told(), &[]).is_clean());
+        assert!(!judge(&outcomes(), &[]).is_clean());
     }
 
     #[test]
     fn engines_that_disagree_are_found() {
-        let (told, observer) = (told(), replica(GOOD));
+        let (outcomes, observer) = (outcomes(), replica(GOOD));
         let at = |node, applied, chain| ReplicaEvidence { node, observer: &observer, applied, chain };
         for (odd, word) in [(at(3, 9, 5), "applied index 4 on node 1, 9 on node 3"), (at(3, 4, 6), "chained checksum")]
         {
             let replicas = vec![at(1, 4, 5), at(2, 4, 5), odd];
-            let verdict = verdict(&[GroupEvidence { group: 2, acknowledged: &told, replicas }], 3);
+            let verdict = verdict(&[GroupEvidence { group: 2, acknowledged: &outcomes, replicas }], 3);
             assert!(!verdict.replicas_agree);
             assert!(verdict.details[0].contains(word), "{:?}", verdict.details);
         }
@@ -356,26 +356,26 @@ mod tests {
 
     #[test]
     fn same_entries_in_another_order_are_no_agreement() {
-        let mut told = Acknowledged::new();
-        told.acknowledge(1, 1, 1);
-        told.acknowledge(2, 1, 1);
-        let verdict = judge(&told, &[&[(1, 1), (2, 1)], &[(1, 1), (2, 1)], &[(2, 1), (1, 1)]]);
+        let mut outcomes = Acknowledged::new();
+        outcomes.acknowledge(1, 1, 1);
+        outcomes.acknowledge(2, 1, 1);
+        let verdict = judge(&outcomes, &[&[(1, 1), (2, 1)], &[(1, 1), (2, 1)], &[(2, 1), (1, 1)]]);
         assert_eq!((verdict.lost, verdict.reordered, verdict.replicas_agree), (0, 0, false));
     }
 
     #[test]
     fn a_second_acknowledgement_is_a_fault() {
-        let mut told = told();
-        told.acknowledge(1, 2, 1);
-        let verdict = judge(&told, &[GOOD; 3]);
+        let mut outcomes = outcomes();
+        outcomes.acknowledge(1, 2, 1);
+        let verdict = judge(&outcomes, &[GOOD; 3]);
         assert_eq!((verdict.acked_twice, verdict.is_clean()), (1, false));
     }
 
     #[test]
     fn details_are_bounded() {
-        let told = Acknowledged::new();
+        let outcomes = Acknowledged::new();
         let log: Vec<_> = (0..500).map(|producer| (producer, 1)).collect();
-        let verdict = judge(&told, &[log.as_slice(); 3]);
+        let verdict = judge(&outcomes, &[log.as_slice(); 3]);
         assert_eq!((verdict.alien, verdict.details.len()), (500, DETAILS_MAX));
         assert_eq!(verdict.details.last().unwrap(), "and 1,469 more");
     }

@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 ///
 /// # Errors
 /// `WouldBlock` if another process holds the lock.
-pub(crate) fn hold(path: &Path) -> io::Result<File> {
+pub(crate) fn open_locked(path: &Path) -> io::Result<File> {
     loop {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         if !file.metadata()?.is_file() {
@@ -19,16 +19,16 @@ pub(crate) fn hold(path: &Path) -> io::Result<File> {
         }
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         // The previous lock holder may have renamed or deleted the file since it was opened. If so, retry.
-        let id = |of: fs::Metadata| (of.dev(), of.ino());
-        let held = id(file.metadata()?);
-        if fs::metadata(path).is_ok_and(|there| id(there) == held) {
+        let id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
+        let locked = id(file.metadata()?);
+        if fs::metadata(path).is_ok_and(|there| id(there) == locked) {
             return Ok(file);
         }
     }
 }
 
 /// Syncs the parent directory, so that the file's name is durable.
-pub(crate) fn sync_name(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
 }

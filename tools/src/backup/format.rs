@@ -65,7 +65,7 @@ pub(crate) struct Origin {
     pub(crate) first_index: u64,
 }
 
-pub(crate) fn number_of(cluster: &Cluster) -> u128 {
+pub(crate) fn cluster_id(cluster: &Cluster) -> u128 {
     u128::from_str_radix(&cluster.cluster, 16).expect("the id is checked when a cluster file is read")
 }
 
@@ -174,7 +174,7 @@ impl<W: Write> Writer<W> {
 
 /// Why an export cannot be read further. All earlier blocks are intact.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum FormatError {
     #[error("this is not an export of a group: wrong magic number")]
     Magic,
     #[error("this export has format {0}, and this release reads format {FORMAT}: use the release that wrote it")]
@@ -207,19 +207,19 @@ pub(crate) struct Reader<R> {
 
 impl<R: Read> Reader<R> {
     /// Reads the header.
-    pub(crate) fn open(mut input: R) -> Result<Self, Broken> {
+    pub(crate) fn open(mut input: R) -> Result<Self, FormatError> {
         let mut header = Vec::new();
-        read_up_to(&mut input, HEADER_BYTES, &mut header).map_err(|error| Broken::Read { byte: 0, error })?;
+        read_up_to(&mut input, HEADER_BYTES, &mut header).map_err(|error| FormatError::Read { byte: 0, error })?;
         if !header.starts_with(&MAGIC[..header.len().min(MAGIC.len())]) {
-            return Err(Broken::Magic);
+            return Err(FormatError::Magic);
         }
         if header.len() < HEADER_BYTES {
-            return Err(Broken::CutHeader(header.len()));
+            return Err(FormatError::CutHeader(header.len()));
         }
         let mut rest = &header[8..];
         let format = u32::from_le_bytes(take(&mut rest));
         if format != FORMAT {
-            return Err(Broken::Format(format));
+            return Err(FormatError::Format(format));
         }
         let seed = u32::from_le_bytes(take(&mut rest));
         let origin = Origin {
@@ -229,7 +229,7 @@ impl<R: Read> Reader<R> {
         };
         // Real indexes never exceed `i64::MAX`, so index arithmetic cannot overflow.
         if header != origin.encode() || !(1..=i64::MAX as u64).contains(&origin.first_index) {
-            return Err(Broken::Header);
+            return Err(FormatError::Header);
         }
         Ok(Self { input, origin, seed, read: Totals::default(), byte: HEADER_BYTES as u64 })
     }
@@ -240,7 +240,7 @@ impl<R: Read> Reader<R> {
     }
 
     /// The entries of the next block, or `None` after a valid trailer.
-    pub(crate) fn next_block(&mut self) -> Result<Option<Entries>, Broken> {
+    pub(crate) fn next_block(&mut self) -> Result<Option<Entries>, FormatError> {
         let mut head = Vec::new();
         self.fill(HEAD_BYTES, 0, &mut head)?;
         let mut rest = &head[..];
@@ -271,7 +271,7 @@ impl<R: Read> Reader<R> {
         Ok(Some(entries))
     }
 
-    fn check_end(&mut self, totals: Totals) -> Result<Option<Entries>, Broken> {
+    fn check_end(&mut self, totals: Totals) -> Result<Option<Entries>, FormatError> {
         if totals != self.read {
             return Err(self.damaged());
         }
@@ -279,8 +279,8 @@ impl<R: Read> Reader<R> {
         let mut more = Vec::new();
         match read_up_to(&mut self.input, 1, &mut more) {
             Ok(0) => Ok(None),
-            Ok(_) => Err(Broken::After { byte }),
-            Err(error) => Err(Broken::Read { byte, error }),
+            Ok(_) => Err(FormatError::After { byte }),
+            Err(error) => Err(FormatError::Read { byte, error }),
         }
     }
 
@@ -288,17 +288,17 @@ impl<R: Read> Reader<R> {
         self.origin.first_index + self.read.entries
     }
 
-    fn damaged(&self) -> Broken {
-        Broken::Damaged { byte: self.byte, index: self.next_index() }
+    fn damaged(&self) -> FormatError {
+        FormatError::Damaged { byte: self.byte, index: self.next_index() }
     }
 
     /// Reads exactly `bytes`. `offset` is their position in the block, for error messages.
-    fn fill(&mut self, bytes: usize, offset: usize, into: &mut Vec<u8>) -> Result<(), Broken> {
+    fn fill(&mut self, bytes: usize, offset: usize, into: &mut Vec<u8>) -> Result<(), FormatError> {
         let (byte, index) = (self.byte + offset as u64, self.next_index());
         match read_up_to(&mut self.input, bytes, into) {
             Ok(read) if read == bytes => Ok(()),
-            Ok(read) => Err(Broken::Cut { byte: byte + read as u64, index }),
-            Err(error) => Err(Broken::Read { byte: byte + into.len() as u64, error }),
+            Ok(read) => Err(FormatError::Cut { byte: byte + read as u64, index }),
+            Err(error) => Err(FormatError::Read { byte: byte + into.len() as u64, error }),
         }
     }
 }

@@ -6,17 +6,17 @@ use synod::client::log_requests::LogInfo;
 use synod::client::{Client, ClientError, Connector};
 use synod::{CommittedEntries, Consistency, GroupId, NodeId};
 
-use super::pin::Hold;
+use super::pin::LogPin;
 use crate::error::ToolError;
 use crate::survey::Survey;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 /// How long to retry while all nodes fail. Longer than an election or a node restart.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between retry rounds.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long to wait for one node to reach the commit index before trying another.
-const HOLD: Duration = Duration::from_secs(3);
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A group's full replicas, and the most recently read entries.
 pub(crate) struct Log {
@@ -26,7 +26,7 @@ pub(crate) struct Log {
     nodes: Vec<(NodeId, u64)>,
     /// Whether a node has a checkpoint of the group.
     has_checkpoint: bool,
-    hold: Option<Hold>,
+    pin: Option<LogPin>,
     /// The lowest first index in `nodes`.
     pub(crate) first_index: u64,
     read: CommittedEntries,
@@ -37,7 +37,7 @@ impl Log {
     /// Finds the nodes that store a group's entries. With `only`, reads use just that node.
     pub(crate) fn open(cluster: &Connector, group: GroupId, only: Option<NodeId>) -> Result<Self, ToolError> {
         let mut client = cluster.client();
-        let waiting = Waiting::new(cluster, Whom::Leader(group), "to answer");
+        let waiting = Waiting::new(cluster, WaitFor::Leader(group), "to answer");
         // A newly created group needs a moment to elect a leader.
         let (leader, _) = client.leader(group)?;
         let survey = Survey::take(&mut client, cluster);
@@ -72,7 +72,7 @@ impl Log {
             group,
             nodes,
             has_checkpoint,
-            hold: None,
+            pin: None,
             first_index,
             read: CommittedEntries::default(),
             waiting,
@@ -80,23 +80,23 @@ impl Log {
     }
 
     /// Pins the entries from `index` on until they have been read.
-    pub(crate) fn hold(&mut self, index: u64) {
+    pub(crate) fn pin(&mut self, index: u64) {
         let nodes: Vec<NodeId> = self.nodes.iter().map(|(node, _)| *node).collect();
-        let (hold, beginnings) = Hold::begin(self.client.connector(), self.group, &nodes, index);
+        let (pin, beginnings) = LogPin::begin(self.client.connector(), self.group, &nodes, index);
         for (node, first_index) in &mut self.nodes {
             *first_index = beginnings.get(node).copied().unwrap_or(*first_index);
         }
         self.nodes.sort_by_key(|(_, first_index)| *first_index);
-        (self.first_index, self.hold) = (self.nodes[0].1, Some(hold));
+        (self.first_index, self.pin) = (self.nodes[0].1, Some(pin));
     }
 
     /// Queries each node's log status.
     pub(crate) fn logs(&mut self) -> Vec<(NodeId, Result<LogInfo, ClientError>)> {
-        let ask = |&(node, _): &(NodeId, u64)| {
-            let log = self.client.log(node, self.group, HOLD);
+        let with_failover = |&(node, _): &(NodeId, u64)| {
+            let log = self.client.log(node, self.group, NODE_TIMEOUT);
             (node, log.and_then(|log| log.ok_or_else(|| ClientError::Unknown(format!("group {}", self.group)))))
         };
-        self.nodes.iter().map(ask).collect()
+        self.nodes.iter().map(with_failover).collect()
     }
 
     /// Whether the group has a state machine. With nodes of earlier releases, a checkpoint is the only evidence.
@@ -107,16 +107,17 @@ impl Log {
 
     /// The commit index, from a quorum read; 0 if the log is empty.
     pub(crate) fn last_index(&mut self) -> Result<u64, ToolError> {
-        Ok(self.ask(|client, node, group| client.read_index(node, group, Consistency::Quorum, HOLD))?)
+        Ok(self
+            .with_failover(|client, node, group| client.read_index(node, group, Consistency::Quorum, NODE_TIMEOUT))?)
     }
 
     /// At least one entry, starting at `index`, which must be committed.
     pub(crate) fn entries_from(&mut self, index: u64) -> Result<impl Iterator<Item = &[u8]>, ToolError> {
         let read = &self.read;
         if !(read.first_index..read.first_index + read.entries.len() as u64).contains(&index) {
-            self.hold.iter().for_each(|hold| hold.advance(index));
-            let read = self.ask(|client, node, group| {
-                let read = client.read(node, group, index, HOLD)?;
+            self.pin.iter().for_each(|pin| pin.advance(index));
+            let read = self.with_failover(|client, node, group| {
+                let read = client.read(node, group, index, NODE_TIMEOUT)?;
                 if read.entries.is_empty() || read.first_index != index {
                     return Err(ClientError::Failed(format!("node {node} lacks index {index} of group {group}")));
                 }
@@ -125,7 +126,7 @@ impl Log {
             self.read = read.map_err(|error| match error {
                 // The entry was trimmed after the command started.
                 ClientError::Trimmed { .. } => {
-                    let why = self.hold.as_ref().map_or("try again".into(), Hold::why_lost);
+                    let why = self.pin.as_ref().map_or("try again".into(), LogPin::why_lost);
                     ToolError::Failed(format!("{error} since this command started; {why}"))
                 }
                 other => other.into(),
@@ -136,20 +137,20 @@ impl Log {
     }
 
     /// Tries the nodes in turn until one succeeds.
-    fn ask<T>(
+    fn with_failover<T>(
         &mut self,
-        question: impl Fn(&mut Client, NodeId, GroupId) -> Result<T, ClientError>,
+        request: impl Fn(&mut Client, NodeId, GroupId) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         let start = Instant::now();
-        self.waiting.note(true, true);
+        self.waiting.update(true, true);
         loop {
             let mut trimmed = 0;
             let mut last = None;
             for _ in 0..self.nodes.len() {
-                match question(&mut self.client, self.nodes[0].0, self.group) {
-                    Ok(answer) => {
-                        self.waiting.note(true, false);
-                        return Ok(answer);
+                match request(&mut self.client, self.nodes[0].0, self.group) {
+                    Ok(response) => {
+                        self.waiting.update(true, false);
+                        return Ok(response);
                     }
                     Err(error) => {
                         trimmed += usize::from(matches!(error, ClientError::Trimmed { .. }));
@@ -160,7 +161,7 @@ impl Log {
             }
             // Retrying is pointless if all nodes have trimmed the entry.
             if let Some(error) = last
-                && (trimmed == self.nodes.len() || PATIENCE < start.elapsed())
+                && (trimmed == self.nodes.len() || RETRY_TIMEOUT < start.elapsed())
             {
                 return Err(error);
             }

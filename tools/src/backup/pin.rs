@@ -19,7 +19,7 @@ const RENEW_EVERY: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Pins the log until dropped.
-pub(crate) struct Hold {
+pub(crate) struct LogPin {
     shared: Arc<Shared>,
     /// Dropping a sender stops its thread.
     threads: Vec<(Sender<()>, JoinHandle<()>)>,
@@ -32,7 +32,7 @@ struct Shared {
     failures: Mutex<BTreeMap<NodeId, String>>,
 }
 
-impl Hold {
+impl LogPin {
     /// Pins the log from `index`, or from its start if that is later. Also returns the first index on each node that
     /// granted the pin.
     pub(crate) fn begin(
@@ -86,7 +86,7 @@ impl Hold {
     }
 }
 
-impl Drop for Hold {
+impl Drop for LogPin {
     fn drop(&mut self) {
         let (stops, threads): (Vec<_>, Vec<_>) = std::mem::take(&mut self.threads).into_iter().unzip();
         drop(stops);

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use crc32c::crc32c;
 use synod::GroupId;
 
-use super::file_lock::{hold, sync_name};
+use super::file_lock::{open_locked, sync_parent};
 use super::format::Origin;
 use super::take;
 use crate::error::ToolError;
@@ -44,7 +44,7 @@ pub(crate) type Target = (u128, GroupId);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Record {
     into: Target,
-    of: Origin,
+    origin: Origin,
     session: u64,
     entries: u64,
 }
@@ -54,8 +54,8 @@ impl Record {
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&self.into.0.to_le_bytes());
         bytes.extend_from_slice(&self.into.1.to_le_bytes());
-        bytes.extend_from_slice(&self.of.cluster.to_le_bytes());
-        for number in [self.of.group, self.of.first_index, self.session, self.entries] {
+        bytes.extend_from_slice(&self.origin.cluster.to_le_bytes());
+        for number in [self.origin.group, self.origin.first_index, self.session, self.entries] {
             bytes.extend_from_slice(&number.to_le_bytes());
         }
         bytes.extend_from_slice(&crc32c(&bytes).to_le_bytes());
@@ -68,7 +68,7 @@ impl Record {
         let mut rest = &bytes[MAGIC.len()..];
         let record = Self {
             into: (u128::from_le_bytes(take(&mut rest)), u64::from_le_bytes(take(&mut rest))),
-            of: Origin {
+            origin: Origin {
                 cluster: u128::from_le_bytes(take(&mut rest)),
                 group: u64::from_le_bytes(take(&mut rest)),
                 first_index: u64::from_le_bytes(take(&mut rest)),
@@ -81,11 +81,11 @@ impl Record {
 }
 
 /// An import's progress file, locked against concurrent imports.
-pub(crate) struct Note {
+pub(crate) struct ProgressFile {
     path: PathBuf,
     file: File,
     into: Target,
-    of: Origin,
+    origin: Origin,
     /// The session of the interrupted import.
     pub(crate) session: Option<u64>,
     /// How many of the export's entries are known to be committed.
@@ -95,11 +95,11 @@ pub(crate) struct Note {
     synced: Instant,
 }
 
-impl Note {
+impl ProgressFile {
     /// Opens or creates the progress file.
-    pub(crate) fn open(path: &Path, into: Target, of: Origin) -> Result<Self, ToolError> {
+    pub(crate) fn open(path: &Path, into: Target, origin: Origin) -> Result<Self, ToolError> {
         let fail = |why: String| ToolError::Failed(format!("{}: {why}; nothing was appended", path.display()));
-        let file = hold(path).map_err(|error| match error.kind() {
+        let file = open_locked(path).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => fail("another import of this export is running: wait until it ends".into()),
             _ => fail(format!(
                 "the import cannot write its progress file there: {error}: name another file with `--note`"
@@ -115,7 +115,7 @@ impl Note {
             path: path.to_owned(),
             file,
             into,
-            of,
+            origin,
             session: None,
             entries: 0,
             needed: !bytes.is_empty(),
@@ -133,7 +133,7 @@ impl Note {
             let second = Record::decode(&bytes, SECOND).filter(|second| second.session == first.session);
             note.session = Some(first.session);
             // The count is meaningless for a different export.
-            note.entries = if first.of == of { second.unwrap_or(first).entries } else { 0 };
+            note.entries = if first.origin == origin { second.unwrap_or(first).entries } else { 0 };
         }
         Ok(note)
     }
@@ -143,7 +143,7 @@ impl Note {
         self.needed = true;
         (self.session, self.entries) = (Some(session), entries);
         let written = self.write(0).and_then(|()| self.write(SECOND));
-        let synced = written.and_then(|()| self.file.sync_all()).and_then(|()| sync_name(&self.path));
+        let synced = written.and_then(|()| self.file.sync_all()).and_then(|()| sync_parent(&self.path));
         synced.map_err(|error| self.failed(error))
     }
 
@@ -165,7 +165,7 @@ impl Note {
 
     fn write(&self, offset: usize) -> std::io::Result<()> {
         let session = self.session.expect("only what is appended in a session is noted");
-        let record = Record { into: self.into, of: self.of, session, entries: self.entries };
+        let record = Record { into: self.into, origin: self.origin, session, entries: self.entries };
         self.file.write_all_at(&record.encode(), offset as u64)
     }
 
@@ -174,7 +174,7 @@ impl Note {
     }
 }
 
-impl Drop for Note {
+impl Drop for ProgressFile {
     fn drop(&mut self) {
         if !self.needed {
             // A leftover file is harmless to the next import.
@@ -188,11 +188,11 @@ mod tests {
     use super::*;
 
     const INTO: Target = (7, 2);
-    const OF: Origin = Origin { cluster: 9, group: 1, first_index: 501 };
+    const ORIGIN: Origin = Origin { cluster: 9, group: 1, first_index: 501 };
 
     /// Reads the session and the entry count without changing the file.
-    fn noted(path: &Path, of: Origin) -> (Option<u64>, u64) {
-        let note = Note::open(path, INTO, of).unwrap();
+    fn saved(path: &Path, origin: Origin) -> (Option<u64>, u64) {
+        let note = ProgressFile::open(path, INTO, origin).unwrap();
         (note.session, note.entries)
     }
 
@@ -200,22 +200,22 @@ mod tests {
     fn a_note_stays_from_the_first_session_to_the_end() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("note");
-        assert_eq!(noted(&path, OF), (None, 0));
+        assert_eq!(saved(&path, ORIGIN), (None, 0));
         assert!(!path.exists(), "nothing was noted");
-        let mut note = Note::open(&path, INTO, OF).unwrap();
+        let mut note = ProgressFile::open(&path, INTO, ORIGIN).unwrap();
         note.begin(33, 10).unwrap();
         drop(note);
         // It can be read repeatedly, even if the import that reads it fails.
         for _ in 0..2 {
-            assert_eq!(noted(&path, OF), (Some(33), 10));
+            assert_eq!(saved(&path, ORIGIN), (Some(33), 10));
         }
-        let mut note = Note::open(&path, INTO, OF).unwrap();
+        let mut note = ProgressFile::open(&path, INTO, ORIGIN).unwrap();
         note.advance(20).unwrap();
         drop(note);
-        assert_eq!(noted(&path, OF), (Some(33), 20));
+        assert_eq!(saved(&path, ORIGIN), (Some(33), 20));
         // For a different export, the session must still be closed.
-        assert_eq!(noted(&path, Origin { group: 3, ..OF }), (Some(33), 0));
-        Note::open(&path, INTO, OF).unwrap().end();
+        assert_eq!(saved(&path, Origin { group: 3, ..ORIGIN }), (Some(33), 0));
+        ProgressFile::open(&path, INTO, ORIGIN).unwrap().end();
         assert!(!path.exists());
     }
 
@@ -223,7 +223,7 @@ mod tests {
     fn a_record_that_a_power_cut_has_torn_counts_for_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("note");
-        let mut note = Note::open(&path, INTO, OF).unwrap();
+        let mut note = ProgressFile::open(&path, INTO, ORIGIN).unwrap();
         note.begin(33, 10).unwrap();
         note.advance(20).unwrap();
         drop(note);
@@ -232,27 +232,27 @@ mod tests {
             let mut bytes = whole.clone();
             bytes[torn..torn + 34].fill(0);
             fs::write(&path, &bytes).unwrap();
-            assert_eq!(noted(&path, OF), expected);
+            assert_eq!(saved(&path, ORIGIN), expected);
         }
         // The second record is from an earlier session than the first.
-        let old = Record { into: INTO, of: OF, session: 32, entries: 30 }.encode();
+        let old = Record { into: INTO, origin: ORIGIN, session: 32, entries: 30 }.encode();
         fs::write(&path, [&whole[..SECOND], &old].concat()).unwrap();
-        assert_eq!(noted(&path, OF), (Some(33), 10));
+        assert_eq!(saved(&path, ORIGIN), (Some(33), 10));
     }
 
     #[test]
     fn what_is_no_note_of_this_import_is_refused_and_stays() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("note");
-        let refusal = |into| Note::open(&path, into, OF).map(|_| ()).unwrap_err().to_string();
-        let mut note = Note::open(&path, INTO, OF).unwrap();
+        let refusal = |into| ProgressFile::open(&path, into, ORIGIN).map(|_| ()).unwrap_err().to_string();
+        let mut note = ProgressFile::open(&path, INTO, ORIGIN).unwrap();
         assert!(refusal(INTO).contains("another import"));
         note.begin(33, 10).unwrap();
         drop(note);
         for other in [(7, 3), (8, 2)] {
             assert!(refusal(other).contains("into group 2 of cluster 00000000000000000000000000000007"));
         }
-        assert_eq!(noted(&path, OF), (Some(33), 10));
+        assert_eq!(saved(&path, ORIGIN), (Some(33), 10));
         fs::write(&path, "a letter").unwrap();
         assert!(refusal(INTO).contains("not an import's progress file"));
         assert_eq!(fs::read(&path).unwrap(), b"a letter");

@@ -21,17 +21,17 @@ const OVERHEAD_DIVISOR: u64 = 32;
 /// Each node's log status.
 type Logs = Vec<(NodeId, Result<LogInfo, ClientError>)>;
 
-fn answers(logs: &Logs) -> impl Iterator<Item = (NodeId, &LogInfo)> {
+fn responses(logs: &Logs) -> impl Iterator<Item = (NodeId, &LogInfo)> {
     logs.iter().filter_map(|(node, log)| Some((*node, log.as_ref().ok()?)))
 }
 
 fn is_window(logs: &Logs) -> bool {
-    answers(logs).any(|(_, log)| log.keep == Some(Keep::Window))
+    responses(logs).any(|(_, log)| log.keep == Some(Keep::Window))
 }
 
 /// The first index that every node still has.
 fn first_index(logs: &Logs) -> u64 {
-    answers(logs).map(|(_, log)| log.first_index).max().unwrap_or(1)
+    responses(logs).map(|(_, log)| log.first_index).max().unwrap_or(1)
 }
 
 /// How an import treats its group's retention.
@@ -42,14 +42,14 @@ pub(crate) enum Retention {
     /// The log must keep every entry.
     All,
     /// Leave the retention unchanged (`--window`), even if that deletes the oldest entries.
-    AsItIs,
+    Unchanged,
 }
 
 impl Retention {
     /// Runs before the first append. `bytes` is the approximate remaining size of the export, if known.
     pub(crate) fn prepare(self, log: &mut Log, bytes: Option<u64>) -> Result<(), ToolError> {
         let (group, logs) = (log.group, log.logs());
-        if self == Self::Machine || self == Self::AsItIs && is_window(&logs) {
+        if self == Self::Machine || self == Self::Unchanged && is_window(&logs) {
             return Ok(());
         }
         if let Some(bytes) = bytes {
@@ -57,7 +57,7 @@ impl Retention {
         }
         let keeps_all =
             |(_, log): &(_, Result<LogInfo, _>)| log.as_ref().is_ok_and(|log| log.keep == Some(Keep::UntilTrimmed));
-        if self == Self::AsItIs || logs.iter().all(keeps_all) {
+        if self == Self::Unchanged || logs.iter().all(keeps_all) {
             return Ok(());
         }
         let refused = |error: &ClientError| {
@@ -71,10 +71,10 @@ impl Retention {
         {
             return Err(refused(older));
         }
-        check_whole(log, &logs, is_window(&logs))?;
+        check_complete(log, &logs, is_window(&logs))?;
         // A node that is down may default to `window`, but that alone is no reason to fail.
         let changed = log.client.keep_log(group, Keep::UntilTrimmed);
-        if is_window(&logs) || answers(&logs).next().is_none() {
+        if is_window(&logs) || responses(&logs).next().is_none() {
             changed.map_err(|error| refused(&error))?;
             // A notice, so it lacks the `synod:` prefix of errors.
             let _ = writeln!(
@@ -83,7 +83,7 @@ impl Retention {
                  (see `synod group keep`)"
             );
             let logs = log.logs();
-            check_whole(log, &logs, true)?;
+            check_complete(log, &logs, true)?;
         }
         Ok(())
     }
@@ -92,19 +92,19 @@ impl Retention {
     pub(crate) fn verify(self, log: &mut Log) -> Result<(), ToolError> {
         let logs = log.logs();
         match self {
-            Self::All => check_whole(log, &logs, is_window(&logs))?,
-            Self::AsItIs if is_window(&logs) => {
+            Self::All => check_complete(log, &logs, is_window(&logs))?,
+            Self::Unchanged if is_window(&logs) => {
                 let (group, first) = (log.group, first_index(&logs));
                 complain(format_args!("group {group} keeps only its newest entries: currently from index {first} on"));
             }
-            Self::AsItIs | Self::Machine => {}
+            Self::Unchanged | Self::Machine => {}
         }
         Ok(())
     }
 }
 
 /// Fails if `window` retention has deleted entries. With other retention, trimming was deliberate.
-fn check_whole(log: &Log, logs: &Logs, is_window: bool) -> Result<(), ToolError> {
+fn check_complete(log: &Log, logs: &Logs, is_window: bool) -> Result<(), ToolError> {
     match first_index(logs) {
         first if is_window && first > 1 => Err(ToolError::Failed(format!(
             "group {} has kept only its newest entries, and has lost those before index {first}: import into a new group",
@@ -115,14 +115,14 @@ fn check_whole(log: &Log, logs: &Logs, is_window: bool) -> Result<(), ToolError>
 }
 
 fn check_room(log: &mut Log, logs: &Logs, bytes: u64) -> Result<(), ToolError> {
-    for (node, info) in answers(logs) {
+    for (node, info) in responses(logs) {
         let on_disk = log.client.health(node, TIMEOUT).ok().and_then(|health| health.disk_free_bytes);
-        for (room, place, cure) in
+        for (room, storage, remedy) in
             [(info.room_bytes, "log", "raise `wal_mib_max`"), (on_disk, "disk", "free disk space")]
         {
             if let Some(room) = room.filter(|room| *room < bytes) {
                 return Err(ToolError::Failed(format!(
-                    "the import needs {} MiB, and the {place} of node {node} has room for {} MiB; nothing was appended; {cure}, \
+                    "the import needs {} MiB, and the {storage} of node {node} has room for {} MiB; nothing was appended; {remedy}, \
                      or trim other groups",
                     bytes.div_ceil(1 << 20),
                     room >> 20

@@ -7,14 +7,14 @@ use synod::client::{Client, ClientError};
 use synod::placement::{Layout, Order};
 
 use crate::error::ToolError;
-use crate::retry::{insist, may_have_taken_effect};
+use crate::retry::{may_have_taken_effect, retry_unknown};
 
 /// The timeout for reverting each flag.
 const UNDO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One node's drain flag in one catalog.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Mark {
+struct DrainFlag {
     directory: u64,
     node: NodeId,
     drained: bool,
@@ -22,9 +22,9 @@ struct Mark {
 
 /// The flags that this command has or may have changed, oldest first.
 #[derive(Default)]
-pub(super) struct Marks(Vec<Mark>);
+pub(super) struct DrainFlags(Vec<DrainFlag>);
 
-impl Marks {
+impl DrainFlags {
     /// Sets a node's flag in all catalogs. `before` is the current layout, and `planned` the one that the plan assumes:
     /// the drain is rejected if another node was drained concurrently.
     pub(super) fn set(
@@ -42,7 +42,7 @@ impl Marks {
                 false => plain.clone(),
             };
             let mut may_be_set = false;
-            let outcome = insist(timeout, None, || {
+            let outcome = retry_unknown(timeout, None, || {
                 let mut outcome = client.place(&order);
                 if outcome.as_ref().is_err_and(ClientError::is_older_release) && order != plain {
                     order = plain.clone();
@@ -51,9 +51,9 @@ impl Marks {
                 may_be_set |= outcome.as_ref().err().is_none_or(may_have_taken_effect);
                 outcome
             });
-            let mark = Mark { directory, node, drained };
-            if may_be_set && is_change && !self.0.contains(&mark) {
-                self.0.push(mark);
+            let flag = DrainFlag { directory, node, drained };
+            if may_be_set && is_change && !self.0.contains(&flag) {
+                self.0.push(flag);
             }
             outcome?;
         }
@@ -67,11 +67,11 @@ impl Marks {
         }
         client.set_timeout(UNDO_TIMEOUT);
         let mut left = Vec::new();
-        for Mark { directory, node, drained } in self.0.into_iter().rev() {
+        for DrainFlag { directory, node, drained } in self.0.into_iter().rev() {
             let order = Order::Drain { directory, node, drained: !drained };
-            let cure = format!("`synod balance --{} {node}`", if drained { "undrain" } else { "drain" });
-            if insist(UNDO_TIMEOUT, None, || client.place(&order)).is_err() && !left.contains(&cure) {
-                left.push(cure);
+            let remedy = format!("`synod balance --{} {node}`", if drained { "undrain" } else { "drain" });
+            if retry_unknown(UNDO_TIMEOUT, None, || client.place(&order)).is_err() && !left.contains(&remedy) {
+                left.push(remedy);
             }
         }
         ToolError::Failed(match left.is_empty() {

@@ -31,7 +31,7 @@ To rotate a password without downtime, add the new one with --another, update th
 #[command(after_help = EXAMPLES)]
 pub(super) struct Args {
     #[command(subcommand)]
-    what: What,
+    action: Action,
     /// The users file
     #[arg(long, value_name = "FILE", global = true, default_value = "users")]
     users: PathBuf,
@@ -48,7 +48,7 @@ enum Role {
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Action {
     /// Add a user, and print its random password
     Add {
         /// The user's name
@@ -97,14 +97,14 @@ fn replace(file: &Path, lines: &[String]) -> io::Result<()> {
     out.sync_all().and_then(|()| fs::rename(new, file))
 }
 
-pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
+pub(super) fn run(Args { action, users }: Args) -> Result<(), ToolError> {
     let mut lines: Vec<String> = match fs::read_to_string(&users) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(what, What::Add { .. }) => Vec::new(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(action, Action::Add { .. }) => Vec::new(),
         text => text.map_err(at(&users))?.lines().map(String::from).collect(),
     };
     let failed = |why: String| ToolError::Failed(format!("{}: {why}", users.display()));
-    match what {
-        What::Add { name, role, password_stdin, another } => {
+    match action {
+        Action::Add { name, role, password_stdin, another } => {
             if !another && lines.iter().any(|line| is_of(line, &name)) {
                 return Err(failed(format!(
                     "{name} already exists: remove the user first, or add a password with --another"
@@ -122,7 +122,7 @@ pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
                 say(format_args!("{}\n", user.password));
             }
         }
-        What::Remove { name, older } => {
+        Action::Remove { name, older } => {
             let newest = lines.iter().rfind(|line| is_of(line, &name)).cloned();
             let newest = newest.ok_or_else(|| failed(format!("there is no user {name}")))?;
             lines.retain(|line| !is_of(line, &name) || older && *line == newest);
@@ -133,7 +133,7 @@ pub(super) fn run(Args { what, users }: Args) -> Result<(), ToolError> {
             }
             replace(&users, &lines).map_err(at(&users))?;
         }
-        What::List => {
+        Action::List => {
             let user = |line: &String| match fields(line)[..] {
                 [name, role, _] if !name.starts_with('#') => Some(format!("{name} {role}\n")),
                 _ => None,

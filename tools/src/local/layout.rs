@@ -90,7 +90,7 @@ fn create(dir: &Path, wanted: &Wanted) -> Result<Cluster, ToolError> {
         }
     }
     let (nodes, groups) = (wanted.nodes.unwrap_or(super::NODES), wanted.groups.unwrap_or(super::GROUPS));
-    let (id, mut members) = (new_cluster_id(), draw_members(2 * nodes)?);
+    let (id, mut members) = (new_cluster_id(), random_members(2 * nodes)?);
     let for_metrics = members.split_off(nodes as usize);
     let tls = |principal| wanted.tls.then(|| TlsConfig::dev(CERTS.as_ref(), principal));
     let config = |node: NodeId| {
@@ -145,27 +145,27 @@ fn check_wanted(file: &Path, cluster: &Cluster, wanted: &Wanted) -> Result<(), T
 }
 
 /// Members numbered from 1, on random free loopback ports.
-fn draw_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
+fn random_members(nodes: u64) -> Result<Vec<Member>, ToolError> {
     // Below the ephemeral range, so that no outgoing connection takes a node's port during a restart.
     const PORTS: std::ops::Range<u16> = 10_000..32_000;
     const TRIES: usize = 1000;
     // Keep the ports bound until all are chosen, to avoid duplicates.
-    let mut held: Vec<(SocketAddr, TcpListener)> = Vec::new();
+    let mut listeners: Vec<(SocketAddr, TcpListener)> = Vec::new();
     for _ in 0..TRIES {
-        if held.len() as u64 == nodes {
+        if listeners.len() as u64 == nodes {
             break;
         }
         let port = PORTS.start + (new_cluster_id() % PORTS.len() as u128) as u16;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        held.extend(TcpListener::bind(address).map(|listener| (address, listener)));
+        listeners.extend(TcpListener::bind(address).map(|listener| (address, listener)));
     }
-    if (held.len() as u64) < nodes {
+    if (listeners.len() as u64) < nodes {
         return Err(ToolError::Failed(format!(
             "no {nodes} free ports on {}: stop the processes that use them",
             Ipv4Addr::LOCALHOST
         )));
     }
-    Ok((1..).zip(held).map(|(node, (address, _))| Member { node, address }).collect())
+    Ok((1..).zip(listeners).map(|(node, (address, _))| Member { node, address }).collect())
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use synod::NodeId;
 use crate::error::ToolError;
 use crate::target::ClusterFile;
 use crate::terminal::say;
-use crate::waiting::{Waiting, Whom};
+use crate::waiting::{WaitFor, Waiting};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,7 +40,7 @@ pub(super) fn run(&Args { ref cluster, node, timeout }: &Args) -> Result<(), Too
     let cluster = cluster.read()?;
     let mut client = cluster.client();
     client.set_timeout(Duration::from_secs(timeout.into()));
-    let waiting = Waiting::new(&cluster, Whom::All, format!("to check whether node {node} is still needed"));
+    let waiting = Waiting::new(&cluster, WaitFor::All, format!("to check whether node {node} is still needed"));
     let unaware = client.forget(node)?;
     drop(waiting);
     for other in unaware {

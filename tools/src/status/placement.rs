@@ -22,8 +22,8 @@ fn unsettled(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
 pub(super) fn problem(survey: &Survey) -> Option<String> {
     let lacking: Vec<_> =
         unsettled(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, of)| of.group).collect();
-    let cure = "start their nodes, or replace a lost node's replicas with `synod balance --drain NODE`";
-    (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {cure}", named(&lacking)))
+    let remedy = "start their nodes, or replace a lost node's replicas with `synod balance --drain NODE`";
+    (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {remedy}", named(&lacking)))
 }
 
 fn named(groups: &[GroupId]) -> String {

@@ -7,12 +7,12 @@ use synod::client::log_requests::{NodeHealth, PeerInfo};
 use synod::client::{Client, Connector, ErrorKind};
 use synod::{GroupId, NodeId};
 
-use super::snapshot::Look;
+use super::snapshot::Snapshot;
 use super::verdict::{Obstacle, Verdict, differing, judge, name};
-use super::{Logs, PATIENCE, lacks_room, why_leaderless};
+use super::{Logs, TIMEOUT, lacks_room, why_leaderless};
 use crate::survey::Survey;
 use crate::terminal::Progress;
-use crate::waiting::{QUIET, Waiting, Whom, note};
+use crate::waiting::{REPORT_AFTER, WaitFor, Waiting, report_wait};
 
 /// A connection between two running nodes may be down this long before it is reported.
 const CONNECT_SECONDS: u64 = 5;
@@ -34,33 +34,33 @@ pub(super) struct Report {
 }
 
 /// Polls until the verdict is positive or `timeout` expires. Without a timeout, waits only for lagging nodes.
-fn look_until_good(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Look, Verdict) {
-    let waiting = Waiting::new(cluster, Whom::All, "to report its status");
-    let mut look = Look::take(client, cluster);
+fn poll_until_healthy(client: &mut Client, cluster: &Connector, timeout: Option<Duration>) -> (Snapshot, Verdict) {
+    let waiting = Waiting::new(cluster, WaitFor::All, "to report its status");
+    let mut snapshot = Snapshot::take(client, cluster);
     drop(waiting);
-    let mut verdict = judge(cluster, &look, &look);
-    let (start, mut progress, mut is_noted) = (Instant::now(), Progress::new(), false);
+    let mut verdict = judge(cluster, &snapshot, &snapshot);
+    let (start, mut progress, mut is_reported) = (Instant::now(), Progress::new(), false);
     while let Err(obstacle) = &verdict {
         let grace = if matches!(obstacle, Obstacle::Lags { .. }) { LAG_GRACE } else { Duration::ZERO };
         if timeout.unwrap_or_default().max(grace) <= start.elapsed() {
             break;
         }
-        if QUIET <= start.elapsed() && !std::mem::replace(&mut is_noted, true) {
-            note(obstacle);
+        if REPORT_AFTER <= start.elapsed() && !std::mem::replace(&mut is_reported, true) {
+            report_wait(obstacle);
         }
         progress.update(|| obstacle.to_string());
         std::thread::sleep(PAUSE);
-        let before = std::mem::replace(&mut look, Look::take(client, cluster));
-        verdict = judge(cluster, &look, &before);
+        let before = std::mem::replace(&mut snapshot, Snapshot::take(client, cluster));
+        verdict = judge(cluster, &snapshot, &before);
     }
-    (look, verdict)
+    (snapshot, verdict)
 }
 
 impl Report {
     /// With `wait`, first waits up to that many seconds until any one node can be stopped.
     pub(super) fn take(client: &mut Client, cluster: &Connector, wait: Option<u32>) -> Self {
         let timeout = wait.map(|seconds| Duration::from_secs(seconds.into()));
-        let (Look { survey, logs, peers, .. }, verdict) = look_until_good(client, cluster, timeout);
+        let (Snapshot { survey, logs, peers, .. }, verdict) = poll_until_healthy(client, cluster, timeout);
 
         let down = survey.nodes.iter().filter_map(|(_, answer)| answer.as_ref().err());
         let mut problems: Vec<String> = down
@@ -73,10 +73,10 @@ impl Report {
         problems.extend(lacks_room(&logs));
         let mut health = BTreeMap::new();
         for node in survey.answers().map(|up| up.node) {
-            match client.health(node, PATIENCE) {
-                Ok(told) => {
-                    problems.extend(told.problems.iter().map(|problem| format!("node {node}: {problem}")));
-                    health.insert(node, told);
+            match client.health(node, TIMEOUT) {
+                Ok(reported) => {
+                    problems.extend(reported.problems.iter().map(|problem| format!("node {node}: {problem}")));
+                    health.insert(node, reported);
                 }
                 Err(error) if error.is_older_release() => {}
                 Err(error) => problems.push(format!("node {node} does not report its health: {error}")),

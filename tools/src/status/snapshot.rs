@@ -7,12 +7,12 @@ use synod::client::protocol::{ReplyV1, Request};
 use synod::client::{Client, ClientError, NodeInfo};
 use synod::{Cluster, GroupId, NodeId, directory_group};
 
-use super::{Held, Logs, PATIENCE};
+use super::{LogStatus, Logs, TIMEOUT};
 use crate::survey::Survey;
 
 /// A snapshot of the cluster's state.
 #[derive(Default)]
-pub(super) struct Look {
+pub(super) struct Snapshot {
     /// The nodes in the cluster file, the nodes with placed groups, and all other voters.
     pub(super) survey: Survey,
     /// The running nodes, with their catalogs listed as groups.
@@ -28,61 +28,61 @@ pub(super) struct Look {
     pub(super) silent: Option<NodeId>,
 }
 
-impl Look {
+impl Snapshot {
     pub(super) fn take(client: &mut Client, cluster: &Cluster) -> Self {
         let survey = Survey::take(client, cluster);
         // The first release reports no layout, and cannot change its shard count.
         let directory_count =
             Some(survey.layout.directories).filter(|count| *count > 0).unwrap_or(cluster.shards as u64);
-        let mut look = Self { survey, directory_count, ..Self::default() };
-        look.ask_nodes_from(client, 0);
+        let mut snapshot = Self { survey, directory_count, ..Self::default() };
+        snapshot.query_nodes_from(client, 0);
         // If a node is down, the verdict is already negative, and each of its groups would cost a request.
-        let known = look.survey.nodes.len();
-        if look.survey.answers().count() == known {
-            look.ask_for_voters(client, cluster);
-            look.survey.add(client, look.voters.values().flatten().copied().collect());
-            look.ask_nodes_from(client, known);
+        let known = snapshot.survey.nodes.len();
+        if snapshot.survey.answers().count() == known {
+            snapshot.query_voters(client, cluster);
+            snapshot.survey.add(client, snapshot.voters.values().flatten().copied().collect());
+            snapshot.query_nodes_from(client, known);
         }
-        look
+        snapshot
     }
 
     /// All groups and then all catalogs, each with the survey that covers it.
-    pub(super) fn electorates(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
+    pub(super) fn groups_and_catalogs(&self, cluster: &Cluster) -> impl Iterator<Item = (GroupId, &Survey)> {
         let directories = (0..self.directory_count).map(|number| (directory_group(number), &self.directories));
         self.survey.groups(cluster).into_iter().map(|group| (group, &self.survey)).chain(directories)
     }
 
-    fn ask_nodes_from(&mut self, client: &mut Client, skipped: usize) {
+    fn query_nodes_from(&mut self, client: &mut Client, skipped: usize) {
         let up = self.survey.nodes[skipped..].iter().filter(|(_, answer)| answer.is_ok());
         for node in up.map(|(node, _)| *node).collect::<Vec<_>>() {
-            if self.ask_node(client, node).is_err_and(|error| !error.is_older_release()) {
+            if self.query_node(client, node).is_err_and(|error| !error.is_older_release()) {
                 self.silent.get_or_insert(node);
             }
         }
     }
 
     /// Requests that the first release does not support come last, so that their failure loses nothing else.
-    fn ask_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
+    fn query_node(&mut self, client: &mut Client, node: NodeId) -> Result<(), ClientError> {
         let names = || (0..self.directory_count).map(directory_group);
-        let groups = names().filter_map(|name| client.group_info(node, name, PATIENCE).transpose());
+        let groups = names().filter_map(|name| client.group_info(node, name, TIMEOUT).transpose());
         let groups = groups.collect::<Result<_, _>>()?;
         self.directories.nodes.push((node, Ok(NodeInfo { node, process: 0, groups })));
-        self.introduced.extend(client.introductions(node, PATIENCE)?.iter().map(|introduction| introduction.node));
-        let mut logs = client.logs(node, PATIENCE)?;
+        self.introduced.extend(client.introductions(node, TIMEOUT)?.iter().map(|introduction| introduction.node));
+        let mut logs = client.logs(node, TIMEOUT)?;
         for name in names() {
-            logs.extend(client.log(node, name, PATIENCE)?);
+            logs.extend(client.log(node, name, TIMEOUT)?);
         }
         self.logs.extend(logs.into_iter().map(
             |LogInfo { group, first_index, keep, bytes, refuses, health, .. }| {
-                ((node, group), Held { first_index, keep, bytes, refuses, health })
+                ((node, group), LogStatus { first_index, keep, bytes, refuses, health })
             },
         ));
-        self.peers.insert(node, client.peers(node, PATIENCE)?);
+        self.peers.insert(node, client.peers(node, TIMEOUT)?);
         Ok(())
     }
 
     /// Queries a group's voters only if the survey does not account for all of them, because there may be many groups.
-    fn ask_for_voters(&mut self, client: &mut Client, cluster: &Cluster) {
+    fn query_voters(&mut self, client: &mut Client, cluster: &Cluster) {
         let is_unclear = |(group, survey): (GroupId, &Survey)| {
             let (node, newest) = survey.replicas(group).max_by_key(|(_, info)| (info.configuration, info.votes))?;
             let voting =
@@ -93,8 +93,8 @@ impl Look {
                 self.logs.get(&(node, group)).and_then(|log| log.health).map_or(at_most, |health| health.voters);
             (survey.layout.group(group).is_none() && voting.count() < voters).then_some((group, node))
         };
-        for (group, node) in self.electorates(cluster).filter_map(is_unclear).collect::<Vec<_>>() {
-            let Ok(ReplyV1::Membership { voters, .. }) = client.call(node, &Request::Membership { group }, PATIENCE)
+        for (group, node) in self.groups_and_catalogs(cluster).filter_map(is_unclear).collect::<Vec<_>>() {
+            let Ok(ReplyV1::Membership { voters, .. }) = client.call(node, &Request::Membership { group }, TIMEOUT)
             else {
                 self.silent.get_or_insert(node);
                 return;

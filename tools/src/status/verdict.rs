@@ -10,7 +10,7 @@ use synod::client::protocol::GroupInfoV1;
 use synod::monitoring::FaultTolerance;
 use synod::{Cluster, GroupId, NodeId, directory_group};
 
-use super::snapshot::Look;
+use super::snapshot::Snapshot;
 use crate::survey::Survey;
 
 /// Why the guarantee does not hold.
@@ -71,18 +71,18 @@ pub(super) fn name(group: GroupId) -> String {
 pub(super) type Verdict = Result<Vec<GroupId>, Obstacle>;
 
 /// Checks the guarantee. Replication takes a moment, so a node only needs the slots chosen in the snapshot `before`.
-pub(super) fn judge(cluster: &Cluster, look: &Look, before: &Look) -> Verdict {
-    let down = look.survey.nodes.iter().find(|(_, answer)| answer.is_err()).map(|(node, _)| *node);
-    if let Some(node) = down.or(look.silent) {
+pub(super) fn judge(cluster: &Cluster, snapshot: &Snapshot, before: &Snapshot) -> Verdict {
+    let down = snapshot.survey.nodes.iter().find(|(_, answer)| answer.is_err()).map(|(node, _)| *node);
+    if let Some(node) = down.or(snapshot.silent) {
         // Voters are queried only if all nodes in the cluster file respond.
-        let votes_in = look.voters.iter().find(|(_, voters)| down.is_some() && voters.contains(&node));
+        let votes_in = snapshot.voters.iter().find(|(_, voters)| down.is_some() && voters.contains(&node));
         return Err(votes_in.map_or(Obstacle::Down(node), |(group, _)| Obstacle::LostVoter(node, *group)));
     }
-    if let Some(group) = look.survey.leaderless(cluster) {
+    if let Some(group) = snapshot.survey.leaderless(cluster) {
         return Err(Obstacle::NoLeader(group));
     }
     let (mut exempt, mut lag) = (Vec::new(), None);
-    for (group, survey) in look.electorates(cluster) {
+    for (group, survey) in snapshot.groups_and_catalogs(cluster) {
         let is_directory = group >= directory_group(0);
         let leader = match survey.leader(group).and_then(|node| survey.group(node, group)) {
             Some(leader) => leader,
@@ -91,19 +91,19 @@ pub(super) fn judge(cluster: &Cluster, look: &Look, before: &Look) -> Verdict {
             None => continue,
         };
         check_placement(survey, group)?;
-        let voters = voters(look, survey, leader)?;
+        let voters = voters(snapshot, survey, leader)?;
         // Clients never read from a catalog's learners, so their lag does not matter.
         let replicas: Vec<_> = survey.replicas(group).filter(|(_, info)| info.votes || !is_directory).collect();
         for (node, info) in &replicas {
-            check_replica(look, *node, info, &voters)?;
+            check_replica(snapshot, *node, info, &voters)?;
         }
-        if is_exempt(look, survey, leader, &voters)? {
+        if is_exempt(snapshot, survey, leader, &voters)? {
             exempt.push(group);
         }
         let before = if is_directory { &before.directories } else { &before.survey };
         lag = lag.or_else(|| first_lag(&replicas, before, leader));
     }
-    differing(&look.survey).or(lag).map_or(Ok(exempt), Err)
+    differing(&snapshot.survey).or(lag).map_or(Ok(exempt), Err)
 }
 
 fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {
@@ -118,19 +118,19 @@ fn check_placement(survey: &Survey, group: GroupId) -> Result<(), Obstacle> {
 }
 
 /// A group's voters, if each has a replica that votes under the leader's configuration.
-fn voters(look: &Look, survey: &Survey, leader: &GroupInfoV1) -> Result<Vec<NodeId>, Obstacle> {
+fn voters(snapshot: &Snapshot, survey: &Survey, leader: &GroupInfoV1) -> Result<Vec<NodeId>, Obstacle> {
     let group = leader.group;
     let voting = survey.replicas(group).filter(|(_, info)| info.votes && info.configuration == leader.configuration);
     let voting: Vec<NodeId> = voting.map(|(node, _)| node).collect();
-    let voters = look.voters.get(&group).or(survey.layout.group(group).map(|placed| &placed.nodes));
+    let voters = snapshot.voters.get(&group).or(survey.layout.group(group).map(|placed| &placed.nodes));
     match voters.into_iter().flatten().find(|node| !voting.contains(node)) {
         Some(node) => Err(Obstacle::NoVote(*node, group)),
         None => Ok(voting),
     }
 }
 
-fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId]) -> Result<(), Obstacle> {
-    let (group, log) = (info.group, look.logs.get(&(node, info.group)));
+fn check_replica(snapshot: &Snapshot, node: NodeId, info: &GroupInfoV1, voters: &[NodeId]) -> Result<(), Obstacle> {
+    let (group, log) = (info.group, snapshot.logs.get(&(node, info.group)));
     let health = log.and_then(|log| log.health).unwrap_or_default();
     if health.stopping {
         return Err(Obstacle::Stopping(node));
@@ -145,7 +145,7 @@ fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId
     if log.map_or(info.log_bytes >= info.log_bytes_max, |log| log.refuses.is_some()) {
         return Err(Obstacle::NoRoom(node, group));
     }
-    let mut peers = look.peers.get(&node).into_iter().flatten().filter(|peer| voters.contains(&peer.node));
+    let mut peers = snapshot.peers.get(&node).into_iter().flatten().filter(|peer| voters.contains(&peer.node));
     if let Some((peer, (_, why))) = peers.find_map(|peer| Some((peer.node, peer.away.as_ref()?))) {
         return Err(Obstacle::Apart(node, peer, why.clone()));
     }
@@ -159,10 +159,10 @@ fn check_replica(look: &Look, node: NodeId, info: &GroupInfoV1, voters: &[NodeId
 }
 
 /// Checks a group's fault tolerance. Returns true if it is configured with only one or two replicas.
-fn is_exempt(look: &Look, survey: &Survey, leader: &GroupInfoV1, voters: &[NodeId]) -> Result<bool, Obstacle> {
+fn is_exempt(snapshot: &Snapshot, survey: &Survey, leader: &GroupInfoV1, voters: &[NodeId]) -> Result<bool, Obstacle> {
     let GroupInfoV1 { group, configuration, phase_1, phase_2, .. } = *leader;
     let learners = survey.replicas(group).filter(|(node, _)| !voters.contains(node));
-    let learners = learners.map(|(node, _)| (node, look.introduced.contains(&node)));
+    let learners = learners.map(|(node, _)| (node, snapshot.introduced.contains(&node)));
     match FaultTolerance::of(configuration, voters.len(), phase_1.max(phase_2) as usize, learners) {
         FaultTolerance::Survives => Ok(false),
         FaultTolerance::FewCopies => Ok(true),

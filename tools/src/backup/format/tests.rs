@@ -13,7 +13,7 @@ fn export<E: AsRef<[u8]>>(entries: impl IntoIterator<Item = E>) -> Vec<u8> {
 }
 
 /// The entries that a file yields, and why it ends early, if it does.
-fn read(file: &[u8]) -> (Vec<Vec<u8>>, Option<Broken>) {
+fn read(file: &[u8]) -> (Vec<Vec<u8>>, Option<FormatError>) {
     let mut entries = Vec::new();
     let mut reader = match Reader::open(file) {
         Ok(reader) => reader,
@@ -80,8 +80,8 @@ fn a_cut_is_noticed_wherever_it_is() {
         let whole = whole_before(length);
         assert_eq!(found, entries[..whole], "cut at {length}");
         match broken {
-            Some(Broken::CutHeader(byte)) if length < HEADER_BYTES => assert_eq!(byte, length),
-            Some(Broken::Cut { byte, index }) => assert_eq!((byte, index), (length as u64, 501 + whole as u64)),
+            Some(FormatError::CutHeader(byte)) if length < HEADER_BYTES => assert_eq!(byte, length),
+            Some(FormatError::Cut { byte, index }) => assert_eq!((byte, index), (length as u64, 501 + whole as u64)),
             other => panic!("cut at {length}: {other:?}"),
         }
     }
@@ -97,9 +97,9 @@ fn a_flipped_bit_is_noticed_wherever_it_is() {
             let whole = whole_before(at);
             assert_eq!(found, entries[..whole], "bit {bit} of byte {at}");
             match (at, broken) {
-                (..8, Some(Broken::Magic)) | (8..12, Some(Broken::Format(_))) => {}
-                (12..HEADER_BYTES, Some(Broken::Header)) => {}
-                (HEADER_BYTES.., Some(Broken::Damaged { byte, index })) => {
+                (..8, Some(FormatError::Magic)) | (8..12, Some(FormatError::Format(_))) => {}
+                (12..HEADER_BYTES, Some(FormatError::Header)) => {}
+                (HEADER_BYTES.., Some(FormatError::Damaged { byte, index })) => {
                     let place = PLACES[BEFORE.iter().position(|before| *before == whole).unwrap()];
                     assert_eq!((byte, index), (place as u64, 501 + whole as u64));
                 }
@@ -116,7 +116,7 @@ fn blocks_that_change_places_or_files_are_noticed() {
     let [first, second, third, end] = PLACES;
     // The second block is gone, or the last one is there twice.
     for parts in [[&file[..second], &file[third..]], [&file[..end], &file[third..]]] {
-        assert!(matches!(read(&parts.concat()).1, Some(Broken::Damaged { .. })));
+        assert!(matches!(read(&parts.concat()).1, Some(FormatError::Damaged { .. })));
     }
     // The same blocks of another group.
     let mut other = Vec::new();
@@ -124,7 +124,7 @@ fn blocks_that_change_places_or_files_are_noticed() {
     writer.finish().unwrap();
     let mixed = [&other[..first], &file[first..]].concat();
     let mut reader = Reader::open(&mixed[..]).unwrap();
-    assert!(matches!(reader.next_block(), Err(Broken::Damaged { byte: 48, index: 501 })));
+    assert!(matches!(reader.next_block(), Err(FormatError::Damaged { byte: 48, index: 501 })));
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn what_follows_the_end_is_noticed() {
     let (entries, file) = small();
     let (found, broken) = read(&[&file[..], &file[..]].concat());
     assert_eq!(found, entries);
-    assert!(matches!(broken, Some(Broken::After { byte }) if byte == file.len() as u64));
+    assert!(matches!(broken, Some(FormatError::After { byte }) if byte == file.len() as u64));
 }
 
 /// A block or an end with correct checksums, whatever it states.
@@ -150,7 +150,7 @@ fn sealed(count: u32, second: u64, length: u32, body: &[u8]) -> Vec<u8> {
 fn what_no_export_says_is_refused_before_it_takes_memory() {
     // It contains what it states.
     let (entries, broken) = read(&sealed(1, 501, 5, b"\x01\0\0\0x"));
-    assert_eq!((entries, matches!(broken, Some(Broken::Cut { .. }))), (vec![b"x".to_vec()], true));
+    assert_eq!((entries, matches!(broken, Some(FormatError::Cut { .. }))), (vec![b"x".to_vec()], true));
     let large = (LENGTH_BYTES + LARGE_ENTRY_BYTES_MAX) as u32;
     for (count, first, length, body) in [
         // Another index.
@@ -168,17 +168,17 @@ fn what_no_export_says_is_refused_before_it_takes_memory() {
     ] {
         let (entries, broken) = read(&sealed(count, first, length, body));
         assert!(entries.is_empty());
-        assert!(matches!(broken, Some(Broken::Damaged { byte: 48, index: 501 })), "{count} {length}: {broken:?}");
+        assert!(matches!(broken, Some(FormatError::Damaged { byte: 48, index: 501 })), "{count} {length}: {broken:?}");
     }
     // The longest entry is allowed, but its bytes are missing.
-    assert!(matches!(read(&sealed(1, 501, large, b"x")).1, Some(Broken::Cut { byte: 73, index: 501 })));
+    assert!(matches!(read(&sealed(1, 501, large, b"x")).1, Some(FormatError::Cut { byte: 73, index: 501 })));
 }
 
 #[test]
 fn an_index_that_no_group_has_is_refused() {
     for first_index in [0, 1 << 63, u64::MAX] {
         let header = Origin { first_index, ..ORIGIN }.encode();
-        assert!(matches!(Reader::open(&header[..]), Err(Broken::Header)));
+        assert!(matches!(Reader::open(&header[..]), Err(FormatError::Header)));
     }
 }
 

@@ -6,13 +6,13 @@ use synod::monitoring::ReplicaHealth;
 
 use super::Obstacle::*;
 use super::*;
-use crate::status::Held;
+use crate::status::LogStatus;
 use crate::status::tests::{cluster, info};
 
 const DIRECTORY: GroupId = directory_group(0);
 
 /// Three nodes that vote in two groups and a directory.
-fn healthy() -> Look {
+fn healthy() -> Snapshot {
     let survey = |groups: &[GroupId]| {
         let groups: Vec<_> = groups.iter().map(|group| GroupInfoV1 { votes: true, ..info(*group, 1, 3) }).collect();
         let nodes = (1..=3).map(|node| (node, Ok(NodeInfo { node, process: 0, groups: groups.clone() })));
@@ -20,30 +20,36 @@ fn healthy() -> Look {
     };
     let mut health = ReplicaHealth::default();
     (health.voters, health.voters_available) = (3, 3);
-    let held = Held { health: Some(health), ..Held::default() };
+    let held = LogStatus { health: Some(health), ..LogStatus::default() };
     let logs = (1..=3).flat_map(|node| [1, 2, DIRECTORY].map(|group| ((node, group), held))).collect();
-    Look { survey: survey(&[1, 2]), directories: survey(&[DIRECTORY]), directory_count: 1, logs, ..Look::default() }
+    Snapshot {
+        survey: survey(&[1, 2]),
+        directories: survey(&[DIRECTORY]),
+        directory_count: 1,
+        logs,
+        ..Snapshot::default()
+    }
 }
 
-fn replica(look: &mut Look, node: NodeId, group: GroupId) -> &mut GroupInfoV1 {
+fn replica(look: &mut Snapshot, node: NodeId, group: GroupId) -> &mut GroupInfoV1 {
     let survey = if group == DIRECTORY { &mut look.directories } else { &mut look.survey };
     let groups = &mut survey.nodes[node as usize - 1].1.as_mut().unwrap().groups;
     groups.iter_mut().find(|info| info.group == group).unwrap()
 }
 
-fn all(look: &mut Look, group: GroupId, change: impl Fn(&mut GroupInfoV1)) {
+fn all(look: &mut Snapshot, group: GroupId, change: impl Fn(&mut GroupInfoV1)) {
     (1..=3).for_each(|node| change(replica(look, node, group)));
 }
 
-fn held(look: &mut Look, node: NodeId, group: GroupId) -> &mut Held {
+fn held(look: &mut Snapshot, node: NodeId, group: GroupId) -> &mut LogStatus {
     look.logs.get_mut(&(node, group)).unwrap()
 }
 
-fn health(look: &mut Look, node: NodeId, group: GroupId) -> &mut ReplicaHealth {
+fn health(look: &mut Snapshot, node: NodeId, group: GroupId) -> &mut ReplicaHealth {
     held(look, node, group).health.as_mut().unwrap()
 }
 
-fn after(change: impl FnOnce(&mut Look)) -> Verdict {
+fn after(change: impl FnOnce(&mut Snapshot)) -> Verdict {
     let mut look = healthy();
     change(&mut look);
     judge(&cluster(), &look, &healthy())
@@ -55,7 +61,7 @@ fn every_node_and_every_voter_must_answer() {
     assert_eq!(after(|_| ()), Ok(vec![]));
     assert_eq!(after(|look| look.survey.nodes[2].1 = down()), Err(Down(3)));
     assert_eq!(after(|look| look.silent = Some(2)), Err(Down(2)));
-    let outside_the_file = |look: &mut Look| {
+    let outside_the_file = |look: &mut Snapshot| {
         look.survey.nodes.push((4, down()));
         look.voters.insert(DIRECTORY, vec![1, 2, 4]);
     };
@@ -77,7 +83,7 @@ fn every_voter_of_every_group_and_directory_must_be_able_to_take_over() {
         }
         let new_log: fn(&mut GroupInfoV1) = |info| info.votes = false;
         for change in [new_log, |info| info.configuration = 0] {
-            let without_vote = |look: &mut Look| {
+            let without_vote = |look: &mut Snapshot| {
                 all(look, group, |info| info.configuration = 1);
                 change(replica(look, 3, group));
                 look.voters.insert(group, vec![1, 2, 3]);
@@ -119,7 +125,7 @@ fn the_configuration_must_survive_unless_few_copies_were_asked_for() {
 #[test]
 fn nodes_of_the_first_release_are_judged_by_what_they_report() {
     assert_eq!(after(|look| look.logs.clear()), Ok(vec![]));
-    let full = |look: &mut Look| {
+    let full = |look: &mut Snapshot| {
         look.logs.clear();
         replica(look, 2, 1).log_bytes = 5 << 30;
     };
