@@ -1,8 +1,8 @@
-//! Clients for other processes.
+//! Clients that connect to a cluster from other processes.
 //!
-//! [`AsyncClient`] submits, reads and tails, with many calls in flight. The blocking [`Client`] appends in sessions and has the
-//! admin commands; its [`Appender`] keeps many batches in flight. [`NodeClient`] is one blocking connection to one node. A
-//! [`Connector`] gives each of them TLS, and all errors have an [`ErrorKind`].
+//! [`AsyncClient`] submits, reads and tails logs, with many calls in flight. The blocking [`Client`] appends in
+//! sessions and runs admin commands; its [`Appender`] pipelines batches. [`NodeClient`] is a single blocking connection
+//! to one node. A [`Connector`] adds TLS to any of them. Every error has an [`ErrorKind`].
 
 mod appender;
 mod async_client;
@@ -42,11 +42,11 @@ pub use node_client::NodeClient;
 pub use nodes::NodeInfo;
 use protocol::{ReplyV1, Request};
 
-/// How long a call keeps trying.
+/// The default timeout of a call, including retries.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long connecting to a node may take.
+/// The timeout for connecting to a node.
 const CONNECT_TIME: Duration = Duration::from_secs(3);
-/// How long a node may take to answer, on top of the time that it was given for the request itself.
+/// The response timeout, on top of the wait time specified in the request.
 const ANSWER_TIME: Duration = Duration::from_secs(10);
 
 /// A blocking client of a cluster.
@@ -55,12 +55,12 @@ pub struct Client {
     timeout: Duration,
     connections: HashMap<(NodeId, u64), NodeClient>,
     leaders: HashMap<GroupId, NodeId>,
-    /// The node that last took an order or said where a group is.
+    /// The node that last accepted a placement command or located a group; it is tried first.
     informant: Option<NodeId>,
 }
 
 impl Client {
-    /// A client of the nodes in `cluster`. It connects when it needs to, without TLS: for that, see [`Connector`].
+    /// Creates a client that connects lazily, without TLS. For TLS, see [`Connector`].
     pub fn new(cluster: Cluster) -> Self {
         Self::of(cluster.into())
     }
@@ -75,30 +75,30 @@ impl Client {
         }
     }
 
-    /// How long a call may keep trying; 30 s by default.
+    /// Sets the timeout of each call, including retries; 30 s by default.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
 
-    /// The cluster that it is a client of.
+    /// The cluster that this client connects to.
     pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 
-    /// How it connects: to make more clients like it.
+    /// This client's connection settings, for creating more clients.
     pub fn connector(&self) -> &Connector {
         &self.cluster
     }
 
-    /// Asks one node.
+    /// Sends a request to one node and waits for the response.
     ///
     /// # Errors
-    /// When it cannot be reached or does not answer.
+    /// If the node is unreachable or does not respond.
     pub fn call(&mut self, node: NodeId, request: &Request, timeout: Duration) -> Result<ReplyV1, ClientError> {
         self.over(node, request.group(), timeout, |connection| connection.call(request, timeout))
     }
 
-    /// Does something over the connection to a group's shard on a node, connecting first if necessary.
+    /// Runs a closure on the connection to a group's shard on a node, connecting first if necessary.
     fn over<R>(
         &mut self,
         node: NodeId,
@@ -121,12 +121,12 @@ impl Client {
         reply
     }
 
-    /// Sends a node a request that the first release does not know.
+    /// Sends a [`LogRequest`] to a node and waits for the response.
     fn exchange(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
         self.over(node, request.group(), timeout, |connection| connection.ask_of_log(request, timeout))
     }
 
-    /// Like [`Client::exchange`], where only a [`LogReply`] is a success.
+    /// Like [`Client::exchange`], but any response other than a [`LogReply`] is an error.
     fn ask_of_log(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<LogReply, ClientError> {
         match self.exchange(node, request, timeout)? {
             Response::Log(reply) => Ok(reply),
@@ -135,14 +135,14 @@ impl Client {
         }
     }
 
-    /// Dials a node to find out whether it refuses this client for good, and why: it belongs to another cluster, has another
-    /// number, or speaks other protocol versions. `None` when it accepts the client, or cannot be reached just now.
+    /// Connects to a node and returns the reason if it permanently rejects this client: a different cluster id, node id
+    /// or protocol version. `None` if the node accepts the client or is currently unreachable.
     pub fn refusal(&self, node: NodeId) -> Option<String> {
         refusal_in(&self.cluster.knock(member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()?)
     }
 }
 
-/// The hello of a cluster's client to a node whose shard of `group` it wants.
+/// A client's handshake message for the shard that hosts `group` on a node.
 pub(crate) fn client_hello(cluster: u128, node: NodeId, group: GroupId, shards: usize) -> Hello {
     Hello {
         shard: (group % shards.max(1) as u64) as u32,
@@ -151,7 +151,7 @@ pub(crate) fn client_hello(cluster: u128, node: NodeId, group: GroupId, shards: 
     }
 }
 
-/// A duration as requests encode it; one that is too long becomes the longest possible.
+/// A duration in the requests' encoding, saturating.
 fn milliseconds(of: Duration) -> u32 {
     u32::try_from(of.as_millis()).unwrap_or(u32::MAX)
 }
@@ -161,8 +161,7 @@ fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {
     member.ok_or_else(|| ClientError::Unknown(format!("node {node}")))
 }
 
-/// The group after which to ask for the next part of a list, when the part after `behind` ended with `last`; `None` at the
-/// end of the list.
+/// The cursor for the next page of a listing, given that the page after `behind` ended with `last`; `None` at the end.
 fn goes_on(node: NodeId, behind: GroupId, last: Option<GroupId>) -> Result<Option<GroupId>, ClientError> {
     match last {
         Some(last) if last <= behind => {

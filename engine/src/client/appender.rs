@@ -1,14 +1,14 @@
-//! Appends to a group with several batches in flight, in order and exactly once each.
+//! Pipelined appends: several batches in flight, each applied in order and exactly once.
 //!
-//! The batches of a session are numbered, and its group accepts a batch only after all earlier ones. So they can be sent one
-//! after the other without waiting for answers, in *rounds*: a round goes to one node over one connection, starting with the
-//! first unsettled batch. When any of its batches is not committed, for whatever reason, the round sends nothing more and
-//! waits for the outstanding answers; the next round then repeats everything unsettled, under the same numbers. A batch that
-//! was committed after all is then answered with its position, and does not take effect again.
+//! A session's batches have sequence numbers, and the group accepts a batch only after all earlier ones. So they can be
+//! sent without waiting for responses, in *rounds*: a round uses one connection to one node, and starts at the first
+//! unacknowledged batch. If any batch fails, the round stops sending and drains its outstanding responses; the next
+//! round resends all unacknowledged batches with the same sequence numbers (go-back-N). The group deduplicates a batch
+//! that was in fact committed, and returns its position.
 //!
-//! Only the answer to the first batch of a round is final: any other may have failed because of a batch before it.
+//! Only the error for a round's first batch is conclusive: a later batch may have failed because of an earlier one.
 //!
-//! Only time spent within calls counts: what happens between them is no delay.
+//! Timeouts count only the time spent inside the appender's methods.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,87 +22,86 @@ use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
 
-/// Bytes in flight, at the beginning and at most. A single batch may be larger.
+/// The initial, maximum and minimum window of bytes in flight. A single batch may exceed it.
 const WINDOW_BYTES: usize = 512 << 10;
 const WINDOW_BYTES_MAX: usize = POSITIONS_MAX * BATCH_BYTES_MAX;
 const WINDOW_BYTES_MIN: usize = 64 << 10;
-/// An answer that takes longer shows that more is in flight than the link or the cluster can handle in that time.
+/// A slower response indicates congestion in the network or the cluster.
 const SLOW: Duration = Duration::from_secs(1);
-/// How long a node that owes an answer may be silent, and how much longer for each MiB in flight.
+/// The response timeout: a base value, plus `PER_MIB` for each MiB in flight.
 const SILENCE: Duration = Duration::from_secs(5);
 const PER_MIB: Duration = Duration::from_secs(1);
-/// The pause before asking again a node that gave no answer.
+/// The delay before retrying after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The longest time that a batch gathers entries while others are in flight.
+/// The longest time that a batch collects entries while others are in flight.
 const GATHER: Duration = Duration::from_millis(20);
 const WITHOUT_END: Duration = Duration::from_secs(3600);
 
-/// Entries that an [`Appender`] knows to be committed: of one call, or of several that went out together.
+/// A batch that an [`Appender`] knows to be committed. It holds the entries of one or more calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Appended {
-    /// The number of the first of them in the session.
+    /// The sequence number of the first entry.
     pub sequence: u64,
-    /// How many.
+    /// The number of entries.
     pub count: u32,
-    /// Where they are in the log. `None`: they were committed before, at a position that is no longer remembered.
+    /// The log position; `None` if the entries were committed earlier and the position is no longer remembered.
     pub committed: Option<Committed>,
 }
 
-/// Appends to a group in a session without waiting for each answer: see [`Client::appender`].
+/// Pipelines appends to a group within a session: see [`Client::appender`].
 ///
-/// Entries take effect in the order in which they are appended, and once each, even if connections break and leaders change
-/// meanwhile. Up to eight batches of 512 KiB each, 4 MiB in all, are in flight at a time; fewer while answers take longer
-/// than a second. What is appended beyond that is gathered in the next batch, and once that is full, the call waits. An entry
-/// of more than 1 MiB travels alone.
+/// Entries take effect in order and exactly once, even if connections break or the leader changes. Up to eight batches
+/// of 512 KiB (4 MiB in total) are in flight; the window shrinks while responses take longer than a second. Further
+/// entries are collected in the next batch; once that is full, the call blocks. An entry above 1 MiB is sent alone.
 ///
-/// It has no thread of its own: it sends, receives answers and repeats what was lost only within its calls. So call
-/// [`Appender::flush`] or [`Appender::wait`] before you turn to something else.
+/// An appender has no background thread: it sends, receives and retries only inside its methods. Call
+/// [`Appender::flush`] or [`Appender::wait`] before you turn to other work.
 ///
-/// Each call returns what has been found to be committed, including what an earlier call found before it failed. After an
-/// error everything unsettled is kept, and the next call tries again.
+/// Each call returns the newly committed batches, including any that an earlier call found before it failed. After an
+/// error, all unacknowledged entries are kept, and the next call retries them.
 pub struct Appender {
     cluster: Connector,
     timeout: Duration,
     group: GroupId,
     session: u64,
-    /// The number that the next entry gets.
+    /// The next entry's sequence number.
     next: u64,
-    /// What is not settled yet, in order.
+    /// The unacknowledged batches, in order.
     batches: VecDeque<Batch>,
-    /// How many of them, from the front, were sent in this round.
+    /// How many batches, from the front, were sent in this round.
     sent: usize,
-    /// The number that this round began with.
+    /// The first sequence number of this round.
     head: u64,
-    /// Set when this round is over: when the next one may begin.
+    /// Set once this round has ended.
     ended: Option<Ended>,
     search: Search,
     link: Option<(NodeId, NodeClient)>,
     /// Bytes that may be in flight.
     window: usize,
-    /// About how long an answer takes.
+    /// The smoothed round-trip time.
     way: Duration,
     /// When the last batch was sent.
     left: Duration,
     told: Vec<Appended>,
     clock: Clock,
-    /// When a batch was last settled, or when the first one began.
+    /// When a batch was last acknowledged, or the queue became non-empty.
     progress: Duration,
-    /// When the node last answered, or was asked while it owed nothing.
+    /// The start of the response timeout: the last response, or the last send with nothing else in flight.
     heard: Duration,
-    /// When we last checked for answers.
+    /// When the socket was last polled for responses.
     looked: Duration,
 }
 
 struct Batch {
     sequence: u64,
     entries: Entries,
-    /// How many entries each call added: an earlier run of the session may have committed some of them.
+    /// The number of entries from each call: an earlier run of the session may have committed some of the calls.
     calls: Vec<u32>,
-    /// It has been sent: it takes no more entries.
+    /// Whether the batch has been sent, and so accepts no more entries.
     closed: bool,
-    /// The unanswered request, and when it was sent.
+    /// The id and send time of the request in flight.
     asked: Option<(u64, Duration)>,
-    /// An attempt may have taken effect, or still may.
+    /// Whether an attempt may have taken effect, or still may.
     open: bool,
     settled: Option<Appended>,
 }
@@ -112,19 +111,19 @@ struct Ended {
     error: Option<ClientError>,
 }
 
-/// The time spent within calls.
+/// Measures only the time spent inside the appender's methods.
 struct Clock {
     before: Duration,
     since: Instant,
 }
 
 impl Client {
-    /// Appends to a group in a session with several batches in flight: it does what [`Client::append`] does for each batch,
-    /// without a round trip for each. `sequence` is the number of the first entry, counted from 1. If some entries may have
-    /// been appended before, begin with the first of those, in the same batches.
+    /// Creates an [`Appender`]: a pipelined version of [`Client::append`] that does not wait a round trip per batch.
+    /// `sequence` is the first entry's sequence number, starting at 1. To resume a session, start at the first entry
+    /// whose outcome is unknown, and use the same batches as before.
     ///
-    /// Nothing else may append in the session meanwhile. The appender has its own connection, and uses the timeout that this
-    /// client has now.
+    /// Nothing else may append in the session meanwhile. The appender has its own connection, and inherits this
+    /// client's current timeout.
     ///
     /// ```no_run
     /// use std::path::Path;
@@ -149,7 +148,7 @@ impl Client {
     /// ```
     ///
     /// # Panics
-    /// When `sequence` is 0.
+    /// If `sequence` is 0.
     pub fn appender(&self, group: GroupId, session: u64, sequence: u64) -> Appender {
         assert!(sequence > 0, "sequences count from 1");
         Appender {
@@ -177,10 +176,10 @@ impl Client {
 }
 
 impl Appender {
-    /// Appends entries, to follow everything appended before. It waits only while as much is in flight as may be.
+    /// Queues entries after all earlier ones. Blocks only while the window is full.
     ///
     /// # Errors
-    /// The same as for [`Client::append`]. These entries are kept like all others that are not settled.
+    /// As for [`Client::append`]. The entries stay queued, like all other unacknowledged entries.
     pub fn append(&mut self, entries: &Entries) -> Result<Vec<Appended>, ClientError> {
         self.call(|appender| {
             appender.take(entries);
@@ -195,10 +194,10 @@ impl Appender {
         })
     }
 
-    /// Waits until something more is committed, but for no longer than about `limit`.
+    /// Waits until another batch is committed, for at most about `limit`.
     ///
     /// # Errors
-    /// The same as for [`Client::append`].
+    /// As for [`Client::append`].
     pub fn wait(&mut self, limit: Duration) -> Result<Vec<Appended>, ClientError> {
         self.call(|appender| {
             let until = appender.clock.now().saturating_add(limit);
@@ -215,7 +214,7 @@ impl Appender {
     /// Waits until everything is committed.
     ///
     /// # Errors
-    /// The same as for [`Client::append`].
+    /// As for [`Client::append`].
     pub fn flush(&mut self) -> Result<Vec<Appended>, ClientError> {
         self.call(|appender| {
             while !appender.batches.is_empty() {
@@ -225,19 +224,19 @@ impl Appender {
         })
     }
 
-    /// The number of the first entry that is not known to be committed; all earlier ones are.
+    /// The sequence number of the first unacknowledged entry; all earlier entries are committed.
     pub fn unsettled_sequence(&self) -> u64 {
         self.batches.front().map_or(self.next, |first| first.sequence)
     }
 
-    /// Whether everything appended is known to be committed.
+    /// Whether all appended entries are known to be committed.
     pub fn is_settled(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// Gives up, and returns what is not known to be committed, in order. If the last error was
-    /// [`ClientError::SessionExpired`] and says so, none of it is committed; after any other error it may be, or may still
-    /// become so. In that case append it in another session only once this one has ended and you have looked into the log.
+    /// Gives up and returns the unacknowledged entries, in order. If the last error was [`ClientError::SessionExpired`]
+    /// with `perhaps_committed` false, none of them is committed. Otherwise they may be, or may still commit: before
+    /// you append them in another session, wait until this one has ended and check the log.
     pub fn into_unsettled(self) -> Vec<Entries> {
         self.batches.into_iter().map(|batch| batch.entries).collect()
     }
@@ -249,7 +248,7 @@ impl Appender {
         done.map(|()| std::mem::take(&mut self.told))
     }
 
-    /// Takes entries into the batch that is being gathered, or a new one.
+    /// Adds entries to the open batch, or starts a new one.
     fn take(&mut self, entries: &Entries) {
         if entries.is_empty() {
             return;
@@ -280,13 +279,13 @@ impl Appender {
         waiting > 1 || (waiting == 1 && self.batches.back().is_some_and(Batch::is_large))
     }
 
-    /// The size up to which a batch gathers entries.
+    /// The target size of a batch.
     fn batch_bytes(&self) -> usize {
         (self.window / POSITIONS_MAX).max(WINDOW_BYTES_MIN)
     }
 
-    /// For how much longer a batch gathers entries while others are in flight. Only a few batches may be in flight, so they
-    /// are spread over the round trip: small ones sent back to back would leave most of it unused.
+    /// How much longer a batch should collect entries while others are in flight. Only a few batches may be in flight,
+    /// so they are paced over the round trip: small ones sent back to back would leave the pipeline mostly idle.
     fn gathers(&self, batch: &Batch) -> Duration {
         if batch.closed || self.batch_bytes() <= batch.entries.bytes.len() {
             return Duration::ZERO;
@@ -299,14 +298,14 @@ impl Appender {
         self.batches.iter().filter(|batch| batch.asked.is_some())
     }
 
-    /// Sends what may be sent, and receives an answer if one is due, waiting for it for up to `limit`.
+    /// Sends as much as the window allows, then waits up to `limit` for an outstanding response.
     fn step(&mut self, limit: Duration) -> Result<(), ClientError> {
         if self.ended.is_some() && self.flying().next().is_none() && !self.begin_round(limit)? {
             return Ok(());
         }
         self.send();
         let now = self.clock.now();
-        // Checking takes a few system calls, and entries may be small.
+        // Rate-limit polling: it takes several system calls, and entries may be small.
         let due = !limit.is_zero() || self.looked + Duration::from_micros(200) <= now;
         if due && self.flying().next().is_some() {
             self.looked = now;
@@ -318,7 +317,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Begins the next round, unless its pause lasts longer than `limit`.
+    /// Begins the next round, unless its retry delay exceeds `limit`.
     fn begin_round(&mut self, limit: Duration) -> Result<bool, ClientError> {
         let now = self.clock.now();
         let Some(ended) = &mut self.ended else { return Ok(true) };
@@ -331,11 +330,11 @@ impl Appender {
             }
         }
         (self.ended, self.sent) = (None, 0);
-        // Another node may lead by now.
+        // The leader may have changed.
         self.link.take_if(|(node, _)| self.search.leader != Some(*node));
         let waited = self.clock.now() - self.progress;
         if error.is_some() || self.timeout <= waited {
-            // The next try gets the full time again.
+            // The next call gets the full timeout again.
             self.progress = self.clock.now();
             let last = self.search.last.clone();
             return Err(error.unwrap_or(ClientError::NoLeader { group: self.group, waited, last }));
@@ -343,14 +342,14 @@ impl Appender {
         Ok(true)
     }
 
-    /// What was in flight is too much. Takes effect only once per round.
+    /// Halves the window, at most once per round.
     fn send_less(&mut self) {
         if self.ended.is_none() {
             self.window = (self.window / 2).max(WINDOW_BYTES_MIN);
         }
     }
 
-    /// Ends the round. Of several reasons the first counts, and of several pauses the longest.
+    /// Ends the round. If called repeatedly, keeps the first error and the longest delay.
     fn end_round(&mut self, pause: Duration, error: Option<ClientError>) {
         let next_at = self.clock.now() + pause;
         let ended = self.ended.get_or_insert(Ended { next_at, error: None });
@@ -360,7 +359,7 @@ impl Appender {
         }
     }
 
-    /// Sends the batches not yet sent in this round, as far as there is room for them.
+    /// Sends this round's remaining batches, as far as the window allows.
     fn send(&mut self) {
         while self.ended.is_none()
             && let Some(batch) = self.batches.get(self.sent)
@@ -370,7 +369,7 @@ impl Appender {
                 continue;
             }
             let (flying, bytes) = self.flying().fold((0, 0), |(n, sum), of| (n + 1, sum + of.entries.bytes.len()));
-            // Counted from the first unsettled batch: once this many more are committed, the group forgets its position.
+            // The group remembers only `POSITIONS_MAX` positions, so stay that close to the first unacknowledged batch.
             let fits =
                 self.sent < POSITIONS_MAX && bytes + batch.entries.bytes.len() <= self.window && !batch.is_large();
             let is_last = self.sent + 1 == self.batches.len();
@@ -388,7 +387,7 @@ impl Appender {
             let node = self.search.node(&self.cluster);
             let member = self.cluster.find(node)?;
             let client = self.cluster.connect(member, self.group, CONNECT_TIME)?;
-            // A node that accepts no data for this long hangs.
+            // A node that accepts no data for this long is considered hung.
             client.set_write_timeout(SILENCE)?;
             self.search.leader = Some(node);
             self.link = Some((node, client));
@@ -405,7 +404,7 @@ impl Appender {
         let (place, now) = (self.sent, self.clock.now());
         self.left = now;
         self.sent += 1;
-        // Until we know better.
+        // Mark the batch as in flight first: even a failed send may reach the node.
         batch.closed = true;
         batch.asked = Some((0, now));
         let session = Some((self.session, batch.sequence));
@@ -424,7 +423,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Receives one answer, if one comes in time.
+    /// Receives one response, if one arrives in time.
     fn listen(&mut self, limit: Duration) -> bool {
         let patience = patience(self.flying().map(|batch| batch.entries.bytes.len()).sum());
         let left = (self.heard + patience).saturating_sub(self.clock.now());
@@ -453,7 +452,7 @@ impl Appender {
         }
     }
 
-    /// The connection is lost, or there was none: anything in flight may take effect.
+    /// Handles a failed connection: any batch in flight may still take effect.
     fn lose(&mut self, error: &ClientError) {
         self.link = None;
         self.search.lose(error);
@@ -512,7 +511,7 @@ impl Appender {
         };
         let count = batch.entries.len() as u32;
         batch.settled = Some(Appended { sequence: batch.sequence, count, committed });
-        // A large entry takes a while on any link.
+        // A large entry is slow on any link, so it says nothing about congestion.
         if !batch.is_large() {
             self.way = (3 * self.way + took) / 4;
             self.window = match took {
@@ -529,8 +528,8 @@ impl Appender {
         }
     }
 
-    /// Splits the first batch into what each call added: an earlier run of the session has committed some of it, so it can no
-    /// longer be committed as a whole.
+    /// Splits the first batch into one batch per call: an earlier run of the session committed a prefix, so the batch
+    /// can no longer be committed as a whole.
     fn split_head(&mut self) {
         let Some(Batch { mut sequence, entries, calls, open, .. }) = self.batches.pop_front() else { return };
         let mut each = entries.iter();
@@ -560,7 +559,7 @@ impl Clock {
     }
 }
 
-/// How long a node may take to answer when this many bytes are on their way to it.
+/// The response timeout with this many bytes in flight.
 pub(super) fn patience(bytes: usize) -> Duration {
     SILENCE + PER_MIB * (bytes >> 20) as u32
 }

@@ -1,7 +1,7 @@
-//! The async client: `docs/client.md`.
+//! The async client; see `docs/client.md`.
 //!
-//! A call asks [`routing`] for a node, and sends its request over one of the [`pool`]'s [`connection`]s. [`batching`] merges
-//! concurrent submissions, and [`submitting`] repeats each batch under one request id.
+//! A call gets a node from [`routing`], and sends its request over one of the [`pool`]'s [`connection`]s. [`batching`]
+//! merges concurrent submissions, and [`submitting`] retries each batch under one request id.
 
 mod batching;
 mod connection;
@@ -35,7 +35,7 @@ use crate::api::submit::RequestId;
 
 /// An async client of a cluster, for any executor. Clones share their connections, and any number of calls may be in flight.
 ///
-/// It finds the nodes of each group, and turns to another node when one fails or is silent.
+/// The client discovers each group's nodes, and fails over when a node fails or stops responding.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -56,11 +56,11 @@ pub struct AsyncClient {
 }
 
 impl AsyncClient {
-    /// A client of a [`Cluster`](crate::Cluster), or with TLS of a [`Connector`]. It connects when it needs to. It has a thread
-    /// for its connections, which ends with the last clone.
+    /// Creates a client from a [`Cluster`](crate::Cluster) or, for TLS, a [`Connector`]. It connects lazily. A
+    /// background thread drives the connections, and exits when the last clone is dropped.
     ///
     /// # Errors
-    /// When the system has no resources for it.
+    /// If the background runtime cannot be created.
     pub fn new(cluster: impl Into<Connector>) -> std::io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("synod-client").enable_all().build()?;
         let router = Arc::new(Router::new(cluster.into()));
@@ -68,20 +68,20 @@ impl AsyncClient {
         Ok(Self { router, batcher, background: Arc::new(Background(Some(runtime))), timeout: DEFAULT_TIMEOUT })
     }
 
-    /// A clone whose calls keep trying for `timeout`, instead of 30 s. A call may take up to a second longer to learn its
-    /// outcome.
+    /// Returns a clone whose calls retry for `timeout` instead of 30 s. A call may take up to a second longer to learn
+    /// its outcome.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// Commits one entry of at most 1 MiB, and gives its position and the state machine's
-    /// [answer](crate::CommittedBatch::answer). It takes effect at most once, whichever nodes and connections fail, and also if
-    /// the future is dropped. Concurrent calls take effect in any order.
+    /// Commits one entry of at most 1 MiB, and returns its position and the state machine's
+    /// [answer](crate::CommittedBatch::answer). The entry takes effect at most once, even if nodes or connections fail
+    /// or the future is dropped. Concurrent calls take effect in any order.
     ///
     /// # Errors
-    /// After [`OutcomeUnknown`](super::ErrorKind::OutcomeUnknown) the entry may take effect, and after [`AnswerLost`](super::ErrorKind::AnswerLost) it has. After any other
-    /// kind it never does.
+    /// After [`OutcomeUnknown`](super::ErrorKind::OutcomeUnknown) the entry may take effect, and after
+    /// [`AnswerLost`](super::ErrorKind::AnswerLost) it has. After any other kind it never does.
     pub async fn submit(&self, group: GroupId, entry: &[u8]) -> Result<Executed, CallError> {
         self.submit_entries(group, None, one(entry)?).await.map(only)
     }
@@ -89,33 +89,34 @@ impl AsyncClient {
     /// Like [`AsyncClient::submit`], for entries that take effect together, in order, at consecutive indexes.
     ///
     /// # Errors
-    /// The same. An empty batch is refused as [`TooLarge`](super::ErrorKind::TooLarge).
+    /// As for [`AsyncClient::submit`]. An empty batch is rejected as [`TooLarge`](super::ErrorKind::TooLarge).
     pub async fn submit_batch(&self, group: GroupId, entries: Entries) -> Result<ExecutedBatch, CallError> {
         self.submit_entries(group, None, entries).await
     }
 
-    /// Like [`AsyncClient::submit`], for a request that you may repeat, also from another process: see
-    /// [`Handle::submit_once`](crate::Handle::submit_once). It shares its slot with no other call.
+    /// Like [`AsyncClient::submit`], with a request id that makes your own retries idempotent, even from another
+    /// process: see [`Handle::submit_once`](crate::Handle::submit_once). The entry is not batched with other calls.
     ///
     /// # Errors
-    /// The same, but they speak of this call alone: an earlier call with the same id may have taken effect.
+    /// As for [`AsyncClient::submit`], but about this call only: an earlier call with the same id may have taken
+    /// effect.
     pub async fn submit_once(&self, group: GroupId, id: RequestId, entry: &[u8]) -> Result<Executed, CallError> {
         self.submit_entries(group, Some(id), one(entry)?).await.map(only)
     }
 
-    /// The last index that a replica has applied, once it has everything that `consistency` requires.
+    /// Returns a replica's last applied index, once that replica satisfies `consistency`.
     ///
     /// # Errors
-    /// When there is no such group, or no replica gets that far in time.
+    /// If there is no such group, or no replica catches up in time.
     pub async fn read_index(&self, group: GroupId, consistency: Consistency) -> Result<u64, CallError> {
         self.background.enter(reading::read_index(&self.router, group, consistency, self.deadline())).await
     }
 
-    /// Up to about 1 MiB of committed entries from `from_index` on, or one larger entry, from a replica that has everything that
-    /// `consistency` requires. There are none if the log ends before `from_index`.
+    /// Reads up to about 1 MiB of committed entries (or one larger entry), starting at `from_index`, from a replica
+    /// that satisfies `consistency`. The result is empty if the log ends before `from_index`.
     ///
     /// # Errors
-    /// As for [`AsyncClient::read_index`], or when the log was trimmed.
+    /// As for [`AsyncClient::read_index`], or if the entries were trimmed.
     pub async fn read(
         &self,
         group: GroupId,
@@ -125,9 +126,10 @@ impl AsyncClient {
         self.background.enter(reading::read(&self.router, group, from_index.max(1), consistency, self.deadline())).await
     }
 
-    /// Every committed entry of a group from `from_index` on, once and in order, in runs that are not empty.
+    /// Streams a group's committed entries from `from_index` on, in order and once each, in non-empty chunks.
     ///
-    /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica has answered for the timeout.
+    /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica responded within
+    /// the timeout.
     pub fn subscribe(
         &self,
         group: GroupId,
@@ -157,7 +159,7 @@ impl AsyncClient {
             None => self.background.enter(self.batcher.submit(group, entries, self.deadline())).await?,
             Some(id) => {
                 let submission = Submission::new(group, id, entries, submitting::UNKNOWN_ANSWER_BYTES);
-                // Its state is large, and the usual call should not carry it.
+                // Box this large future, so that it does not inflate the common path's future.
                 self.background.enter(Box::pin(submission.run(&self.router, self.deadline()))).await?
             }
         };
@@ -176,7 +178,7 @@ impl std::fmt::Debug for AsyncClient {
     }
 }
 
-/// Copies no entry that would be refused.
+/// Checks the size first, to avoid copying an entry that would be rejected.
 fn one(entry: &[u8]) -> Result<Entries, CallError> {
     (entry.len() <= ENTRY_BYTES_MAX).then(|| Entries::one(entry).ok()).flatten().ok_or_else(CallError::too_large)
 }
@@ -185,7 +187,7 @@ fn only(ExecutedBatch { committed, mut answers }: ExecutedBatch) -> Executed {
     Executed { committed, answer: answers.pop().flatten() }
 }
 
-/// The runtime of a client's connections and timers. None of its tasks may own it.
+/// The runtime for a client's connections and timers. Its own tasks must never own it.
 struct Background(Option<Runtime>);
 
 impl Background {
@@ -201,7 +203,7 @@ impl Background {
 }
 
 impl Drop for Background {
-    /// A runtime's own drop blocks, and panics in an async task.
+    /// Dropping a `Runtime` normally blocks, which panics in an async task.
     fn drop(&mut self) {
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }

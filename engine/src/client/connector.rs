@@ -1,4 +1,4 @@
-//! How a client reaches the nodes: with TLS or without.
+//! Establishes client connections, with or without TLS.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -18,7 +18,7 @@ use super::{CONNECT_TIME, Client, ClientError, NodeClient, client_hello, member}
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
 
-/// A [`Cluster`] with the certificate to show to its nodes, if they want one.
+/// A [`Cluster`], plus the client's certificate if the cluster uses TLS.
 ///
 /// ```no_run
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -49,10 +49,10 @@ impl Deref for Connector {
 }
 
 impl Connector {
-    /// Reads the certificates, if there are any. Each new connection uses them as they are by then.
+    /// Loads the certificates, if any. Each new connection picks up changes to their files.
     ///
     /// # Errors
-    /// When one of their files cannot be used.
+    /// If a TLS file is unreadable or invalid.
     pub fn new(ClusterConfig { cluster, tls }: ClusterConfig) -> Result<Self, ConfigError> {
         let tls = tls.map(|tls| tls.load(cluster.id().unwrap_or(0), None)).transpose()?;
         Ok(Self { cluster, tls: tls.map(Arc::new) })
@@ -61,20 +61,20 @@ impl Connector {
     /// Reads a cluster file, and the certificates that it names.
     ///
     /// # Errors
-    /// When one of the files cannot be used.
+    /// If one of the files is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         Self::new(ClusterConfig::read(path)?)
     }
 
-    /// A client of the cluster. It connects when it needs to.
+    /// Creates a client that connects lazily.
     pub fn client(&self) -> Client {
         Client::of(self.clone())
     }
 
-    /// The member with this number. If the cluster file lacks it, the other nodes are asked for its address, and it is added.
+    /// Looks up a member by id. If it is not in the cluster file, fetches its address from the other nodes and adds it.
     ///
     /// # Errors
-    /// When no node that answers knows it.
+    /// If no responding node knows the member.
     pub fn find(&mut self, node: NodeId) -> Result<Member, ClientError> {
         member(self, node).or_else(|unknown| {
             let mut client = self.client();
@@ -87,7 +87,7 @@ impl Connector {
         })
     }
 
-    /// What to tell a person if the client's own certificate ends soon.
+    /// A warning to display if the client's certificate expires soon.
     pub fn warning(&self) -> Option<String> {
         self.tls.as_ref()?.warning()
     }
@@ -95,7 +95,7 @@ impl Connector {
     /// Connects to the shard of `group` on a node.
     ///
     /// # Errors
-    /// When the node does not answer or refuses.
+    /// If the node does not respond or rejects the connection.
     pub fn connect(&self, member: Member, group: GroupId, timeout: Duration) -> Result<NodeClient, ClientError> {
         let stream = match self.knock(member, group, timeout)?.map_err(|error| lost(member, error))? {
             Socket::Tcp(stream) => Stream::Plain(stream.into()),
@@ -126,7 +126,7 @@ impl Connector {
     }
 }
 
-/// Why a node refuses this client permanently, if it does.
+/// The reason, if a node has permanently rejected this client.
 pub(super) fn refusal_in(error: &DialError) -> Option<String> {
     match error {
         DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Some(reply.text.clone()),
@@ -135,7 +135,7 @@ pub(super) fn refusal_in(error: &DialError) -> Option<String> {
     }
 }
 
-/// A client's connection. A clone is the same connection.
+/// A client's connection. Clones share the socket.
 #[derive(Clone)]
 pub(super) enum Stream {
     Plain(Arc<TcpStream>),

@@ -1,4 +1,4 @@
-//! The errors of the blocking client, and the kinds of all clients' errors.
+//! The blocking client's error type, and the error kinds of all clients.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -10,55 +10,54 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::time_text;
 use crate::config::{Member, hosts};
 
-/// What a program can decide by when a call has failed. The text of an error is for people, and may change.
+/// The category of a failed call. Match on this, not on the error's text, which may change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum ErrorKind {
     /// Nothing accepts connections at a node's address.
     Unreachable,
-    /// A connection was refused in its handshake or broke, or the node is silent.
+    /// The handshake was rejected, the connection broke, or the node does not respond.
     Disconnected,
-    /// No leader, or no replica that could serve the call, has answered in time.
+    /// No leader, or no replica able to serve the call, responded in time.
     Unavailable,
-    /// A node had no room for the request: try again later.
+    /// A node applied backpressure: retry later.
     Overloaded,
-    /// The request may take effect or not.
+    /// The request may or may not take effect.
     OutcomeUnknown,
     /// The entries are committed, but the state machine's answer is not available.
     AnswerLost,
-    /// The request id has taken effect with other entries.
+    /// The request id was already used for different entries.
     IdReused,
-    /// There is no such group or node, in the cluster or on the node that was asked.
+    /// There is no such group or node, in the cluster or on the contacted node.
     NotFound,
-    /// The log begins after the requested index.
+    /// The requested index has been trimmed.
     Trimmed,
     /// The session has ended.
     SessionExpired,
     /// An entry or a batch exceeds its limit.
     TooLarge,
-    /// The group's state machine refuses the entry.
+    /// The group's state machine rejected the entry.
     Refused,
-    /// The client's certificate lacks the role, or the nodes do not accept the client.
+    /// The client's certificate lacks the required role, or the nodes reject the client.
     Denied,
-    /// A node runs an older release, which does not know the request.
+    /// A node runs an older release that does not support the request.
     NeedsUpgrade,
     /// The node is a witness, which keeps no entries.
     Witness,
-    /// A group with this number exists.
+    /// A group with this id already exists.
     Exists,
     /// Another change of the group or its voters is in progress.
     Busy,
-    /// The group is moving to other nodes already.
+    /// The group's replicas are already being moved.
     AlreadyMoving,
-    /// Another leader took over first, and nothing has changed.
+    /// The leader changed first, and the request had no effect.
     Superseded,
     /// Any other failure. Later releases may give it a kind of its own.
     Other,
 }
 
 impl ErrorKind {
-    /// The kind of a failure that is known only by its text. Of several matches the first counts, since one message may quote
-    /// another.
+    /// Classifies an error that is known only by its text. The first match wins, since one message may quote another.
     pub(super) fn of_text(text: &str) -> Self {
         const KINDS: [(&str, ErrorKind); 15] = [
             (texts::OUTCOME_UNKNOWN, ErrorKind::OutcomeUnknown),
@@ -81,41 +80,41 @@ impl ErrorKind {
     }
 }
 
-/// Why a client could not do what it was asked. Decide by its [kind](ClientError::kind).
+/// Why a call of the blocking client failed. Match on its [kind](ClientError::kind).
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No connection, or it broke: what was in flight has an unknown outcome.
+    /// The connection could not be established, or broke. Requests in flight have an unknown outcome.
     #[error("node {node} at {}: {reason}", hosts::show(*.address))]
     Connection {
         /// The node.
         node: NodeId,
-        /// Its address.
+        /// The node's address.
         address: SocketAddr,
-        /// What happened.
+        /// The cause.
         reason: String,
     },
-    /// No leader answered in time.
+    /// No leader responded in time.
     #[error("{} has no leader that answers after {}: {last}", name_of(*group), time_text(*waited))]
     NoLeader {
         /// The group.
         group: GroupId,
         /// How long the client tried.
         waited: Duration,
-        /// The last thing that went wrong.
+        /// The last attempt's error.
         last: String,
     },
     /// The cluster has no such node or group.
     #[error("the cluster has no {0}")]
     Unknown(String),
-    /// The log begins after the requested index.
+    /// The requested index has been trimmed.
     #[error("the log of group {group} was trimmed: it begins at index {first_index}")]
     Trimmed {
         /// The group.
         group: GroupId,
-        /// The first index that is still there.
+        /// The first index still available.
         first_index: u64,
     },
-    /// The session has ended: closed, unused for too long, or displaced by others.
+    /// The session was closed, timed out or was evicted.
     #[error("session {session} of group {group} has expired, and {}", match perhaps_committed {
         true => "whether the last batch was committed before is unknown: look for it in the log, then open a new session",
         false => "the last batch is not committed: append it in a new session",
@@ -128,7 +127,7 @@ pub enum ClientError {
         /// Whether the batch may have been committed before: an earlier attempt of this call had an unknown outcome.
         perhaps_committed: bool,
     },
-    /// A request failed for good.
+    /// The request failed permanently.
     #[error("{0}")]
     Failed(String),
 }
@@ -147,30 +146,30 @@ impl ClientError {
         }
     }
 
-    /// Whether the node does not know the request yet.
+    /// Whether the node's release is too old for the request.
     pub fn is_older_release(&self) -> bool {
         self.kind() == ErrorKind::NeedsUpgrade
     }
 
-    /// Whether a node has proposed a change of groups, placement or voters, and cannot tell what became of it. Usually it has
-    /// lost its leadership in between.
+    /// Whether a node proposed a change of groups, placement or membership, but does not know the outcome, usually
+    /// because it lost leadership.
     pub fn is_outcome_unknown(&self) -> bool {
         self.kind() == ErrorKind::OutcomeUnknown
     }
 }
 
-/// There is no connection to a node.
+/// A connection error.
 pub(super) fn lost(member: Member, reason: impl ToString) -> ClientError {
     let Member { node, address } = member;
     ClientError::Connection { node, address, reason: reason.to_string() }
 }
 
-/// A node does not know a request.
+/// The error for a request that the node's release does not support.
 pub(super) fn older_release(node: NodeId) -> ClientError {
     ClientError::Failed(format!("node {node} {}", texts::OLDER_RELEASE))
 }
 
-/// A node's response does not fit the request.
+/// The error for a response that does not match the request.
 pub(super) fn unexpected(node: NodeId, response: &impl Debug) -> ClientError {
     ClientError::Failed(format!("node {node} answered {response:?}"))
 }

@@ -1,4 +1,4 @@
-//! How a [`Client`] finds the leader of a group.
+//! Leader discovery for [`Client`].
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::api::groups::name_of;
 use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::config::Cluster;
 
-/// The pause before another node is tried.
+/// The delay before trying another node.
 pub(super) const SEARCH_PAUSE: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// The node that leads a group or a directory and takes proposals, and what that node says of it.
+    /// Finds the leader of a group or catalog that accepts proposals. Returns that node and its view of the group.
     ///
     /// # Errors
-    /// When there is no such node in time.
+    /// If no leader is found in time.
     pub fn leader(&mut self, group: GroupId) -> Result<(NodeId, GroupInfoV1), ClientError> {
         let mut last = String::from("no node leads");
         let mut missed = 0;
@@ -32,7 +32,7 @@ impl Client {
                 }
                 match self.group_info(node, group, Duration::from_secs(2)) {
                     Ok(Some(found)) if found.leader == node && found.epoch > 0 => return Ok((node, found)),
-                    // The cluster file may lack the leader.
+                    // The leader may be missing from the cluster file.
                     Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
                     Ok(None) => {
                         self.informant = Some(node);
@@ -40,7 +40,7 @@ impl Client {
                             Ok(Some(of)) if of.policy.is_some() && !of.is_dropped() => {
                                 nodes = [of.nodes, of.leaving].concat().into_iter().chain(nodes).collect()
                             }
-                            // It may just be moving from one shard to another.
+                            // The group may be migrating between shards.
                             _ if missed < self.cluster.members.len() => missed += 1,
                             _ => return Err(ClientError::Unknown(name_of(group)).into()),
                         }
@@ -52,8 +52,8 @@ impl Client {
         })
     }
 
-    /// Asks the leader of a group until the outcome is known: for requests that are safe to repeat, and get the response of an
-    /// append. Gives the response, and whether an earlier attempt may have taken effect.
+    /// Sends a request to the group's leader, retrying until the outcome is known. The request must be idempotent and
+    /// get the same responses as an append. Returns the response, and whether an earlier attempt may have taken effect.
     pub(super) fn try_leaders(
         &mut self,
         group: GroupId,
@@ -86,12 +86,12 @@ impl Client {
                 Ok(ReplyV1::Rejected { rejection, leader }) => {
                     pause = search.rejected(&self.cluster, group, node, rejection, leader)?;
                 }
-                // Another try would fail in the same way.
+                // A retry would fail in the same way.
                 Err(error @ ClientError::Failed(_)) => return Err(error.into()),
                 Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Denied => {
                     return Err(ClientError::Failed(text).into());
                 }
-                // After any of these answers it is safe to repeat the request.
+                // Any other response is safe to retry.
                 Ok(reply) => {
                     unknown |= !matches!(reply, ReplyV1::Superseded);
                     search.last = format!("node {node} answered {reply:?}");
@@ -106,7 +106,7 @@ impl Client {
     }
 }
 
-/// Finds the node to ask next when only a group's leader can help, and remembers why it has not worked so far.
+/// The state of a leader search: picks the next node to try, and remembers the last error.
 pub(super) struct Search {
     pub(super) leader: Option<NodeId>,
     turn: usize,
@@ -127,13 +127,13 @@ impl Search {
         })
     }
 
-    /// A node could not be asked, or did not answer.
+    /// Records that a node was unreachable or did not respond.
     pub(super) fn lose(&mut self, error: &ClientError) {
         self.last = error.to_string();
         self.leader = None;
     }
 
-    /// A node has refused to propose a request. Gives the pause before the next try.
+    /// Records a rejection and returns the delay before the next attempt.
     pub(super) fn rejected(
         &mut self,
         cluster: &Cluster,

@@ -1,14 +1,13 @@
-//! Requests that the first release does not know: how long a group's log keeps its entries, what a node holds of it, the
-//! places of its readers, which other nodes a node is connected to, and which nodes hold a group.
+//! Requests added after the first release: log retention and status, reader cursors, peers, health and placement.
 //!
-//! Programs written against the first release list all of its [`Request`](super::protocol::Request)s and
-//! [`ReplyV1`](super::protocol::ReplyV1)s, so those stay as they are, and new ones are defined here. The frames are the same,
-//! and a request begins in the same way: `[operation u8][0 x 7][group u64]`, with operations from 100 on. A node of the first
-//! release answers "malformed request" and closes the connection.
+//! Programs written for the first release match exhaustively on [`Request`](super::protocol::Request) and
+//! [`ReplyV1`](super::protocol::ReplyV1), so those are frozen and new messages are defined here. They use the same wire
+//! frames and request header, `[operation u8][0 x 7][group u64]`, with operations from 100 up. A node of the first
+//! release responds with "malformed request" and closes the connection.
 //!
-//! A reply is `[SYNODLOG][kind u64]`, followed by what the kind requires. The description of a log or reader begins with a
-//! list of numbers, `[how many u64][number u64]...`. A later release adds numbers at the end of the list, which earlier ones
-//! skip; a number that an earlier release does not send is 0.
+//! A response is `[SYNODLOG][kind u64]`, followed by a payload that depends on the kind. A log's or reader's
+//! description starts with an extensible list, `[count u64][value u64]...`: later releases append values, which earlier
+//! ones skip, and missing values are read as 0.
 
 mod admin;
 
@@ -45,13 +44,13 @@ const OF_HEALTH: u64 = 6;
 const OF_LAYOUT: u64 = 7;
 const OF_ADMIN: u64 = 20;
 
-/// The longest name of a reader.
+/// The maximum length of a reader's name.
 pub const READER_NAME_BYTES_MAX: usize = 256;
 
-/// Fails unless a reader can have this name.
+/// Validates a reader's name.
 ///
 /// # Errors
-/// With what is wrong with it, as one line.
+/// A one-line description of the problem.
 pub fn check_reader_name(name: &str) -> Result<(), String> {
     if !(1..=READER_NAME_BYTES_MAX).contains(&name.len()) {
         return Err(format!("a reader's name has 1 to {READER_NAME_BYTES_MAX} bytes, and this one has {}", name.len()));
@@ -65,98 +64,97 @@ pub fn check_reader_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// A client's request about logs.
+/// A client request added after the first release.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum LogRequest {
-    /// Set how a group's log keeps its entries from now on; sent to the group's leader. The answer is that of an append
-    /// without entries, a [`ReplyV1`](super::protocol::ReplyV1).
+    /// Set a group's retention policy. Send it to the group's leader. The response is a
+    /// [`ReplyV1`](super::protocol::ReplyV1), as for an append without entries.
     Keep {
         /// The group.
         group: GroupId,
-        /// How long.
+        /// The retention policy.
         keep: Keep,
     },
-    /// What the node holds of a group's log, or of the logs of all groups of a shard. The answer is [`LogReply::Logs`].
+    /// Get the log status of a group, or of all groups of a shard. The response is [`LogReply::Logs`].
     Logs {
-        /// The group, a directory's name, or [`SHARDS`] and the shard's number.
+        /// The id of a group or catalog, or [`SHARDS`] plus the shard's number.
         group: GroupId,
-        /// For a shard only: list the groups with higher numbers than this. The answer has the first of them; to get all, ask
-        /// again after the last one, until none comes.
+        /// The pagination cursor, for a shard only: list groups with ids above this. Repeat the request with the last
+        /// id returned, until the page is empty.
         after: GroupId,
     },
-    /// The places of the readers of a group, or of all groups of a shard, as the node stores them. The answer is
-    /// [`LogReply::Readers`].
+    /// List the reader cursors of a group, or of all groups of a shard. The response is [`LogReply::Readers`].
     Readers {
-        /// The group, or [`SHARDS`] and the shard's number.
+        /// The group, or [`SHARDS`] plus the shard's number.
         group: GroupId,
         /// As in [`LogRequest::Logs`].
         after: GroupId,
     },
-    /// Note the place of a reader, and keep the node's log from there on. The answer is [`LogReply::Done`] once that is
-    /// durable, which takes up to half a second when places change all the time.
+    /// Store a reader's cursor, and retain the node's log from there on. The response is [`LogReply::Done`] once the
+    /// cursor is durable, which takes up to half a second if cursors change frequently.
     PlaceReader {
         /// The group.
         group: GroupId,
         /// The first index that the reader has not read.
         index: u64,
-        /// The reader.
+        /// The reader's name.
         name: String,
     },
-    /// Forget a reader. The answer is [`LogReply::Done`], whether it existed or not.
+    /// Delete a reader's cursor. The response is [`LogReply::Done`], whether or not the cursor existed.
     DropReader {
         /// The group.
         group: GroupId,
-        /// The reader.
+        /// The reader's name.
         name: String,
     },
-    /// Which other nodes the node is connected to, and which it waits for. The answer is [`LogReply::Peers`].
+    /// List the node's peers and their connection state. The response is [`LogReply::Peers`].
     Peers,
-    /// How the node is. The answer is [`LogReply::Health`].
+    /// Get the node's health report. The response is [`LogReply::Health`].
     Health,
-    /// Change which nodes hold a group; sent to the leader of its directory. The answer is that of an append without entries,
-    /// whose slot is the new version.
+    /// Change a group's placement. Send it to the leader of the group's catalog. The response is as for an append
+    /// without entries; its slot is the new version.
     Place {
-        /// What to do.
+        /// The placement command.
         order: Order,
-        /// How long the node may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Where the groups of one directory are. The answer is [`LogReply::Layout`].
+    /// Get the placement of one catalog's groups. The response is [`LogReply::Layout`].
     Layout {
-        /// The directory's number, or one of its groups.
+        /// The catalog's number, or the id of one of its groups.
         group: GroupId,
-        /// The lowest number of a group to list.
+        /// The lowest group id to list.
         from: GroupId,
-        /// How many to list at most; the node may list fewer.
+        /// The maximum number of groups to list; the node may list fewer.
         count: u32,
     },
-    /// Drop a group only if it has this uid; sent to the leader of its directory. The answer is that of
-    /// [`Request::DropGroup`](super::protocol::Request::DropGroup). If it lists a group with another uid, that one has the
-    /// number now, and nothing was done.
+    /// Drop a group only if it has this uid. Send it to the leader of the group's catalog. The response is as for
+    /// [`Request::DropGroup`](super::protocol::Request::DropGroup). If it lists a group with a different uid, that
+    /// group now has the id, and nothing was dropped.
     DropGroup {
         /// The group.
         group: GroupId,
-        /// Its uid, or 0 to learn it.
+        /// The expected uid, or 0 to only query it.
         uid: u128,
-        /// How long the node may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Keep the node's log of a group for a short time, as far as the node has room: see
-    /// [`Client::hold_log`](super::Client::hold_log). The answer is [`LogReply::Logs`].
+    /// Temporarily retain a group's log on the node, as far as space allows: see
+    /// [`Client::hold_log`](super::Client::hold_log). The response is [`LogReply::Logs`].
     Hold {
         /// The group.
         group: GroupId,
         /// Chosen at random by the client. A later request with the same id replaces this one.
         id: u64,
-        /// The first index to keep.
+        /// The first index to retain.
         index: u64,
-        /// For how long; 0 ends the hold.
+        /// The hold's duration; 0 releases it.
         lease_ms: u32,
     },
-    /// A step of an admin command. The answer is [`LogReply::Admin`].
+    /// A step of an admin command. The response is [`LogReply::Admin`].
     Admin {
-        /// The group or directory, or [`SHARDS`] and the shard's number.
+        /// The id of a group or catalog, or [`SHARDS`] plus the shard's number.
         group: GroupId,
         /// The step.
         request: AdminRequest,
@@ -164,7 +162,7 @@ pub enum LogRequest {
 }
 
 impl LogRequest {
-    /// The group in question, or [`SHARDS`] and the shard's number.
+    /// The target group, or [`SHARDS`] plus the shard's number.
     pub fn group(&self) -> GroupId {
         match self {
             Self::Keep { group, .. } | Self::Logs { group, .. } | Self::Readers { group, .. } => *group,
@@ -176,7 +174,7 @@ impl LogRequest {
         }
     }
 
-    /// The body of the request's frame.
+    /// Encodes the request as a wire frame body.
     pub fn encode(&self) -> Vec<u8> {
         let (operation, number, name) = match self {
             Self::Keep { keep, .. } => (KEEP, Some(keep.number()), ""),
@@ -207,7 +205,7 @@ impl LogRequest {
         out
     }
 
-    /// Reads a request; `None` when the bytes are not one.
+    /// Decodes a request; `None` if it is malformed.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let (operation, mut rest) = body.split_first_chunk::<8>()?;
         let group = take(&mut rest)?;
@@ -241,30 +239,30 @@ impl LogRequest {
     }
 }
 
-/// What a node holds of a group's log.
+/// The status of a group's log on one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LogInfo {
     /// The group.
     pub group: GroupId,
-    /// Its uid, which no other group ever has.
+    /// The group's uid, which is never reused.
     pub uid: u128,
-    /// How long the log keeps entries; `None` if only a later release knows the setting.
+    /// The retention policy; `None` if only a later release knows it.
     pub keep: Option<Keep>,
     /// The first index that can be read.
     pub first_index: u64,
     /// The index that the next committed entry gets.
     pub next_index: u64,
-    /// How much disk space the log uses for the group, in bytes.
+    /// The group's share of the WAL, in bytes.
     pub bytes: u64,
-    /// Why the node has no room for proposals of the group, and for how many seconds.
+    /// Why the node rejects the group's proposals as overloaded, and for how many seconds it has done so.
     pub refuses: Option<(Overload, u64)>,
     /// Whether the group has a state machine on this node. Earlier releases send neither this nor the fields that follow.
     pub has_machine: Option<bool>,
-    /// How many more bytes the shard's log takes of groups that keep their entries until they are trimmed; `None` also if
-    /// this group's state machine takes checkpoints, which let the log go.
+    /// Remaining WAL capacity for groups with [`Keep::UntilTrimmed`]. Also `None` if this group's state machine takes
+    /// checkpoints, which allow trimming.
     pub room_bytes: Option<u64>,
-    /// How the replica is.
+    /// The replica's health.
     pub health: Option<ReplicaHealth>,
 }
 
@@ -272,7 +270,7 @@ impl LogInfo {
     fn numbers(&self) -> [u64; 14] {
         let [low, high] = halves(self.uid);
         let keep = self.keep.map_or(0, Keep::number);
-        // Which one, counted from 1.
+        // The variant's position plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
         let (machine, room) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
         let flags = optional(self.health.map(|health| u64::from(health.catching_up) | u64::from(health.stopping) << 1));
@@ -298,17 +296,17 @@ impl LogInfo {
     }
 }
 
-/// A reader's place in a group's log, as one node stores it.
+/// A reader's cursor in a group's log, as stored on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ReaderPlace {
     /// The group.
     pub group: GroupId,
-    /// Its uid, which no other group ever has.
+    /// The group's uid, which is never reused.
     pub uid: u128,
-    /// The reader.
+    /// The reader's name.
     pub name: String,
-    /// The first index that it has not read.
+    /// The first index that the reader has not read.
     pub index: u64,
     /// The index that the group's next committed entry gets on this node.
     pub next_index: u64,
@@ -320,78 +318,78 @@ impl ReaderPlace {
     }
 }
 
-/// Another node, as one node sees it.
+/// One node's view of a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct PeerInfo {
-    /// The other node.
+    /// The peer's id.
     pub node: NodeId,
-    /// The address at which this node looks for it.
+    /// The address at which this node dials the peer.
     pub address: String,
-    /// The groups that the cluster began with wait, on this node, for its first contact with the other one.
+    /// Whether this node's static groups are waiting for first contact with the peer.
     pub waited_for: bool,
-    /// For how many seconds there has been no connection to it, and why; `None` when there is one.
+    /// If the peer is disconnected: for how many seconds, and why.
     pub away: Option<(u64, String)>,
 }
 
-/// How a node is, in its own words.
+/// A node's health report.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct NodeHealth {
-    /// Its release.
+    /// The node's release.
     pub version: String,
-    /// How it writes a page that nothing else waits beside: see [`Config::lone_write`](crate::Config::lone_write).
+    /// How the node writes small WAL frames when idle: see [`Config::lone_write`](crate::Config::lone_write).
     pub lone_write: String,
-    /// The driver in use.
+    /// The I/O driver in use.
     pub io: IoDriver,
-    /// When its certificate ends, in seconds since 1970; `None` without TLS.
+    /// The certificate's expiry, as a Unix timestamp; `None` without TLS.
     pub certificate_not_after: Option<u64>,
-    /// Where it serves its metrics, if it does.
+    /// The address of the metrics server, if there is one.
     pub metrics: Option<String>,
-    /// Whether `/readyz` says 200. Earlier releases send neither this nor the next two fields.
+    /// Whether `/readyz` returns 200. Earlier releases send neither this nor the next two fields.
     pub ready: Option<bool>,
-    /// Whether `/readyz?read` says 200.
+    /// Whether `/readyz?read` returns 200.
     pub ready_for_reads: Option<bool>,
-    /// The free space on the file system of its data directory.
+    /// The free space on the data directory's file system.
     pub disk_free_bytes: Option<u64>,
-    /// What is wrong with its certificates and shards, and what to do.
+    /// Problems with the node's certificates and shards, with remedies.
     pub problems: Vec<String>,
 }
 
-/// A node's answer to a [`LogRequest`].
+/// A node's response to a [`LogRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum LogReply {
-    /// It is done.
+    /// The request succeeded.
     Done,
     /// The request failed.
     Failed {
-        /// Why.
+        /// The reason.
         text: String,
     },
-    /// What the node holds of logs; empty if there is no such group.
+    /// Log status; empty if there is no such group.
     Logs {
-        /// By group.
+        /// Sorted by group id.
         logs: Vec<LogInfo>,
     },
-    /// The places of readers.
+    /// Reader cursors.
     Readers {
-        /// By group.
+        /// Sorted by group id.
         readers: Vec<ReaderPlace>,
     },
-    /// The other nodes.
+    /// The node's peers.
     Peers {
-        /// By their numbers.
+        /// Sorted by node id.
         peers: Vec<PeerInfo>,
     },
-    /// The node itself.
+    /// The node's health.
     Health {
-        /// How it is.
+        /// The report.
         health: NodeHealth,
     },
-    /// Where groups are.
+    /// Group placement.
     Layout {
-        /// All nodes, and the groups that were asked for.
+        /// All nodes, and the requested groups.
         layout: Layout,
     },
     /// The outcome of a step of an admin command.
@@ -399,7 +397,7 @@ pub enum LogReply {
 }
 
 impl LogReply {
-    /// The body of the reply's frame.
+    /// Encodes the response as a wire frame body.
     pub fn encode(&self) -> Vec<u8> {
         let kind = match self {
             Self::Done => DONE,
@@ -456,7 +454,7 @@ impl LogReply {
         out
     }
 
-    /// Reads a reply; `None` when the bytes are not one that this release knows.
+    /// Decodes a response; `None` if it is malformed or unknown to this release.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let mut rest = body.strip_prefix(&MAGIC)?;
         let reply = match take(&mut rest)? {
@@ -500,12 +498,12 @@ impl LogReply {
     }
 }
 
-/// A number that may be absent: earlier releases send 0.
+/// Encodes an optional value as value + 1, since a field that an earlier release omits is read as 0.
 fn optional(number: Option<u64>) -> u64 {
     number.map_or(0, |number| number.saturating_add(1))
 }
 
-/// Reads an [`optional`] number that stands for a `bool`.
+/// Decodes an [`optional`] `bool`.
 fn optional_flag(number: u64) -> Option<bool> {
     number.checked_sub(1).map(|flag| flag > 0)
 }
@@ -536,25 +534,25 @@ pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
     rest.split_off(..8).map(|number| u64::from_le_bytes(number.try_into().expect("eight bytes")))
 }
 
-/// The first numbers of a list, with 0 for those that are missing.
+/// Reads the first `N` values of a list, padded with 0.
 fn take_list<const N: usize>(rest: &mut &[u8]) -> Option<[u64; N]> {
     let bytes = usize::try_from(take(rest)?).ok()?.checked_mul(8)?;
     let mut list = rest.split_off(..bytes)?;
     Some(std::array::from_fn(|_| take(&mut list).unwrap_or(0)))
 }
 
-/// Everything that is left, as text.
+/// Reads the remaining bytes as text.
 fn take_text(rest: &mut &[u8]) -> Option<String> {
     String::from_utf8(std::mem::take(rest).to_vec()).ok()
 }
 
-/// The text written by [`put_text`].
+/// Reads text written by [`put_text`].
 fn take_counted(rest: &mut &[u8]) -> Option<String> {
     let bytes = usize::try_from(take(rest)?).ok()?;
     take_text(&mut rest.split_off(..bytes)?)
 }
 
-/// As many items as announced. Announcing more than there is costs no memory.
+/// Reads a counted list. Does not preallocate, because the count is untrusted.
 fn take_all<T>(rest: &mut &[u8], mut take_one: impl FnMut(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
     let count = take(rest)?;
     let mut all = Vec::new();

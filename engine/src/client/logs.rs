@@ -1,4 +1,4 @@
-//! The calls of a [`Client`] that read, keep and trim logs.
+//! [`Client`] methods that read, retain and trim logs.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, Consistency};
 
 impl Client {
-    /// Reads what `node` has applied of a group from `from_index` on, waiting up to `wait` for it.
+    /// Reads the entries that `node` has applied in a group, starting at `from_index`. Waits up to `wait` for the
+    /// first.
     ///
     /// # Errors
-    /// When the node does not answer, or has trimmed these entries.
+    /// If the node does not respond, or has trimmed these entries.
     pub fn read(
         &mut self,
         node: NodeId,
@@ -28,11 +29,11 @@ impl Client {
         self.read_within(node, group, from_index, wait, ANSWER_TIME)
     }
 
-    /// Like [`Client::read`], for callers who do not want to wait long for a node that hangs: beyond the time that it may
-    /// wait for entries, the node may be silent for `answer`.
+    /// Like [`Client::read`], with a custom response timeout: the call fails if the node is silent for `answer` beyond
+    /// `wait`.
     ///
     /// # Errors
-    /// The same as for [`Client::read`].
+    /// As for [`Client::read`].
     pub fn read_within(
         &mut self,
         node: NodeId,
@@ -65,16 +66,16 @@ impl Client {
         }
     }
 
-    /// Sets how a group's log keeps its entries from now on, on all nodes.
+    /// Sets a group's retention policy on all nodes.
     ///
     /// # Errors
-    /// When no leader answers in time, or the leader runs an older release.
+    /// If no leader responds in time, or the leader runs an older release.
     pub fn keep_log(&mut self, group: GroupId, keep: Keep) -> Result<(), ClientError> {
         if directory_number(group).is_some() {
             let name = name_of(group);
             return Err(ClientError::Failed(format!("{name} has no entries: only a group can be told to keep them")));
         }
-        // Other nodes may still run an older release, and would not say who leads.
+        // Find the leader first: a follower of an older release would not redirect this request.
         let (leader, _) = self.leader(group)?;
         self.leaders.insert(group, leader);
         let asked = LogRequest::Keep { group, keep };
@@ -86,10 +87,10 @@ impl Client {
         self.try_leaders(group, ask).map(drop)
     }
 
-    /// What a node holds of its groups' logs, by group number.
+    /// The log status of each group on a node, sorted by group id.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn logs(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<LogInfo>, ClientError> {
         let ask = |group, after| LogRequest::Logs { group, after };
         let mut all = self.all_of(node, timeout, ask, |reply| match reply {
@@ -100,10 +101,10 @@ impl Client {
         Ok(all)
     }
 
-    /// What a node holds of a group's log; `None` when there is no such group on it.
+    /// The status of one group's log on a node; `None` if the node has no such group.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn log(&mut self, node: NodeId, group: GroupId, timeout: Duration) -> Result<Option<LogInfo>, ClientError> {
         match self.ask_of_log(node, &LogRequest::Logs { group, after: 0 }, timeout)? {
             LogReply::Logs { logs } => Ok(logs.first().copied()),
@@ -111,12 +112,13 @@ impl Client {
         }
     }
 
-    /// Makes a node keep its log of a group from `index` on, or from its beginning if that is later, and returns what the log
-    /// then holds. The hold ends after `lease`, a minute at most, unless it is renewed with the same `id`; a zero `lease` ends
-    /// it now. It also ends when the node restarts, or when the log has three quarters of `wal_mib_max` or the disk is full.
+    /// Temporarily stops a node from trimming a group's log past `index` (or past its start, if that is later), and
+    /// returns the log's status. The hold expires after `lease`, at most a minute, unless renewed with the same `id`; a
+    /// zero `lease` releases it. It also ends if the node restarts, the WAL reaches three quarters of `wal_mib_max`, or
+    /// the disk is full.
     ///
     /// # Errors
-    /// When the node does not answer, runs an older release, or has no room to hold the log.
+    /// If the node does not respond, runs an older release, or has no room for the hold.
     pub fn hold_log(
         &mut self,
         node: NodeId,
@@ -132,10 +134,10 @@ impl Client {
         }
     }
 
-    /// The readers' places that a node stores, of one group or of all, by group number.
+    /// Lists the reader cursors that a node stores, for one group or for all, sorted by group id.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn readers(
         &mut self,
         node: NodeId,
@@ -158,11 +160,11 @@ impl Client {
         Ok(all)
     }
 
-    /// Makes a node store the place of a reader, which is the first index that it has not read, and keep its log from there
-    /// on: see [`Handle::place_reader`](crate::Handle::place_reader). The place is durable when this gives `Ok`.
+    /// Stores a reader's cursor (its first unread index) on a node, which retains the log from there on: see
+    /// [`Handle::place_reader`](crate::Handle::place_reader). The cursor is durable when this returns `Ok`.
     ///
     /// # Errors
-    /// When the node does not answer, runs an older release, or cannot do it: the text says why.
+    /// If the node does not respond, runs an older release, or rejects the request: the text says why.
     pub fn place_reader(
         &mut self,
         node: NodeId,
@@ -174,10 +176,10 @@ impl Client {
         self.ask_of_log(node, &LogRequest::PlaceReader { group, index, name: name.to_owned() }, timeout).map(drop)
     }
 
-    /// Makes a node forget a reader, if it knows it.
+    /// Deletes a reader's cursor on a node, if it exists.
     ///
     /// # Errors
-    /// The same as for [`Client::place_reader`].
+    /// As for [`Client::place_reader`].
     pub fn drop_reader(
         &mut self,
         node: NodeId,
@@ -188,10 +190,10 @@ impl Client {
         self.ask_of_log(node, &LogRequest::DropReader { group, name: name.to_owned() }, timeout).map(drop)
     }
 
-    /// Makes `node` free what its log holds of a group before an entry; gives the index at which the log then begins.
+    /// Trims a group's log on `node` up to the index `before`, exclusive. Returns the log's new first index.
     ///
     /// # Errors
-    /// When the node does not answer, or something prevents the trimming.
+    /// If the node does not respond, or trimming is blocked.
     pub fn trim(&mut self, node: NodeId, group: GroupId, before: u64, wait: Duration) -> Result<u64, ClientError> {
         let request = Request::Trim { group, before, wait_ms: milliseconds(wait) };
         match self.call(node, &request, wait.saturating_add(ANSWER_TIME))? {
@@ -201,10 +203,10 @@ impl Client {
         }
     }
 
-    /// Waits until `node` has applied everything in a group that the consistency requires.
+    /// Waits until `node` has applied enough of a group to satisfy `consistency`, and returns the read index.
     ///
     /// # Errors
-    /// When the node does not answer, or does not get that far in time.
+    /// If the node does not respond, or does not catch up in time.
     pub fn read_index(
         &mut self,
         node: NodeId,
@@ -220,7 +222,7 @@ impl Client {
         }
     }
 
-    /// Asks all shards of a node for their lists, part by part. `take` returns the last group of a part, and the part.
+    /// Collects a paginated listing from all shards of a node. `take` returns a page's last group and its items.
     fn all_of<T>(
         &mut self,
         node: NodeId,

@@ -1,5 +1,5 @@
-//! The body of any frame between a client and a node: a message of the first release's [`protocol`](super::protocol), one
-//! about [logs](super::log_requests), or one about [submissions](super::submissions).
+//! The body of any wire frame between a client and a node: a message from [`protocol`](super::protocol) (the first
+//! release), [`log_requests`](super::log_requests) or [`submissions`](super::submissions).
 
 use synod_transport::tls::Access;
 
@@ -31,7 +31,7 @@ impl ClientRequest {
     }
 }
 
-/// Any request may get a [`ReplyV1`].
+/// A node's response. Any kind of request may get a [`ReplyV1`].
 pub(crate) enum Response {
     V1(ReplyV1),
     Log(LogReply),
@@ -39,7 +39,7 @@ pub(crate) enum Response {
 }
 
 impl Response {
-    /// Both kinds of failure become [`ReplyV1::Failed`].
+    /// Normalizes [`LogReply::Failed`] to [`ReplyV1::Failed`].
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         match LogReply::decode(body) {
             Some(LogReply::Failed { text }) => Some(Self::V1(ReplyV1::Failed { text })),
@@ -48,7 +48,7 @@ impl Response {
         }
     }
 
-    /// Whether the node does not know the request. It closes the connection then.
+    /// Whether the node does not support the request, in which case it closes the connection.
     pub(super) fn is_from_older_release(&self) -> bool {
         matches!(self, Self::V1(ReplyV1::Failed { text }) if ErrorKind::of_text(text) == ErrorKind::NeedsUpgrade)
     }

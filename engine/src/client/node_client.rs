@@ -17,10 +17,10 @@ use crate::api::outcome::GroupId;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::{Cluster, Member};
 
-/// Parts of a large entry that are in flight at a time.
+/// Maximum parts of a large entry in flight.
 pub(super) const PARTS_FLYING: usize = 4;
 
-/// One connection to a node.
+/// A blocking connection to one node.
 pub struct NodeClient {
     member: Member,
     stream: Stream,
@@ -36,7 +36,7 @@ impl NodeClient {
     /// Connects to the shard of `group` on a node.
     ///
     /// # Errors
-    /// When the node does not answer or refuses.
+    /// If the node does not respond or rejects the connection.
     pub fn connect(cluster: &Cluster, member: Member, group: GroupId, timeout: Duration) -> Result<Self, ClientError> {
         Connector::from(cluster.clone()).connect(member, group, timeout)
     }
@@ -50,20 +50,20 @@ impl NodeClient {
         lost(self.member, reason)
     }
 
-    /// A second handle on the same connection, for sending from another thread. One of the two must do all the receiving, and
+    /// Creates a second handle to the connection, for use on another thread. One handle must do all the receiving, and
     /// one all the sending.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// If the handle cannot be duplicated.
     pub fn try_clone(&self) -> Result<Self, ClientError> {
         let stream = self.stream.clone();
         Ok(Self { member: self.member, stream, decoder: Decoder::new(), next_request: self.next_request })
     }
 
-    /// Sends requests in one write. They get consecutive ids; the first is returned.
+    /// Sends requests in one write. They get consecutive ids; returns the first.
     ///
     /// # Errors
-    /// When the connection is broken.
+    /// If the connection is broken.
     pub fn send(&mut self, requests: &[Request]) -> Result<u64, ClientError> {
         self.send_bodies(requests.iter().map(Request::encode))
     }
@@ -79,16 +79,15 @@ impl NodeClient {
         Ok(first)
     }
 
-    /// The next reply: the request's id and the answer. Replies may come in a different order than the requests. `None` when
-    /// nothing came for `timeout`.
+    /// Receives the next response and its request id; `None` on timeout. Responses may arrive out of order.
     ///
     /// # Errors
-    /// When the connection is broken.
+    /// If the connection is broken.
     pub fn receive(&mut self, timeout: Duration) -> Result<Option<(u64, ReplyV1)>, ClientError> {
         self.receive_as(timeout, |body| ReplyV1::decode(body).ok())
     }
 
-    /// Like [`NodeClient::receive`], but only for what has already arrived.
+    /// Like [`NodeClient::receive`], but does not block.
     pub(super) fn receive_at_once(&mut self) -> Result<Option<(u64, ReplyV1)>, ClientError> {
         self.stream.socket().set_nonblocking(true).map_err(|error| self.failed(error))?;
         let reply = self.receive(Duration::ZERO);
@@ -96,7 +95,7 @@ impl NodeClient {
         reply
     }
 
-    /// Like [`NodeClient::receive`], for replies that `decode` reads.
+    /// Like [`NodeClient::receive`], with a custom decoder.
     fn receive_as<R>(
         &mut self,
         timeout: Duration,
@@ -126,11 +125,11 @@ impl NodeClient {
         }
     }
 
-    /// Sends one request and waits for its reply. An append of a single entry too large for a frame goes out in parts; each
-    /// part may take `timeout`, and so may the entry.
+    /// Sends one request and waits for the response. An entry too large for one wire frame is sent in parts; `timeout`
+    /// then applies to each part, and to the commit.
     ///
     /// # Errors
-    /// When the connection is broken or the time is up; the outcome is unknown then.
+    /// If the connection is broken or the call times out; the outcome is then unknown.
     pub fn call(&mut self, request: &Request, timeout: Duration) -> Result<ReplyV1, ClientError> {
         if let Request::Append { group, session, entries } = request
             && entries.bytes.len() > ENTRY_BYTES_MAX
@@ -141,7 +140,7 @@ impl NodeClient {
         self.await_reply(id, timeout, |body| ReplyV1::decode(body).ok())
     }
 
-    /// Sends a request about logs, and waits for the reply: one of its own kind, or one that all releases know.
+    /// Sends a [`LogRequest`] and waits for the response, which may be a `LogReply` or a [`ReplyV1`].
     pub(super) fn ask_of_log(&mut self, asked: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
         let id = self.send_bodies(std::iter::once(asked.encode()))?;
         let response = self.await_reply(id, timeout, Response::decode)?;
@@ -161,7 +160,7 @@ impl NodeClient {
         loop {
             match self.receive_as(timeout.saturating_sub(begin.elapsed()), &decode)? {
                 Some((of, reply)) if of == id => return Ok(reply),
-                // An answer to an earlier call that has given up.
+                // A late response to an earlier call that timed out.
                 Some(_) => {}
                 None if begin.elapsed() >= timeout => return Err(self.failed("does not answer")),
                 None => {}
@@ -169,7 +168,7 @@ impl NodeClient {
         }
     }
 
-    /// Appends one large entry, with a few parts in flight at a time, until one is refused.
+    /// Appends one large entry, pipelining its parts. Stops at the first rejected part.
     pub(super) fn append_in_parts(
         &mut self,
         group: GroupId,
@@ -198,7 +197,7 @@ impl NodeClient {
         }
     }
 
-    /// Reads a large entry, with a few parts in flight at a time. Gives the reply that says why if a part cannot be had.
+    /// Reads a large entry, pipelining its parts. If a part is unavailable, returns that response as the inner error.
     pub(super) fn read_in_parts(
         &mut self,
         group: GroupId,
@@ -231,7 +230,7 @@ impl NodeClient {
         Ok(Ok(entry))
     }
 
-    /// The next reply to one of several requests; `None` if it belonged to another request, which has been given up.
+    /// The next response to one of the requests in flight; `None` if it belongs to an abandoned request.
     fn reply_to(
         &mut self,
         flying: &mut VecDeque<u64>,

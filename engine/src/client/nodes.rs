@@ -1,4 +1,4 @@
-//! The calls of a [`Client`] that ask a node about itself, its groups and its peers, or introduce a peer to it.
+//! [`Client`] methods that query a node's status, groups and peers, or register a new node.
 
 use std::time::Duration;
 
@@ -11,22 +11,22 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::config::introductions::Introduction;
 use crate::config::{Member, hosts};
 
-/// What one node reports about itself.
+/// A node's status report.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
     /// The node.
     pub node: NodeId,
-    /// Its process.
+    /// The node's process id.
     pub process: u32,
-    /// All its groups, by number.
+    /// The node's groups, sorted by id.
     pub groups: Vec<GroupInfoV1>,
 }
 
 impl Client {
-    /// What a node reports about itself and its groups.
+    /// Fetches the status of a node and its groups.
     ///
     /// # Errors
-    /// When the node does not answer.
+    /// If the node does not respond.
     pub fn info(&mut self, node: NodeId, timeout: Duration) -> Result<NodeInfo, ClientError> {
         let mut info = NodeInfo { node, process: 0, groups: Vec::new() };
         let mut shards = 1;
@@ -50,10 +50,10 @@ impl Client {
         Ok(info)
     }
 
-    /// What a node knows of a group, or of a directory; `None` when there is none with this name.
+    /// A node's view of a group or catalog; `None` if the node has no such group.
     ///
     /// # Errors
-    /// When the node does not answer.
+    /// If the node does not respond.
     pub fn group_info(
         &mut self,
         node: NodeId,
@@ -66,10 +66,10 @@ impl Client {
         }
     }
 
-    /// Who votes in a group, as its leader knows it.
+    /// A group's membership, according to its leader.
     ///
     /// # Errors
-    /// When no leader answers in time.
+    /// If no leader responds in time.
     pub fn membership(&mut self, group: GroupId) -> Result<Membership, ClientError> {
         let (leader, _) = self.leader(group)?;
         match self.call(leader, &Request::Membership { group }, Duration::from_secs(5))? {
@@ -78,10 +78,10 @@ impl Client {
         }
     }
 
-    /// The groups that were created at run time, by number, as a node knows them.
+    /// Lists the dynamic groups (those created at run time) that a node knows, sorted by id.
     ///
     /// # Errors
-    /// When the node does not answer.
+    /// If the node does not respond.
     pub fn made_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
         let mut made = Vec::new();
         for shard in 0..self.shards(node, timeout)? {
@@ -100,7 +100,7 @@ impl Client {
         Ok(made)
     }
 
-    /// How many shards a node has: this may have changed since the cluster's file was written.
+    /// A node's current shard count, which may differ from the cluster file's.
     pub(super) fn shards(&mut self, node: NodeId, timeout: Duration) -> Result<u64, ClientError> {
         match self.call(node, &Request::Info { group: 0, behind: 0 }, timeout)? {
             ReplyV1::Info { shards, .. } => Ok(u64::from(shards)),
@@ -108,10 +108,10 @@ impl Client {
         }
     }
 
-    /// The other nodes, as `node` sees them: whether it is connected to them, and whether its groups wait for them.
+    /// The peers of `node`: whether each is connected, and whether groups are waiting for it.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn peers(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<PeerInfo>, ClientError> {
         match self.ask_of_log(node, &LogRequest::Peers, timeout)? {
             LogReply::Peers { peers } => Ok(peers),
@@ -119,10 +119,10 @@ impl Client {
         }
     }
 
-    /// How a node is.
+    /// Fetches a node's health report.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn health(&mut self, node: NodeId, timeout: Duration) -> Result<NodeHealth, ClientError> {
         match self.ask_of_log(node, &LogRequest::Health, timeout)? {
             LogReply::Health { health } => Ok(health),
@@ -130,11 +130,12 @@ impl Client {
         }
     }
 
-    /// Introduces a node to `node`, which tells the others; returns the introduction that then applies to it. Telling several
-    /// nodes, or repeating it, does no harm. If the address names a host, the nodes get the address that it has now.
+    /// Registers `member` with `node`, which propagates the registration to the other nodes. Returns the registration
+    /// now in effect. The call is idempotent and may be sent to several nodes. A host name is resolved once, by this
+    /// client.
     ///
     /// # Errors
-    /// When `node` does not answer, or refuses: the text says why.
+    /// If `node` does not respond, or rejects the registration: the text says why.
     pub fn introduce(
         &mut self,
         node: NodeId,
@@ -147,10 +148,10 @@ impl Client {
         introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} has answered nothing")))
     }
 
-    /// The nodes that were introduced, by number, as `node` knows it.
+    /// Lists the nodes registered at run time that `node` knows, sorted by id.
     ///
     /// # Errors
-    /// When the node does not answer.
+    /// If the node does not respond.
     pub fn introductions(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<Introduction>, ClientError> {
         self.introduced(node, &Request::Introductions { group: 0 }, timeout)
     }
@@ -172,7 +173,7 @@ impl Client {
     }
 }
 
-/// The voters in a node's answer.
+/// Extracts the membership from a response.
 pub(super) fn membership(node: NodeId, reply: ReplyV1) -> Result<Membership, ClientError> {
     match reply {
         ReplyV1::Membership { version, phase_1, phase_2, majority, voters, witnesses, learners } => {

@@ -1,7 +1,7 @@
-//! The calls of a [`Client`] that change voters, leaders and groups.
+//! [`Client`] methods for admin commands: membership changes, leadership transfers and group management.
 //!
-//! A leader may change at any time: a disk that stalls for half a second is enough. So an order that has certainly changed
-//! nothing goes to the next leader, and so does one that cannot take effect twice.
+//! The leader may change at any time: a disk stall of half a second is enough. So a command is retried at the next
+//! leader if it certainly had no effect, or if it cannot take effect twice.
 
 mod create;
 mod forget;
@@ -19,11 +19,11 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
 
 impl Client {
-    /// Tells the leader of a group to change who votes, provided the voters are still those of `version`. If the leader changes
-    /// meanwhile, the next one is told. It may take as long as any call of this client.
+    /// Changes a group's membership, provided that it is still at `version`. Retries across leader changes until the
+    /// client's timeout.
     ///
     /// # Errors
-    /// When no leader answers in time, or it does not make the change: the text says why.
+    /// If no leader responds in time, or the leader rejects the change: the text says why.
     pub fn change_membership(
         &mut self,
         group: GroupId,
@@ -31,7 +31,7 @@ impl Client {
         change: MembershipChange,
     ) -> Result<Membership, ClientError> {
         let mut first_leader = Some(self.leader(group)?);
-        // An earlier try may have taken effect. The version keeps a later one from doing so again.
+        // Whether an earlier attempt may have taken effect. The version check stops a retry from applying it twice.
         let mut lost = false;
         let unknown = || ClientError::Failed(MembershipError::Unknown.to_string());
         let deadline = Deadline::after(self.timeout);
@@ -62,10 +62,10 @@ impl Client {
         })
     }
 
-    /// Makes the leader of a group hand it over to a node. If a third node is elected meanwhile, that one is told.
+    /// Transfers a group's leadership to node `to`. If a third node is elected meanwhile, retries there.
     ///
     /// # Errors
-    /// When there is no leader, or the other node does not take over in time.
+    /// If there is no leader, or the target does not take over in time.
     pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
         let mut first_leader = Some(self.leader(group)?);
         let deadline = Deadline::after(timeout);
@@ -86,12 +86,11 @@ impl Client {
         })
     }
 
-    /// Drops a group that was created at run time or placed, and everything in it. If the leader changes meanwhile, the next one
-    /// is told. The order names the group's uid, so a later group with the same number is safe from it, unless the directory's
-    /// leader runs an older release.
+    /// Drops a dynamic or placed group and all its data. Retries across leader changes. The command carries the group's
+    /// uid, so it cannot drop a later group with the same id, unless the catalog's leader runs an older release.
     ///
     /// # Errors
-    /// When no leader answers in time, or it is not dropped yet: the text says why.
+    /// If no leader responds in time, or the group is not dropped yet: the text says why.
     pub fn drop_group(&mut self, group: GroupId) -> Result<MadeGroupV1, ClientError> {
         let mut dropping = Dropping { group, uid: 0, may_be_done: false };
         let deadline = Deadline::after(self.timeout);
@@ -103,10 +102,11 @@ impl Client {
         })
     }
 
-    /// Moves a group to another shard on every node. Once this is ordered, each node follows by itself.
+    /// Migrates a group to another shard on every node. Once the command is committed, each node migrates
+    /// independently.
     ///
     /// # Errors
-    /// When no leader answers in time, or the move is not ordered: the text says why.
+    /// If no leader responds in time, or the command is rejected: the text says why.
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
@@ -122,14 +122,14 @@ impl Client {
         })
     }
 
-    /// Whether the nodes that answer have different numbers of shards.
+    /// Whether the responding nodes have different shard counts.
     fn has_mixed_shards(&mut self) -> bool {
         let members = self.cluster.members.clone();
         let mut counts = members.iter().filter_map(|of| self.shards(of.node, Duration::from_secs(1)).ok());
         counts.next().is_some_and(|first| counts.any(|count| count != first))
     }
 
-    /// Sends a node one step of an admin command; `target` is a group, a directory or a shard.
+    /// Sends one step of an admin command to a node; `target` is a group, a catalog or a shard.
     fn admin(
         &mut self,
         node: NodeId,
@@ -144,14 +144,14 @@ impl Client {
         }
     }
 
-    /// Gives an order to the leader of the directory of a group's shard, whichever node that is.
+    /// Sends a command to the leader of a group's catalog, trying each node in turn.
     fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
         self.order_by(group, Deadline::after(self.timeout), |client, node, left| {
             client.call(node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME))
         })
     }
 
-    /// The same, where `ask` gives one node the order, and the time that is left.
+    /// The same, with a closure that sends the command to one node, given the remaining time.
     fn order_by(
         &mut self,
         group: GroupId,
@@ -178,17 +178,17 @@ impl Client {
     }
 }
 
-/// A drop that is under way.
+/// The state of a drop command across retries.
 struct Dropping {
     group: GroupId,
-    /// 0 until the directory's leader has told it.
+    /// 0 until the catalog's leader has reported it.
     uid: u128,
-    /// An order with that uid may have taken effect.
+    /// Whether a command with that uid may have taken effect.
     may_be_done: bool,
 }
 
 impl Dropping {
-    /// Gives a node the order. An answer that lists a group means that it is dropped.
+    /// Sends the command to one node. A response that lists a group means that the group is dropped.
     fn ask(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
         let (group, uid) = (self.group, self.uid);
         let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
@@ -198,7 +198,7 @@ impl Dropping {
             Ok(response) => ReplyV1::Failed { text: unexpected(node, &response).to_string() },
             Err(error) if error.is_older_release() => {
                 let reply = client.call(node, &Request::DropGroup { group, wait_ms }, limit);
-                // An order by number is not repeated after an unknown outcome.
+                // A command without a uid is not retried after an unknown outcome.
                 self.may_be_done &= matches!(reply, Ok(ReplyV1::Rejected { .. }));
                 return reply;
             }
@@ -227,7 +227,7 @@ impl Dropping {
     }
 }
 
-/// Whether the voters are as a change leaves them.
+/// Whether the membership `now` reflects `change`.
 fn has(now: &Membership, change: MembershipChange) -> bool {
     let votes = |node| now.voters.contains(&node);
     match change {

@@ -1,4 +1,4 @@
-//! The calls of a [`Client`] about which nodes hold a group.
+//! [`Client`] methods for replica placement.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::api::placement::choice::check_quorum;
 use crate::api::placement::{GroupLayout, Layout, Order, PlacementError, PlacementOutcome};
 use crate::config::SHARDS_MAX;
 
-/// What a node answers to an order.
+/// Converts a placement outcome to its response.
 pub(crate) fn reply(outcome: PlacementOutcome) -> ReplyV1 {
     match outcome {
         Ok(slot) => ReplyV1::Committed { slot, first_index: 0, count: 0 },
@@ -26,12 +26,12 @@ pub(crate) fn reply(outcome: PlacementOutcome) -> ReplyV1 {
 }
 
 impl Client {
-    /// Creates a group on some of the nodes, moves one, or drains a node: see [`placement`](crate::placement). Gives the
-    /// group's new version once the order is durable; the cluster then carries it out. A group is created exactly once, as
-    /// by [`Client::create_group`].
+    /// Creates a group on some of the nodes, moves a group's replicas, or drains a node: see
+    /// [`placement`](crate::placement). Returns the group's new version once the command is durable; the cluster then
+    /// executes it. As with [`Client::create_group`], a group is created exactly once.
     ///
     /// # Errors
-    /// When the directory has no leader that answers in time, or the order is refused: the text says why.
+    /// If no catalog leader responds in time, or the command is rejected: the text says why.
     pub fn place(&mut self, order: &Order) -> Result<u64, ClientError> {
         if let Order::Create { group, replicas, phase_2 } = order {
             return self.create(*group, *phase_2, Some(replicas)).map(|created| created.version);
@@ -41,7 +41,7 @@ impl Client {
         let mut search = Search::new(self.informant);
         deadline.retry(|left| {
             let node = search.node(&self.cluster);
-            // An order is not repeated, so it must not go to a node that hangs, or over a connection that is dead.
+            // The command is not retried, so first probe that the node and the connection are alive.
             let pause = if let Err(error) = self.group_info(node, key, CONNECT_TIME) {
                 search.lose(&error);
                 SEARCH_PAUSE
@@ -64,7 +64,8 @@ impl Client {
         })
     }
 
-    /// The directory's leader may not have the group, and would then accept a move that its quorum never allows.
+    /// Checks the phase 2 quorum here: the catalog's leader may not host the group, and would accept an impossible
+    /// move.
     fn check_quorum(&mut self, order: &Order) -> Result<(), String> {
         let (group, copies) = match order {
             Order::Place { group, replicas, .. } => (*group, replicas.copies()),
@@ -82,21 +83,21 @@ impl Client {
         Ok(())
     }
 
-    /// Where all groups are, as `node` knows it.
+    /// The placement of all groups, according to `node`.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
         Layout::gather(|group, from| {
             self.ask_layout(node, &LogRequest::Layout { group, from, count: u32::MAX }, timeout)
         })
     }
 
-    /// Where all groups are, as the leaders of their directories know it. Unlike one node's [layout](Client::layout), this
-    /// reflects every order that was accepted before the call.
+    /// The placement of all groups, according to the catalog leaders. Unlike one node's [layout](Client::layout), this
+    /// reflects every command accepted before the call.
     ///
     /// # Errors
-    /// When a directory has no leader that answers in time, or that leader runs an older release.
+    /// If a catalog's leader does not respond in time, or runs an older release.
     pub fn current_layout(&mut self) -> Result<Layout, ClientError> {
         let deadline = Deadline::after(self.timeout);
         Layout::gather(|group, from| {
@@ -110,12 +111,12 @@ impl Client {
         })
     }
 
-    /// The nodes, without any group, as a node's replica of a directory knows them.
+    /// A layout with only the nodes, from a node's replica of a catalog.
     pub(super) fn nodes_known_to(&mut self, node: NodeId, directory: u64) -> Result<Layout, ClientError> {
         self.ask_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIME)
     }
 
-    /// How many directories there are, as the first node that can say so does.
+    /// The number of catalogs, from the first node that reports it.
     pub(super) fn directory_count(&mut self) -> Result<u64, ClientError> {
         let mut failure = ClientError::Unknown("node".into());
         let members = self.cluster.members.iter().map(|member| member.node);
@@ -125,7 +126,7 @@ impl Client {
                     self.informant = Some(node);
                     return Ok(layout.directories.clamp(1, SHARDS_MAX as u64));
                 }
-                // What a node has said matters more than that another is down.
+                // An error response is more informative than a connection error.
                 Err(ClientError::Connection { .. }) if matches!(failure, ClientError::Failed(_)) => {}
                 Err(error) => failure = error,
             }
@@ -133,7 +134,7 @@ impl Client {
         Err(failure)
     }
 
-    /// The name of a group's directory, and its leader.
+    /// The group id of a group's catalog, and the catalog's leader.
     pub(super) fn directory_leader(&mut self, group: GroupId) -> Result<(GroupId, NodeId), ClientError> {
         let directory = directory_group(group % self.directory_count()?);
         match self.leader(directory) {
@@ -145,10 +146,10 @@ impl Client {
         }
     }
 
-    /// Where one group is, as the first node that answers knows it; `None` if that knows no such group.
+    /// One group's placement, according to the first node that responds; `None` if that node knows no such group.
     ///
     /// # Errors
-    /// When no node answers, or all run an older release.
+    /// If no node responds, or all run an older release.
     pub fn locate(&mut self, group: GroupId) -> Result<Option<GroupLayout>, ClientError> {
         let mut failure = ClientError::Unknown("node".into());
         let members = self.cluster.members.iter().map(|member| member.node);

@@ -1,7 +1,8 @@
-//! The client protocol: requests and replies on a node's port.
+//! The client protocol of the first release: requests and responses on a node's port.
 //!
-//! A request is a frame of kind `CLIENT_REQUEST` whose tag is the request's id: `[operation u8][0 x 7][group u64]`, followed
-//! by the operation's arguments. The reply carries the same id; its body is an archived [`ReplyV1`].
+//! A request is a wire frame of kind `CLIENT_REQUEST` whose tag is the request id. Its body is `[operation u8][0 x
+//! 7][group u64]`, followed by the arguments. The response carries the same tag; its body is an rkyv archive of
+//! [`ReplyV1`].
 
 // The derive of an archived enum leaves its generated fields undocumented.
 #![allow(missing_docs)]
@@ -49,18 +50,18 @@ const READ_PART: u8 = 92;
 /// A client's request.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Append entries, in a session (client, first sequence) or not.
+    /// Append entries, optionally in a session.
     Append {
         /// The group.
         group: GroupId,
-        /// The session's id, which [`Request::OpenSession`] gave, and the sequence of the first entry, from 1.
+        /// The session id from [`Request::OpenSession`], and the first entry's sequence number, starting at 1.
         session: Option<(u64, u64)>,
         /// The entries.
         entries: Entries,
     },
-    /// Append a single entry that is too large for a frame, in a session or not. The requests for its parts follow each
-    /// other, in order, on one connection. Each is answered with [`ReplyV1::Done`], except the last, whose answer is that of
-    /// an append. A part at offset 0 begins another entry.
+    /// Append one part of an entry too large for a wire frame, optionally in a session. Send the parts consecutively,
+    /// in order, on one connection. Each gets [`ReplyV1::Done`], except the last, which gets the response of an append.
+    /// A part at offset 0 starts a new entry.
     AppendPart {
         /// The group.
         group: GroupId,
@@ -68,18 +69,18 @@ pub enum Request {
         session: Option<(u64, u64)>,
         /// The size of the whole entry, in bytes.
         total: u32,
-        /// Where in the entry this part begins.
+        /// This part's offset in the entry.
         offset: u32,
         /// The part, of 1 MiB at most.
         bytes: Vec<u8>,
     },
-    /// Read one part of an entry that was answered with [`ReplyV1::InParts`].
+    /// Read one part of an entry, after a [`ReplyV1::InParts`] response.
     ReadPart {
         /// The group.
         group: GroupId,
         /// The entry's index.
         index: u64,
-        /// Which part, from 0.
+        /// The part number, from 0.
         part: u32,
     },
     /// Read committed entries.
@@ -90,123 +91,123 @@ pub enum Request {
         from_index: u64,
         /// Roughly the most bytes to return.
         bytes_max: u32,
-        /// How long to wait for the first one.
+        /// How long to wait for the first entry.
         wait_ms: u32,
     },
-    /// What the node knows of a group or a directory, or of all groups of a shard. The answer is [`ReplyV1::Info`], with no
-    /// group if there is none.
+    /// Get the node's view of a group, a catalog, or all groups of a shard. The response is [`ReplyV1::Info`], with an
+    /// empty list if there is no such group.
     Info {
-        /// The group, the directory's name, or [`SHARDS`] and the shard's number.
+        /// The id of a group or catalog, or [`SHARDS`] plus the shard's number.
         group: GroupId,
-        /// For a shard only: list the groups with higher numbers than this. The answer has the first of them, as many as a
-        /// reply holds; to get all, ask again with the last one, until none comes.
+        /// The pagination cursor, for a shard only: list groups with ids above this. Repeat the request with the last
+        /// id returned, until the page is empty.
         behind: GroupId,
     },
-    /// Who votes in a group.
+    /// Get a group's membership.
     Membership {
         /// The group.
         group: GroupId,
     },
-    /// Change who votes in a group.
+    /// Change a group's membership.
     ChangeMembership {
         /// The group.
         group: GroupId,
-        /// The version of its voters that the change applies to.
+        /// The membership version that the change applies to.
         version: u64,
         /// The change.
         change: MembershipChange,
-        /// How long it may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Open a session. The answer is [`ReplyV1::Committed`], without entries; its slot is the session's id.
+    /// Open a session. The response is [`ReplyV1::Committed`], without entries; its slot is the session id.
     OpenSession {
         /// The group.
         group: GroupId,
     },
-    /// End a session, if it exists. The answer is [`ReplyV1::Committed`], without entries.
+    /// Close a session, if it exists. The response is [`ReplyV1::Committed`], without entries.
     CloseSession {
         /// The group.
         group: GroupId,
         /// The session's id.
         session: u64,
     },
-    /// Up to which index the node has applied a group, at a given consistency.
+    /// ReadIndex: wait until the node has applied enough to satisfy the consistency level, and get the applied index.
     ReadPoint {
         /// The group.
         group: GroupId,
-        /// How stale it may be.
+        /// The consistency level.
         consistency: Consistency,
-        /// How long to wait for it.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Hand a group that the node leads over to another node.
+    /// Transfer the leadership of a group that the node leads.
     Transfer {
         /// The group.
         group: GroupId,
-        /// The node that should lead it.
+        /// The new leader.
         to: NodeId,
-        /// When to give up.
+        /// The node-side timeout.
         timeout_ms: u32,
     },
-    /// Create a group; sent to the leader of its shard's directory.
+    /// Create a group. Send it to the leader of the group's catalog.
     CreateGroup {
-        /// Its number.
+        /// The group id.
         group: GroupId,
-        /// How many of its voters choose a value; 0: a majority.
+        /// The phase 2 quorum; 0 means a majority.
         phase_2: u16,
-        /// How long it may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Drop a group that was created at run time; sent to the leader of its shard's directory.
+    /// Drop a dynamic group. Send it to the leader of the group's catalog.
     DropGroup {
-        /// Its number.
+        /// The group id.
         group: GroupId,
-        /// How long it may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Move a group to another shard on every node; sent to the leader of its directory.
+    /// Migrate a group to another shard on every node. Send it to the leader of the group's catalog.
     PlaceGroup {
-        /// Its number.
+        /// The group id.
         group: GroupId,
         /// The shard, counted from 0.
         shard: u32,
-        /// How long it may take to order the move.
+        /// The node-side timeout for committing the command.
         wait_ms: u32,
     },
-    /// Free what the node's log holds of a group before an entry. The answer is [`ReplyV1::Trimmed`].
+    /// Trim a group's log on the node. The response is [`ReplyV1::Trimmed`].
     Trim {
         /// The group.
         group: GroupId,
-        /// The index of the first entry that stays.
+        /// The index of the first entry to keep.
         before: u64,
-        /// How long it may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Which groups of a shard were created at run time, as the node knows it.
+    /// List the dynamic groups of a shard.
     Groups {
-        /// [`SHARDS`] and the shard's number.
+        /// [`SHARDS`] plus the shard's number.
         group: GroupId,
         /// As in [`Request::Info`].
         behind: GroupId,
     },
-    /// Introduce a node to the one that is asked, which tells the others. The answer is [`ReplyV1::Introduced`], with the
-    /// introduction that then applies.
+    /// Register a node; the receiver propagates the registration to the others. The response is
+    /// [`ReplyV1::Introduced`], with the registration now in effect.
     Introduce {
-        /// Any number.
+        /// Any value.
         group: GroupId,
-        /// The node, and where it listens.
+        /// The new node and its address.
         member: Member,
-        /// Whether it is a witness.
+        /// Whether the new node is a witness.
         witness: bool,
     },
-    /// Which nodes were introduced, as the node that is asked knows it. The answer is [`ReplyV1::Introduced`].
+    /// List the nodes registered at run time. The response is [`ReplyV1::Introduced`].
     Introductions {
-        /// Any number.
+        /// Any value.
         group: GroupId,
     },
 }
 
-/// These bytes are not a request.
+/// The bytes are not a valid request or response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed client request: {0}")]
 pub struct MalformedRequest(&'static str);
@@ -226,7 +227,7 @@ impl Request {
         }
     }
 
-    /// The body of the request's frame.
+    /// Encodes the request as a wire frame body.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 8];
         out.extend_from_slice(&self.group().to_le_bytes());
@@ -333,10 +334,10 @@ impl Request {
         out
     }
 
-    /// Reads a request.
+    /// Decodes a request.
     ///
     /// # Errors
-    /// When the bytes are not one.
+    /// If the request is malformed.
     pub fn decode(body: &[u8]) -> Result<Self, MalformedRequest> {
         let (head, rest) = body.split_first_chunk::<16>().ok_or(MalformedRequest("too short"))?;
         let group = u64::from_le_bytes(head[8..].try_into().expect("eight bytes"));
@@ -478,10 +479,10 @@ impl Request {
     }
 }
 
-/// A session and the sequence of the first entry.
+/// A session id and the first entry's sequence number.
 type InSession = (u64, u64);
 
-/// The session that a request is in, if it is in one, and what follows.
+/// Splits off a request's optional session.
 fn take_session(rest: &[u8]) -> Result<(Option<InSession>, &[u8]), MalformedRequest> {
     let (head, rest) = rest.split_first_chunk::<16>().ok_or(MalformedRequest("too short"))?;
     let client = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
@@ -495,21 +496,21 @@ fn take_session(rest: &[u8]) -> Result<(Option<InSession>, &[u8]), MalformedRequ
     Ok(((client != 0).then_some((client, sequence)), rest))
 }
 
-/// How many bytes of a frame a list of groups may take.
+/// The maximum size of a group listing in a wire frame.
 const LIST_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize / 2;
 const _: () = assert!(GROUPS_TOLD_MAX * size_of::<ArchivedGroupInfoV1>() <= LIST_BYTES_MAX);
 const _: () = assert!(GROUPS_TOLD_MAX * size_of::<ArchivedMadeGroupV1>() <= LIST_BYTES_MAX);
 
-/// What one group looks like from one node.
+/// One node's view of a group.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct GroupInfoV1 {
     /// The group.
     pub group: u64,
-    /// The node that leads it, or 0.
+    /// The leader, or 0 if unknown.
     pub leader: u64,
-    /// The epoch as a number if this node leads and takes proposals, otherwise 0.
+    /// The epoch number if this node is the leader and accepts proposals, otherwise 0.
     pub epoch: u64,
-    /// The chosen prefix.
+    /// The end of the contiguous prefix of chosen slots: the commit index, in slots.
     pub chosen_slot: u64,
     /// The last slot applied.
     pub applied_slot: u64,
@@ -521,65 +522,65 @@ pub struct GroupInfoV1 {
     pub chain: u32,
     /// Elections won here since the node started.
     pub elections: u64,
-    /// The version of the configuration in force here, which counts the changes of voters and quorums.
+    /// The version of this replica's current configuration, which counts membership and quorum changes.
     pub configuration: u64,
-    /// How many voters it takes to elect a leader.
+    /// The phase 1 quorum: the number of voters needed to elect a leader.
     pub phase_1: u32,
-    /// How many voters it takes to choose an entry.
+    /// The phase 2 quorum: the number of voters needed to choose an entry.
     pub phase_2: u32,
-    /// Whether this node's replica votes. One that does not is catching up, or waits for the first contact of all nodes.
+    /// Whether this replica votes. If not, it is catching up, or waiting for first contact with all nodes.
     pub votes: bool,
-    /// Whether it is a witness, which keeps votes and no entries.
+    /// Whether this replica is a witness, which stores votes but no entries.
     pub witness: bool,
-    /// Whether this node leads and holds a lease, so that it answers linearizable reads without asking anyone. It gets a
-    /// lease only with the first such read.
+    /// Whether this node is the leader and holds a lease, and so serves linearizable reads locally. The lease is
+    /// acquired lazily, by the first such read.
     pub lease: bool,
     /// The last index that this node's newest checkpoint covers; 0: there is none.
     pub checkpoint_index: u64,
     /// The lowest index that a reader has pinned here; 0: there is no pin.
     pub pinned_index: u64,
-    /// How many readers have pinned this node's log of the group.
+    /// The number of readers that have pinned the group's log on this node.
     pub pins: u64,
-    /// In how many seconds the oldest pin expires, unless it is renewed.
+    /// Seconds until the oldest pin expires, unless it is renewed.
     pub pin_seconds: u64,
-    /// How much disk space the log of its shard uses, in bytes.
+    /// The size of the shard's WAL, in bytes.
     pub log_bytes: u64,
-    /// How much that log may use before proposals are refused.
+    /// The WAL size at which proposals are rejected.
     pub log_bytes_max: u64,
-    /// The shard that it is on, counted from 0.
+    /// The group's shard, counted from 0.
     pub shard: u32,
 }
 
-/// A node's answer.
+/// A node's response.
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub enum ReplyV1 {
     /// The entries are committed.
     Committed {
-        /// Their slot.
+        /// The slot that holds the entries.
         slot: u64,
-        /// The index of the first.
+        /// The index of the first entry.
         first_index: u64,
-        /// How many.
+        /// The number of entries.
         count: u32,
     },
-    /// The session committed them before, at a position that is no longer remembered.
+    /// The session already committed the entries, but no longer remembers their position.
     Duplicate,
-    /// The sequence number does not follow on from the session's.
+    /// The sequence number is not the next one in the session.
     OutOfSession,
-    /// They never take effect.
+    /// The entries never take effect.
     Superseded,
-    /// They may or may not take effect.
+    /// The entries may or may not take effect.
     Unknown,
-    /// They were not proposed.
+    /// The request was rejected before it was proposed.
     Rejected {
-        /// Why.
+        /// The reason.
         rejection: RejectionV1,
         /// The leader, or 0.
         leader: u64,
     },
     /// Committed entries.
     Entries {
-        /// The index of the first.
+        /// The index of the first entry.
         first_index: u64,
         /// The index that the next committed entry gets.
         next_index: u64,
@@ -588,61 +589,60 @@ pub enum ReplyV1 {
         /// The entries' bytes.
         bytes: Vec<u8>,
     },
-    /// The log begins after the requested index, or begins here because it was trimmed.
+    /// A read's start index has been trimmed, or a trim request has completed.
     Trimmed {
-        /// At this index.
+        /// The log's first index.
         first_index: u64,
     },
-    /// What the node knows.
+    /// The node's status.
     Info {
-        /// The node that answers.
+        /// The responding node.
         node: u64,
-        /// Its process.
+        /// The node's process id.
         process: u32,
-        /// How many shards it has. Unless it was moved, a group of the config is on the shard with its number modulo
-        /// this.
+        /// The node's shard count. Unless it was migrated, a static group is on shard `id % shards`.
         shards: u32,
-        /// The groups that were asked for.
+        /// The requested groups.
         groups: Vec<GroupInfoV1>,
     },
-    /// Who votes in a group.
+    /// A group's membership.
     Membership {
-        /// Counts the changes.
+        /// Incremented by each change.
         version: u64,
-        /// How many voters it takes to elect a leader.
+        /// The phase 1 quorum: the number of voters needed to elect a leader.
         phase_1: u32,
-        /// How many voters it takes to choose a value.
+        /// The phase 2 quorum: the number of voters needed to choose a value.
         phase_2: u32,
-        /// Both are majorities, and stay so when voters come and go.
+        /// Whether both quorums are majorities that follow the number of voters.
         majority: bool,
         /// The nodes that vote.
         voters: Vec<u64>,
         /// The voters that are witnesses.
         witnesses: Vec<u64>,
-        /// The nodes that only learn.
+        /// The non-voting nodes.
         learners: Vec<u64>,
     },
     /// The request failed.
     Failed {
-        /// Why.
+        /// The reason.
         text: String,
     },
-    /// The session has ended. The entries will not take effect now; whether they did before is not known.
+    /// The session has ended. This attempt has no effect, but an earlier one may have.
     SessionExpired,
-    /// The node has applied a group up to here.
+    /// A read index.
     Point {
-        /// The last index.
+        /// The last applied index.
         index: u64,
-        /// The epoch of the leader that confirmed it, as a number; 0: none had to.
+        /// The epoch number of the leader that confirmed the read; 0 if no confirmation was needed.
         epoch: u64,
     },
-    /// It is done.
+    /// The request succeeded.
     Done,
     /// The entry at this index is so large that it must be read in parts, with [`Request::ReadPart`].
     InParts {
         /// The index.
         index: u64,
-        /// How many parts.
+        /// The number of parts.
         parts: u32,
         /// The index that the next committed entry gets.
         next_index: u64,
@@ -651,23 +651,23 @@ pub enum ReplyV1 {
     Part {
         /// The entry's index.
         index: u64,
-        /// Which part, from 0.
+        /// The part number, from 0.
         part: u32,
-        /// How many parts.
+        /// The number of parts.
         parts: u32,
         /// The index that the next committed entry gets.
         next_index: u64,
         /// The part's bytes.
         bytes: Vec<u8>,
     },
-    /// A group was created or dropped, or these are groups of the shard that were created at run time.
+    /// The group that a command affected, or a page of a shard's dynamic groups.
     Groups {
         /// The groups.
         groups: Vec<MadeGroupV1>,
     },
-    /// A node was introduced, or these nodes were.
+    /// The result of registering a node, or the list of registered nodes.
     Introduced {
-        /// The introductions that apply, by node number.
+        /// The registrations in effect, sorted by node id.
         nodes: Vec<IntroductionV1>,
     },
 }
@@ -677,16 +677,16 @@ pub enum ReplyV1 {
 pub struct IntroductionV1 {
     /// The node.
     pub node: u64,
-    /// Its address, as text.
+    /// The node's address, as text.
     pub address: String,
-    /// It is a witness.
+    /// Whether the node is a witness.
     pub witness: bool,
-    /// The introduction's version.
+    /// The registration's version.
     pub version: u64,
 }
 
 impl IntroductionV1 {
-    /// The introduction, unless its address is invalid.
+    /// Converts from the wire form; `None` if the address is invalid.
     pub(crate) fn decode(&self) -> Option<Introduction> {
         let Self { node, address, witness, version } = self;
         Some(Introduction { node: *node, address: address.parse().ok()?, witness: *witness, version: *version })
@@ -719,14 +719,14 @@ impl From<IntroduceOutcome> for ReplyV1 {
     }
 }
 
-/// A [`MadeGroup`] on the wire.
+/// A dynamic group ([`MadeGroup`]) on the wire.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MadeGroupV1 {
-    /// Its number.
+    /// The group id.
     pub group: u64,
-    /// Its uid.
+    /// The group's uid.
     pub uid: u128,
-    /// It is being dropped, or was.
+    /// Whether the group is dropped or being dropped.
     pub ending: bool,
 }
 
@@ -750,39 +750,39 @@ impl From<GroupOutcome> for ReplyV1 {
 /// A [`Rejection`] on the wire.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RejectionV1 {
-    /// Another node leads.
+    /// This node is not the leader.
     NotLeader,
-    /// Try again later.
+    /// Backpressure: retry later.
     Overloaded {
-        /// What is full: the position of the [`Overload`](crate::Overload) among its kind.
+        /// The exhausted resource: the position of the [`Overload`](crate::Overload) variant.
         what: u8,
-        /// When there may be room again, in milliseconds.
+        /// The suggested retry delay, in milliseconds.
         retry_after_ms: u32,
     },
     /// The entry or batch is too large: split it.
     TooLarge,
     /// There is no such group.
     UnknownGroup,
-    /// The handle is closed: open a new one.
+    /// The proposer is closed: open a new one.
     HandleClosed,
     /// The node is stopping.
     Stopping,
     /// The group is being dropped.
     GroupDropped,
-    /// The state machine refuses it.
+    /// The state machine rejected the entry.
     Refused,
 }
 
 impl ReplyV1 {
-    /// The body of the reply's frame.
+    /// Encodes the response as a wire frame body.
     pub fn encode(&self) -> AlignedVec {
         rkyv::to_bytes::<Failure>(self).expect("a reply of plain types always has an archive")
     }
 
-    /// Reads a reply.
+    /// Decodes a response.
     ///
     /// # Errors
-    /// When the bytes are not one.
+    /// If the response is malformed.
     pub fn decode(body: &[u8]) -> Result<Self, MalformedRequest> {
         // The receive buffer is not aligned for an archive.
         let mut aligned = AlignedVec::<16>::with_capacity(body.len());
@@ -806,7 +806,7 @@ impl From<Outcome> for ReplyV1 {
     }
 }
 
-/// The answer to a refused request.
+/// Converts a rejection to its response.
 pub(crate) fn rejected(rejection: Rejection) -> ReplyV1 {
     let (rejection, leader) = match rejection {
         Rejection::NotLeader { leader } => (RejectionV1::NotLeader, leader.unwrap_or(0)),

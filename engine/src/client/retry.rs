@@ -1,21 +1,22 @@
-//! Repeats a call until it succeeds, fails permanently, or its time is up: one loop that blocks, and its async twin.
+//! Retry loops, blocking and async: repeat a call until it succeeds, fails permanently or times out.
 
 use std::time::{Duration, Instant};
 
 use super::ClientError;
 use crate::api::outcome::GroupId;
 
-/// The usual pause between two attempts.
+/// The default delay between attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// How long after its deadline an async attempt may end. Nodes are given the deadline, and then say what has become of a request.
+/// How long an async attempt may outlast its deadline. Nodes get the same deadline, and need time to report the
+/// outcome.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
-/// Why an attempt has failed. `?` makes an error final.
+/// Why an attempt failed. `?` converts an error to `Final`.
 #[derive(Debug)]
 pub(super) enum Failure<E = ClientError> {
-    /// Another attempt would fail too, or is not safe.
+    /// A retry would fail too, or is not safe.
     Final(E),
-    /// Another attempt may succeed after the pause. The call fails with this error if the time is up first.
+    /// A retry may succeed after the delay. If the deadline passes first, the call fails with this error.
     Transient(E, Duration),
 }
 
@@ -38,7 +39,7 @@ impl Failure {
     }
 }
 
-/// The time that a call has. A timeout may be longer than a clock can represent, so this is no `Instant`.
+/// A call's deadline. Not an `Instant`, which a very long timeout would overflow.
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
     start: Instant,
@@ -58,7 +59,7 @@ impl Deadline {
         self.left().is_zero()
     }
 
-    /// Makes at least one attempt. Each is given the time that is left.
+    /// Makes at least one attempt, and passes each the remaining time.
     pub(super) fn retry<T>(self, mut attempt: impl FnMut(Duration) -> Result<T, Failure>) -> Result<T, ClientError> {
         loop {
             let (mut error, pause) = match attempt(self.left()) {
@@ -76,7 +77,7 @@ impl Deadline {
         }
     }
 
-    /// Like [`Deadline::retry`], and cancels an attempt that is late. The error is `timed_out` if none has ended.
+    /// Like [`Deadline::retry`], but cancels an overdue attempt. Fails with `timed_out` if no attempt has finished.
     pub(super) async fn retry_async<T, E, F: Future<Output = Result<T, Failure<E>>>>(
         self,
         attempt: impl Fn() -> F,

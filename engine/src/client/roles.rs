@@ -1,4 +1,4 @@
-//! Which role each request needs. No arm is a wildcard: a new request does not compile until it has a role.
+//! The role that each request requires. The matches have no wildcard, so every new request must be given a role.
 
 use synod_transport::tls::Access;
 
@@ -35,9 +35,9 @@ impl LogRequest {
     pub(crate) fn needs(&self) -> Access {
         match self {
             Self::Logs { .. } | Self::Readers { .. } | Self::Peers | Self::Health | Self::Layout { .. } => Access::Read,
-            // A hold expires, and gives way before the log is full.
+            // A hold expires, and is released before the WAL is full.
             Self::Hold { .. } => Access::Read,
-            // A place holds the log, and can fill the disk.
+            // A reader's cursor prevents trimming, so it can fill the disk.
             Self::PlaceReader { .. } | Self::DropReader { .. } => Access::Write,
             Self::Keep { .. } | Self::Place { .. } | Self::DropGroup { .. } => Access::Admin,
             Self::Admin { request: AdminRequest::Forgotten, .. } => Access::Read,
@@ -54,7 +54,7 @@ impl SubmitRequest {
     }
 }
 
-/// Why a client may not do something, if so.
+/// The error text if the client's role is insufficient.
 pub(crate) fn denial(has: Option<Access>, needs: Access) -> Option<String> {
     match has {
         Some(has) if has >= needs => None,

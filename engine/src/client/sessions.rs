@@ -1,4 +1,4 @@
-//! The calls of a [`Client`] that append in a session.
+//! [`Client`] methods for sessions and appends.
 
 use super::protocol::{ReplyV1, Request};
 use super::{Client, ClientError, appender};
@@ -6,10 +6,10 @@ use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, Rejection};
 
 impl Client {
-    /// Opens a session in a group and gives its id. If an answer is lost, an unused session may remain; it ends by itself.
+    /// Opens a session in a group and returns its id. A lost response may leave an unused session, which later expires.
     ///
     /// # Errors
-    /// When no leader answers in time.
+    /// If no leader responds in time.
     pub fn open_session(&mut self, group: GroupId) -> Result<u64, ClientError> {
         match self.ask_leader(group, &Request::OpenSession { group })?.0 {
             ReplyV1::Committed { slot, .. } => Ok(slot),
@@ -17,20 +17,20 @@ impl Client {
         }
     }
 
-    /// Ends a session.
+    /// Closes a session.
     ///
     /// # Errors
-    /// When no leader answers in time.
+    /// If no leader responds in time.
     pub fn close_session(&mut self, group: GroupId, session: u64) -> Result<(), ClientError> {
         self.ask_leader(group, &Request::CloseSession { group, session }).map(|_| ())
     }
 
-    /// Appends entries exactly once, in a session; `sequence` is the number of the first entry, counted from 1. While the
-    /// outcome is unknown, the append is repeated. `None`: the session committed the entries before, at a position that is no
-    /// longer remembered.
+    /// Appends entries exactly once, retrying while the outcome is unknown. `sequence` is the first entry's sequence
+    /// number in the session, starting at 1. Returns `None` if the session had already committed the entries and no
+    /// longer remembers their position.
     ///
     /// # Errors
-    /// When no leader answers in time, the session has ended, or the sequence number does not follow on from it.
+    /// If no leader responds in time, the session has ended, or `sequence` is not the session's next number.
     pub fn append(
         &mut self,
         group: GroupId,
@@ -48,8 +48,8 @@ impl Client {
         }
     }
 
-    /// Asks the leader of a group, whichever node that is, until the outcome is known: for requests that are safe to repeat.
-    /// Gives the answer, and whether an earlier attempt may have taken effect.
+    /// Sends an idempotent request to the group's leader, retrying until the outcome is known. Returns the response,
+    /// and whether an earlier attempt may have taken effect.
     fn ask_leader(&mut self, group: GroupId, request: &Request) -> Result<(ReplyV1, bool), ClientError> {
         // A large entry takes a while, even on a healthy node.
         let bytes = if let Request::Append { entries, .. } = request { entries.bytes.len() } else { 0 };
@@ -58,13 +58,13 @@ impl Client {
     }
 }
 
-/// The state machine refuses the entries.
+/// The error for entries that the state machine rejected.
 pub(super) fn refused(perhaps_committed: bool) -> ClientError {
     let before = if perhaps_committed { "; an earlier try of this append may have been committed" } else { "" };
     ClientError::Failed(format!("{}{before}", Rejection::Refused))
 }
 
-/// The sequence number does not follow on from the session's.
+/// The error for an out-of-order sequence number.
 pub(super) fn not_next(group: GroupId, session: u64, sequence: u64, reply: &ReplyV1) -> ClientError {
     ClientError::Failed(format!(
         "sequence {sequence} of session {session} in group {group} was answered {reply:?}: repeat first what comes before \

@@ -1,5 +1,5 @@
-//! The messages by which a client submits entries at any node: `docs/internals/wire_format.md` has their bytes. They are framed
-//! like [`log_requests`](super::log_requests), and no release up to `3b0b169` knows them.
+//! The messages for submitting entries at any node; see `docs/internals/wire_format.md`. They are framed like
+//! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
 use super::log_requests::{MAGIC, halves, put, take, whole};
 use crate::api::batch::{Batch, Entries};
@@ -18,27 +18,27 @@ const ID_REUSED: u64 = 12;
 const ID_OUTDATED: u64 = 13;
 const PART: u64 = 14;
 
-/// The answers to one batch.
+/// Maximum total size of the state machine's answers to one batch.
 pub(crate) const ANSWERS_BYTES_MAX: usize = 16 << 20;
-/// A response: answers, their lengths, and its head.
+/// Maximum response size: the answers, their lengths, and a header.
 pub(crate) const RESPONSE_BYTES_MAX: usize = ANSWERS_BYTES_MAX + 4 * BATCH_ENTRIES_MAX + 64;
 /// A longer response is sent in parts of this size.
 const RESPONSE_PART_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(crate) enum SubmitRequest {
-    /// Asks for the node's [`Terms`]. The group only chooses the shard.
+    /// Requests the node's [`Terms`]. The group only selects the shard.
     Terms { group: GroupId },
-    /// The deadline is on the node's clock. A timeout would begin anew at a node that thaws with the request in its socket,
-    /// perhaps after the group has forgotten the id.
+    /// The deadline is absolute, on the node's clock. A relative timeout would restart at a node that resumes from a
+    /// pause with the request in its socket, possibly after the group has forgotten the request id.
     Submit { group: GroupId, id: RequestId, deadline_ns: u64, entries: Entries },
 }
 
-/// What a client must know of a node to submit there.
+/// A node's clock and retry window, which a client needs in order to submit there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Terms {
     pub(crate) clock_ns: u64,
-    /// How long after its first attempt a request may be repeated.
+    /// How long after its first attempt a request may be retried.
     pub(crate) repeat_ns: u64,
 }
 
@@ -46,12 +46,12 @@ pub(crate) struct Terms {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Answer {
     None,
-    /// There was one, and no room for it.
+    /// The answer did not fit into the response.
     Omitted,
     Bytes(Vec<u8>),
 }
 
-/// A rejection and an unknown outcome are answered as for an append.
+/// Rejections and unknown outcomes are sent as a `ReplyV1` instead, as for an append.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SubmitResponse {
     Terms(Terms),
@@ -61,7 +61,7 @@ pub(crate) enum SubmitResponse {
     NeedsUpgrade(NodeId),
     IdReused,
     IdOutdated,
-    /// Some bytes of a long response. The parts of two responses do not mix.
+    /// A chunk of a long response. Chunks of different responses are never interleaved.
     Part {
         is_last: bool,
         bytes: Vec<u8>,
@@ -120,7 +120,7 @@ impl SubmitResponse {
         answers.iter().map(|answer| answer.bytes().len()).sum()
     }
 
-    /// The bodies of its frames.
+    /// Encodes the response as one or more wire frame bodies.
     pub(crate) fn encode_in_parts(&self) -> Vec<Vec<u8>> {
         let body = self.encode();
         let count = body.len().div_ceil(RESPONSE_PART_BYTES);

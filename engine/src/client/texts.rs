@@ -1,11 +1,11 @@
-//! The words by which clients recognise a failure.
+//! The message fragments by which clients classify errors.
 //!
-//! Nodes report many failures only as text, and released clients and nodes match these words. So they never change, and each
-//! stays part of its message. [`ErrorKind::of_text`](super::ErrorKind::of_text) alone compares them.
+//! Nodes report many errors only as text, which released clients and nodes match. So these fragments must never change,
+//! and each must remain part of its message. Only [`ErrorKind::of_text`](super::ErrorKind::of_text) matches them.
 
-/// The whole response to a request that a node does not know.
+/// The entire response to an unknown request.
 pub(crate) const MALFORMED: &str = "malformed request";
-/// Begins the response to a client that lacks the role. Nothing was done then.
+/// Prefix of the response to a client that lacks the required role. The request had no effect.
 pub(crate) const DENIED: &str = "permission denied: ";
 pub(crate) const ALREADY_MOVING: &str = "is moving already";
 pub(super) const OLDER_RELEASE: &str = "runs an older release, which cannot do this: upgrade it";
@@ -20,5 +20,5 @@ pub(super) const WITNESS: &str = "this node is a witness: it keeps no entries an
 pub(super) const READS_OVERLOADED: &str = "too many reads wait: read again later";
 pub(super) const REFUSED: &str = "the group's state machine refuses the entry";
 pub(super) const TOO_LARGE: &str = "an entry is larger than 64 MiB";
-/// Begins the reason of a connection that was never made.
+/// Prefix of the error for a connection that was never established.
 pub(super) const CANNOT_CONNECT: &str = "cannot connect";

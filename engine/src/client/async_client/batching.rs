@@ -1,9 +1,9 @@
-//! Merges concurrent submissions to a group into batches. A request id costs the group a slot and a remembered client, so the
-//! calls of a batch share one.
+//! Merges concurrent submissions to a group into batches. Each request id costs the group a slot and a deduplication
+//! entry, so the calls in a batch share one id.
 //!
-//! A group has a few *senders*. Each is one client to the group, with one batch at a time.
+//! A group has a few *senders*. Each has its own client id, and one batch in flight.
 //!
-//! Invariant: a call goes into another batch only if no attempt of its earlier one can take effect.
+//! Invariant: a call moves to another batch only if no attempt of its previous batch can take effect.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,34 +25,34 @@ use crate::client::submissions::Answer;
 use crate::random::random_u128;
 
 const SENDERS_MAX: usize = 4;
-/// Half of what a slot holds, so that a state machine may make the entries longer when it prepares them.
+/// Half of a slot's capacity, which leaves room for `before_propose` to enlarge the entries.
 const MERGED_BYTES_MAX: usize = BATCH_BYTES_MAX / 2;
-/// Calls wait for room once those that are not settled take this much memory.
+/// Backpressure: new calls wait once pending calls use this much memory.
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// What a call takes besides its entries, about.
+/// Approximate memory overhead per call.
 const OVERHEAD_BYTES: usize = 256;
-/// Answers are never expected to be smaller.
+/// The lower bound of the answer size estimate.
 const ANSWER_BYTES_MIN: usize = 2 << 10;
-/// The answers that a batch is expected to get. A node has room for many times as much.
+/// Limits the estimated total size of a batch's answers. A node has room for many times as much.
 const EXPECTED_ANSWERS_BYTES_MAX: usize = 1 << 20;
-/// Idle groups are forgotten when there are so many groups.
+/// The queues of idle groups are evicted once there are this many queues.
 const GROUPS_MAX: usize = 1 << 16;
 
 pub(super) struct Batcher {
     router: Arc<Router>,
     queues: Mutex<HashMap<GroupId, Queue>>,
     memory: Arc<Semaphore>,
-    /// Random. The clients of the senders differ from it in their low bits.
+    /// A random base for the senders' client ids, which differ from it in the low bits.
     client: u128,
-    /// Numbers calls and batches.
+    /// Generates call numbers and batch sequence numbers.
     counter: AtomicU64,
 }
 
 struct Queue {
-    /// The calls that are in no batch, by number.
+    /// The calls not yet in a batch, by number.
     calls: BTreeMap<u64, Call>,
     is_sending: [bool; SENDERS_MAX],
-    /// About the largest recent answer. It limits the entries of a batch.
+    /// The answer size estimate: a decaying maximum. Limits the number of entries per batch.
     answer_bytes: usize,
 }
 
@@ -74,7 +74,7 @@ impl Call {
     }
 }
 
-/// Takes a call out of its queue when its future is dropped.
+/// Removes a call from its queue when its future is dropped.
 struct Queued<'a> {
     batcher: &'a Batcher,
     group: GroupId,
@@ -82,7 +82,7 @@ struct Queued<'a> {
 }
 
 impl Queued<'_> {
-    /// Whether the call was still in no batch.
+    /// Dequeues the call; returns false if it was already taken into a batch.
     fn withdraw(&self) -> bool {
         lock(&self.batcher.queues).get_mut(&self.group).and_then(|queue| queue.calls.remove(&self.number)).is_some()
     }
@@ -118,7 +118,7 @@ impl Batcher {
         let outcome = match timeout(deadline.left(), &mut outcome).await {
             Ok(outcome) => outcome.ok(),
             Err(_) if queued.withdraw() => return Err(CallError::timed_out(group)),
-            // Its sender is about to give up, and knows whether the batch may have taken effect.
+            // The sender is about to time out too, and knows whether the batch may have taken effect.
             Err(_) => timeout(2 * GRACE, outcome).await.ok().and_then(Result::ok),
         };
         outcome.unwrap_or_else(|| Err(CallError::outcome_unknown(&CallError::timed_out(group))))
@@ -155,7 +155,7 @@ impl Batcher {
         }
     }
 
-    /// Returns the batches to send instead, last first, if this one has had no effect.
+    /// Sends one batch. If it had no effect, returns the batches to send instead, in reverse order.
     async fn send_batch(&self, group: GroupId, sender: usize, mut calls: Vec<Call>) -> Vec<Vec<Call>> {
         let mut entries = Entries::new();
         calls.iter().for_each(|call| entries.append(&call.entries));
@@ -173,7 +173,7 @@ impl Batcher {
                 }
                 Err(error) => error,
             };
-            // A node does not say which of the entries it refuses.
+            // The node does not say which entry it rejected, so bisect the batch.
             if matches!(error.kind(), ErrorKind::Refused | ErrorKind::TooLarge) && calls.len() > 1 {
                 return vec![calls.split_off(calls.len() / 2), calls];
             }
@@ -186,7 +186,7 @@ impl Batcher {
         Vec::new()
     }
 
-    /// A sender's sequences grow. Before they would wrap, it becomes another client.
+    /// Sequence numbers increase per sender. When they wrap, the sender switches to a new client id.
     fn next_id(&self, sender: usize) -> RequestId {
         let number = self.counter.fetch_add(1, Ordering::Relaxed);
         let variant = (number >> 32) * SENDERS_MAX as u64 + sender as u64;
@@ -199,7 +199,7 @@ impl Queue {
         Self { calls: BTreeMap::new(), is_sending: [false; SENDERS_MAX], answer_bytes: UNKNOWN_ANSWER_BYTES }
     }
 
-    /// The next calls for a sender. If there are none, the sender ends.
+    /// Takes a sender's next batch. If there are no calls, marks the sender as stopped.
     fn take_batch(&mut self, sender: usize) -> Option<Vec<Call>> {
         let (mut calls, mut count, mut bytes) = (Vec::new(), 0, 0);
         while let Some(next) = self.calls.first_entry() {
@@ -223,7 +223,7 @@ impl Queue {
     }
 }
 
-/// Each call of a batch, with its own share of the batch's position.
+/// Pairs each call with its own range of the batch's indexes.
 fn positions(calls: &mut [Call], batch: Committed) -> impl Iterator<Item = (&mut Call, Committed)> {
     calls.iter_mut().scan(batch.first_index, move |next_index, call| {
         let committed = Committed { first_index: *next_index, count: call.entries.len() as u32, ..batch };

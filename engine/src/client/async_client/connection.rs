@@ -1,8 +1,8 @@
-//! One connection to a node, with many requests in flight. A task owns the socket, matches responses to requests, and pings the
-//! node to find out when it is frozen or cut off.
+//! A multiplexed connection to one node. A task owns the socket, matches responses to requests, and pings the node to
+//! detect a hang or a partition.
 //!
-//! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes has left; the responses that the node owes are expected
-//! to fit into its outbox, since it would close the connection or omit answers.
+//! Invariants: a request fails as [`Lost::Unsent`] only if none of its bytes was sent. The outstanding responses are
+//! expected to fit into the node's send queue; otherwise the node would close the connection or omit answers.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -28,31 +28,31 @@ use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
 
-/// The bytes of requests or their responses that may be in flight.
+/// The flow control window: bytes of requests or their responses in flight.
 const WINDOW_BYTES: usize = CLIENT_OUTBOX_BYTES_MAX / 4 * 3;
-/// Covers a frame's header and a short response.
+/// Covers a wire frame's header and a short response.
 const OVERHEAD_BYTES: usize = 256;
 /// The time between pings.
 const TICK: Duration = Duration::from_millis(500);
-/// A node that sends nothing for so many ticks is given up. Ticks do not count while this process is paused.
+/// A node that is silent for this many ticks is considered failed. No ticks pass while this process is paused.
 const SILENT_TICKS_MAX: usize = 4;
-/// A ping waits behind the requests before it: a node gets another tick for so many bytes of them, up to 1 MiB.
+/// A ping queues behind earlier requests, so the node gets an extra tick per this many request bytes, up to 1 MiB.
 const BYTES_PER_TICK: usize = 128 << 10;
-/// A connection without requests is closed after so many ticks.
+/// An idle connection is closed after this many ticks.
 const IDLE_TICKS_MAX: usize = 120;
 
-/// Submissions have connections of their own: they do not wait behind long reads, and an older node that closes the connection
-/// on an unknown request disturbs no read.
+/// Submissions use separate connections, so that they do not queue behind long reads, and reads are unaffected when an
+/// older node closes the connection on an unknown request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Purpose {
     Reads,
     Submissions,
 }
 
-/// Why a request has no response.
+/// Why a request got no response.
 pub(super) enum Lost {
     Unsent(CallError),
-    /// The node may have acted on it.
+    /// The node may have executed the request.
     InFlight(CallError),
 }
 
@@ -65,7 +65,7 @@ impl From<Lost> for CallError {
 #[derive(Clone)]
 enum State {
     Connecting,
-    /// For submissions, with the node's latest terms and the time here when they came.
+    /// For submissions, holds the node's latest terms and the local time of their arrival.
     Open(Option<(Terms, u64)>),
     Closed(CallError, Instant),
 }
@@ -77,14 +77,14 @@ struct Outgoing {
 
 struct Waiter {
     respond: oneshot::Sender<Result<Response, Lost>>,
-    /// A node that has not responded by then has lost the request.
+    /// The response deadline; after it, the request is considered lost.
     due: Instant,
     request_bytes: usize,
-    /// Stays taken until the response is here, even if the caller has gone.
+    /// Held until the response arrives, even if the caller was cancelled.
     _room: Room,
 }
 
-/// A share of a connection's window.
+/// A reservation in a connection's window.
 pub(super) struct Room {
     _permit: OwnedSemaphorePermit,
 }
@@ -98,7 +98,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Begins to connect to the shard of `group`. `report` learns whether the node can be reached, whenever that shows.
+    /// Starts connecting to the shard of `group`. `report` is called with each observation of the node's reachability.
     pub(super) fn open(
         connector: Arc<Connector>,
         member: Member,
@@ -122,7 +122,7 @@ impl Connection {
         Self { member, requests, window: Arc::new(Semaphore::new(WINDOW_BYTES)), state }
     }
 
-    /// Whether it has been closed for at least this long.
+    /// Whether the connection has been closed for at least this long.
     pub(super) fn is_closed_for(&self, time: Duration) -> bool {
         matches!(&*self.state.borrow(), State::Closed(_, since) if since.elapsed() >= time)
     }
@@ -136,13 +136,13 @@ impl Connection {
         if is_open { Ok(Room { _permit: permit }) } else { Err(self.failure()) }
     }
 
-    /// The node's terms. Its clock is at least as far as they say.
+    /// The node's terms; `clock_ns` is a lower bound on the node's current clock.
     pub(super) fn terms(&self) -> Result<Terms, CallError> {
         let State::Open(Some((terms, heard_ns))) = *self.state.borrow() else { return Err(self.failure()) };
         Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - heard_ns), ..terms })
     }
 
-    /// Sends a request for which the node may take `wait`.
+    /// Sends a request; `wait` is its node-side timeout.
     pub(super) async fn send(&self, room: Room, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
         let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + ANSWER_TIME);
         let waiter = Waiter { respond, due, request_bytes: body.len(), _room: room };
@@ -150,7 +150,7 @@ impl Connection {
         response.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
     }
 
-    /// Sends a request without effects, whose response has up to `response_bytes`. A reported failure becomes an error.
+    /// Sends a read-only request whose response has up to `response_bytes`. A `Failed` response becomes an error.
     pub(super) async fn query(
         &self,
         body: Vec<u8>,
@@ -175,7 +175,7 @@ impl Connection {
     }
 }
 
-/// Name lookups and handshakes block, so they get a thread.
+/// DNS lookups and handshakes block, so they run on a blocking thread.
 async fn dial(
     connector: Arc<Connector>,
     member: Member,
@@ -185,7 +185,7 @@ async fn dial(
     let dialled = tokio::task::spawn_blocking(move || connector.knock(member, group, CONNECT_TIME)).await;
     match dialled.map_err(|error| lost(member, error))?? {
         Ok(socket) => Ok(AsyncSocket::new(socket).map_err(|error| lost(member, error))?),
-        // A denial ends a submission. But other nodes may accept the client, which a lookup finds out.
+        // `Denied` is final for a submission, so report it only for lookups, which go on to try the other nodes.
         Err(error) if purpose == Purpose::Reads && refusal_in(&error).is_some() => {
             Err(CallError::new(ErrorKind::Denied, lost(member, error)))
         }
@@ -223,9 +223,9 @@ struct Task<'a> {
     socket: AsyncSocket,
     callers: &'a mut Callers,
     decoder: Decoder,
-    /// The first parts of a long response.
+    /// The parts of a long response received so far.
     parts: Vec<u8>,
-    /// Frames, of which the first `sent` bytes have left.
+    /// Encoded wire frames; the first `sent` bytes have been written.
     output: Vec<u8>,
     sent: usize,
     last_tag: u64,
@@ -244,7 +244,7 @@ impl<'a> Task<'a> {
                 callers.state.send_replace(State::Open(None));
                 Request::Info { group, behind: 0 }.encode()
             }
-            // It opens with the first pong, so no submission is in flight when an older node closes it.
+            // Open only after the first pong, so that no submission is in flight if an older node disconnects.
             Purpose::Submissions => SubmitRequest::Terms { group }.encode(),
         };
         let mut ticks = tokio::time::interval(TICK);

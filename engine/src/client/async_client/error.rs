@@ -6,7 +6,7 @@ use crate::api::outcome::{Committed, GroupId, NodeId};
 use crate::client::error::unexpected;
 use crate::client::{ClientError, ErrorKind};
 
-/// Why a call of an [`AsyncClient`](super::AsyncClient) has failed. The client has retried already where that could help.
+/// Why an [`AsyncClient`](super::AsyncClient) call failed. The client has already retried where that could help.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{text}")]
 pub struct CallError {
@@ -23,12 +23,12 @@ enum Detail {
 }
 
 impl CallError {
-    /// What a program can decide by. If the time is up, this is the kind of the last obstacle.
+    /// The error's category. After a timeout, this is the kind of the last attempt's error.
     pub fn kind(&self) -> ErrorKind {
         self.kind
     }
 
-    /// After [`ErrorKind::AnswerLost`]: where the entries are, if that is still known.
+    /// After [`ErrorKind::AnswerLost`]: the entries' log position, if still known.
     pub fn committed(&self) -> Option<Committed> {
         if let Detail::Committed(committed) = self.detail { Some(committed) } else { None }
     }
@@ -42,7 +42,7 @@ impl CallError {
         Self { kind, text: text.to_string(), detail: Detail::None }
     }
 
-    /// A failure that a node has reported as text. Those without a kind keep only this node from serving the call.
+    /// An error that a node reported as text. Unrecognized texts mean that only this node is unavailable.
     pub(super) fn reported(node: NodeId, text: &str) -> Self {
         let kind = Some(ErrorKind::of_text(text)).filter(|kind| *kind != ErrorKind::Other);
         Self::new(kind.unwrap_or(ErrorKind::Unavailable), format_args!("node {node}: {text}"))

@@ -1,4 +1,4 @@
-//! A client's connections, the addresses of the nodes, and which nodes have failed.
+//! The connection pool, with the nodes' addresses and recent failures.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
@@ -11,16 +11,16 @@ use crate::client::log_requests::PeerInfo;
 use crate::client::{ClientError, Connector};
 use crate::config::{Member, hosts};
 
-/// For so long after a connection has ended, calls fail with its error instead of dialling again.
+/// Reconnect backoff: for this long after a connection closes, calls fail with its error.
 const REDIAL_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Pool {
     connector: Arc<Connector>,
-    /// The members of the cluster file, and those that nodes have named.
+    /// The members from the cluster file, plus those discovered from nodes.
     members: Mutex<BTreeMap<NodeId, Member>>,
     /// By node and shard.
     connections: Mutex<HashMap<(NodeId, u64, Purpose), Connection>>,
-    /// When a connection to a node last failed, if none was made since.
+    /// Each node's last connection failure; cleared by a successful connection.
     failures: Arc<Mutex<HashMap<NodeId, Instant>>>,
 }
 
@@ -54,12 +54,12 @@ impl Pool {
         lock(&self.members).keys().copied().collect()
     }
 
-    /// When a node has failed, unless it was reached since.
+    /// The time of a node's last failure, unless it was reached since.
     pub(super) fn failed_at(&self, node: NodeId) -> Option<Instant> {
         lock(&self.failures).get(&node).copied()
     }
 
-    /// Whether other nodes should be asked for a node's address: the cluster file lacks it, and none is known that works.
+    /// Whether a node's address must be discovered: it is not in the cluster file, and no working address is known.
     pub(super) fn lacks_address(&self, node: NodeId) -> bool {
         !self.is_configured(node) && (!lock(&self.members).contains_key(&node) || self.failed_at(node).is_some())
     }

@@ -1,4 +1,4 @@
-//! Reads and subscriptions. They use only requests that every release knows.
+//! Reads and subscriptions. They use only requests that every release supports.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use crate::client::protocol::{ReplyV1, Request};
 use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::{ClientError, ErrorKind, milliseconds};
 
-/// How long one request of a subscription waits for entries. One that is dropped stays on the node for so long.
+/// A subscription's long-poll timeout. An abandoned poll stays on the node for this long.
 const TAIL_WAIT: Duration = Duration::from_secs(2);
-/// The entries of a response, and their ends.
+/// Maximum size of a read response: the entries and their end offsets.
 const RESPONSE_BYTES_MAX: usize = READ_BYTES_MAX + 4 * BATCH_ENTRIES_MAX;
 
 pub(super) async fn read_index(
@@ -52,7 +52,7 @@ pub(super) async fn read(
 pub(super) struct Cursor {
     group: GroupId,
     next_index: u64,
-    /// The last read has reached the end of the log.
+    /// Whether the last read reached the end of the log.
     is_at_end: bool,
 }
 
@@ -61,17 +61,17 @@ impl Cursor {
         Self { group, next_index, is_at_end: false }
     }
 
-    /// The next entries, at least one. Fails when no node has answered for `timeout`.
+    /// Returns at least one entry. Fails if no node responds for `timeout`.
     ///
-    /// It waits with a request whose response is short, and then reads. Reads that wait would each need room for a full
-    /// response, so only a few groups could share a connection.
+    /// Long-polls with a ReadIndex request, whose response is small, and then reads. Long-polling reads would each
+    /// reserve window space for a full response, so only a few groups could share a connection.
     pub(super) async fn next(&mut self, router: &Router, timeout: Duration) -> Result<CommittedEntries, CallError> {
         loop {
             let Self { group, next_index, is_at_end } = *self;
             let deadline = Deadline::after(timeout);
             let attempt = |connection| async move {
                 let wait = deadline.left().min(TAIL_WAIT);
-                // Usually the wait is just over. The read finds any other failure, and the pause keeps that from spinning.
+                // An error is usually the poll's timeout. The read reports other errors; the sleep avoids a busy loop.
                 if is_at_end && point(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err() {
                     tokio::time::sleep(PAUSE / 10).await;
                 }
@@ -110,7 +110,7 @@ async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> At
     Ok(CommittedEntries { first_index: from_index, entries: entries.ok_or_else(malformed)?, next_index, parts: 0 })
 }
 
-/// `None` if the parts exceed the limit of an entry.
+/// Fetches a large entry; `None` if the parts exceed the entry size limit.
 async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
     let fetch = |part| query(connection, Request::ReadPart { group, index, part }, PART_BYTES_MAX, Duration::ZERO);
     let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_FLYING), Vec::new());
@@ -124,7 +124,7 @@ async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts:
     Ok(Entries::from_parts(vec![entry.len() as u32], entry))
 }
 
-/// Another node may succeed where this one fails, unless the log was trimmed.
+/// Sends a read request. Every error except a trimmed log is retried, since another node may succeed.
 async fn query(connection: &Connection, request: Request, response_bytes: usize, wait: Duration) -> Attempted<ReplyV1> {
     match connection.query(request.encode(), response_bytes, wait).await.map_err(Failure::transient)? {
         Response::V1(ReplyV1::Trimmed { first_index }) => {

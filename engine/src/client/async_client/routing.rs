@@ -1,6 +1,6 @@
-//! Which node a call goes to: the group's leader where it can be reached, and otherwise the next node that may serve it.
+//! Routes each call to the group's leader if it is reachable, and otherwise to the next node that can serve the call.
 //!
-//! A route is only a guess. Every node forwards submissions, and every replica with a copy serves reads.
+//! A route is only a hint: every node forwards submissions, and every replica that stores entries serves reads.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -18,13 +18,13 @@ use crate::client::retry::{Deadline, Failure};
 use crate::client::{Connector, ErrorKind};
 use crate::config::SHARDS_MAX;
 
-/// A route is looked up again after this time, so that calls follow the leader and leave a node that is cut off.
+/// A route's time to live, so that calls follow leader changes and leave a partitioned node.
 const ROUTE_TIME: Duration = Duration::from_secs(5);
-/// The longest that one node gets for a request, before another is tried.
+/// The timeout for one attempt at one node.
 pub(super) const ATTEMPT_TIME: Duration = Duration::from_secs(5);
-/// All routes are forgotten when there are so many.
+/// The route cache is cleared when it reaches this size.
 const ROUTES_MAX: usize = 1 << 16;
-/// About the size of a list of nodes.
+/// The estimated size of a response that lists nodes.
 const NODES_BYTES: usize = 16 << 10;
 
 pub(super) type Attempted<T> = Result<T, Failure<CallError>>;
@@ -36,9 +36,9 @@ pub(super) struct Router {
 
 #[derive(Default)]
 struct Route {
-    /// The nodes to try, best first, and when they were found.
+    /// The nodes to try, best first, and the time of the lookup.
     nodes: Mutex<Option<(Vec<NodeId>, Instant)>>,
-    /// Held during a lookup, whose result serves all calls that wait.
+    /// Held during a lookup, so that concurrent calls share its result.
     lookup: tokio::sync::Mutex<()>,
 }
 
@@ -52,13 +52,13 @@ impl Route {
     }
 }
 
-/// What one node knows of a group.
+/// One node's view of a group.
 enum View {
-    /// It has a replica.
+    /// The node has a replica.
     Replica { leader: Option<NodeId> },
-    /// The group is on these nodes, or is on its way there.
+    /// The group is on these nodes, or is moving there.
     Elsewhere(Vec<NodeId>),
-    /// It knows no such group. Only the directory's leader is sure to know a new one.
+    /// The node knows no such group. Only the catalog's leader is certain to know a new group.
     Missing { directory_leader: Option<NodeId> },
 }
 
@@ -67,7 +67,7 @@ impl Router {
         Self { pool: Pool::new(connector), routes: Mutex::default() }
     }
 
-    /// Makes attempts at one node after another, until one succeeds or fails permanently, or the time is up.
+    /// Tries one node after another, until an attempt succeeds or fails permanently, or the deadline passes.
     pub(super) async fn call<T, F: Future<Output = Attempted<T>>>(
         &self,
         group: GroupId,
@@ -86,7 +86,7 @@ impl Router {
                 Err(error) => Err(Failure::transient(error)),
             };
             if let Err(Failure::Transient(error, _)) = &outcome {
-                // Only a new lookup tells whether a group has moved or is gone.
+                // `NotFound` clears the route: only a new lookup can tell whether the group moved or is gone.
                 route.avoid(|other| other == node || error.kind() == ErrorKind::NotFound);
             }
             outcome
@@ -116,7 +116,7 @@ impl Router {
         Ok(best)
     }
 
-    /// Asks nodes until one knows the leader. Returns the nodes to try, at least one.
+    /// Queries nodes until one knows the leader. Returns at least one node to try.
     async fn look_up(&self, group: GroupId, previous: Option<NodeId>) -> Attempted<Vec<NodeId>> {
         let mut known = self.pool.nodes();
         known.sort_by_key(|node| (self.pool.failed_at(*node), Some(*node) != previous));
@@ -163,7 +163,7 @@ impl Router {
         Ok([found, others].concat())
     }
 
-    /// Whether a node has not failed. One that has is dialled in the background, so that a later lookup may use it again.
+    /// Whether a node has no recorded failure. A failed node is redialed in the background, for later lookups.
     fn is_usable(&self, node: NodeId, group: GroupId) -> bool {
         let has_failed = self.pool.failed_at(node).is_some();
         if has_failed {
@@ -172,7 +172,7 @@ impl Router {
         !has_failed
     }
 
-    /// Asks one node about a group, and for the addresses of the nodes that it names.
+    /// Queries one node about a group, and discovers the addresses of the nodes that it mentions.
     async fn view(&self, node: NodeId, group: GroupId) -> Result<View, CallError> {
         let connection = self.pool.connection(node, group, Purpose::Reads)?;
         let view = match leader_known_to(&connection, group).await? {
@@ -193,7 +193,7 @@ impl Router {
     }
 }
 
-/// `None` if the node has no replica of the group or directory.
+/// The leader according to one node. The outer `None` means that the node has no replica of the group or catalog.
 async fn leader_known_to(connection: &Connection, group: GroupId) -> Result<Option<Option<NodeId>>, CallError> {
     match connection.query(Request::Info { group, behind: 0 }.encode(), 0, Duration::ZERO).await? {
         Response::V1(ReplyV1::Info { groups, .. }) => Ok(groups.first().map(|of| (of.leader > 0).then_some(of.leader))),
@@ -217,7 +217,7 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
     Ok(View::Missing { directory_leader: leader_known_to(connection, directory).await?.flatten() })
 }
 
-/// No node knows where the group is: `missing` have said so, and the others have failed.
+/// The error when no node could locate the group: `missing` nodes do not know it, and the others failed.
 fn failure_of_lookup(group: GroupId, missing: usize, mut errors: Vec<CallError>) -> Failure<CallError> {
     let is_denied = missing == 0 && errors.iter().all(|error| error.kind() == ErrorKind::Denied);
     match errors.pop() {

@@ -27,7 +27,7 @@ impl AsyncSocket {
         Ok(Self { tcp: TcpStream::from_std(tcp)?, tls })
     }
 
-    /// Reads some bytes; 0 at the end.
+    /// Reads some bytes; returns 0 at end of stream.
     pub(super) fn poll_read(&mut self, context: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         let Some((session, inbox)) = self.tls.as_deref_mut() else { return poll_read(&self.tcp, context, buf) };
         loop {
@@ -41,7 +41,7 @@ impl AsyncSocket {
         }
     }
 
-    /// Sends bytes and removes them from `unsent`. Ready once all are with the kernel.
+    /// Sends bytes and advances `unsent`. Ready once the kernel has accepted all of them.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>, unsent: &mut &[u8]) -> Poll<io::Result<()>> {
         while !unsent.is_empty() || self.tls.as_ref().is_some_and(|tls| tls.0.has_unsent()) {
             ready!(self.tcp.poll_write_ready(context))?;
@@ -69,7 +69,7 @@ fn poll_read(tcp: &TcpStream, context: &mut Context<'_>, buf: &mut [u8]) -> Poll
     }
 }
 
-/// Writes 0 bytes to a socket that is full, as a TLS [`Session`] expects.
+/// Maps `WouldBlock` to a write of 0 bytes, as a TLS [`Session`] expects.
 struct NonBlocking<'a>(&'a TcpStream);
 
 impl Write for NonBlocking<'_> {

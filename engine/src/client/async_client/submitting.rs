@@ -1,7 +1,8 @@
-//! One batch under one request id, repeated at node after node until its outcome is known.
+//! Submits one batch under one request id, retrying across nodes until the outcome is known.
 //!
-//! Invariants: no node begins an attempt later than its [`Terms`] allow after the first attempt that may have taken effect, so
-//! the group still knows the id; an error denies an effect only if every attempt was rejected or never sent.
+//! Invariants: every retry starts within the node's retry window ([`Terms`]), counted from the first attempt that may
+//! have taken effect, so the group still remembers the id. An error claims "no effect" only if every attempt was
+//! rejected or never sent.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::submissions::{Answer, SubmitRequest, SubmitResponse, Terms};
 use crate::clock::now_ns;
 
-/// The room that is kept for an answer of whose size nothing is known.
+/// The size estimate for an answer when none has been observed.
 pub(super) const UNKNOWN_ANSWER_BYTES: usize = 64 << 10;
 
 /// Committed entries, each with its answer.
@@ -34,15 +35,15 @@ pub(super) struct Submission {
     entries: Entries,
     /// The expected size of each answer.
     answer_bytes: usize,
-    /// Outlives an attempt that is cancelled.
+    /// Survives the cancellation of an attempt.
     progress: Mutex<Progress>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Progress {
-    /// When the first attempt was sent that may have taken effect.
+    /// The send time of the first attempt that may have taken effect.
     open_since_ns: Option<u64>,
-    /// A node has said that the entries are committed, perhaps where.
+    /// Set once a node reports the entries as committed, with their position if known.
     committed: Option<Option<Committed>>,
 }
 
@@ -51,13 +52,13 @@ impl Submission {
         Self { group, id, entries, answer_bytes, progress: Mutex::default() }
     }
 
-    /// May be called again after an error, to go on for longer.
+    /// Retries until `deadline`. May be called again after an error, with a later deadline.
     pub(super) async fn run(&self, router: &Router, deadline: Deadline) -> Result<Answered, CallError> {
         let attempt = |connection| self.attempt(connection, deadline);
         let outcome = router.call(self.group, Purpose::Submissions, deadline, attempt).await;
         outcome.map_err(|error| match *lock(&self.progress) {
             Progress { committed: Some(committed), .. } => CallError::answer_lost(committed),
-            // The id belongs to other entries, so no attempt of these has taken effect.
+            // The id was used for other entries, so no attempt with these entries took effect.
             _ if error.kind() == ErrorKind::IdReused => error,
             Progress { open_since_ns: Some(_), .. } => CallError::outcome_unknown(&error),
             Progress { open_since_ns: None, .. } => error,
@@ -71,7 +72,7 @@ impl Submission {
     async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
         let answers_bytes = self.entries.len() * self.answer_bytes;
         let room = connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
-        // In this order, a pause of the process in between can only shorten the wait.
+        // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;
         let (sent_ns, earlier) = (now_ns(), lock(&self.progress).open_since_ns);
         let Some(left_ns) = repeat_ns.checked_sub(sent_ns - earlier.unwrap_or(sent_ns)) else {
@@ -88,7 +89,7 @@ impl Submission {
         if has_no_effect(&response) {
             lock(&self.progress).open_since_ns = earlier;
         }
-        // An obstacle that the node has waited for may still pass.
+        // If the node waited before failing, the cause may be temporary.
         let has_waited = Duration::from_nanos(now_ns() - sent_ns) > wait / 2;
         let failure = |error| if has_waited { Failure::transient(error) } else { Failure::Final(error) };
         Err(match response.map_err(|lost| Failure::transient(lost.into()))? {
@@ -97,7 +98,7 @@ impl Submission {
             }
             Response::Submit(SubmitResponse::AnswersLost(committed)) => {
                 let earlier = lock(&self.progress).committed.replace(committed);
-                // A node that is stopping has no answers, so a second one is asked.
+                // A stopping node has no answers, so try a second node.
                 let error = CallError::answer_lost(committed);
                 if earlier.is_some() { failure(error) } else { Failure::transient(error) }
             }

@@ -1,6 +1,6 @@
-//! The steps of admin commands that must be safe to repeat, or that guard against concurrent commands.
+//! Steps of admin commands that must be idempotent, or that guard against concurrent commands.
 //!
-//! Both types are sent in postcard's encoding: new variants go last, and fields stay.
+//! Both types are encoded with postcard: add new variants at the end, and do not change fields.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,47 +8,47 @@ use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::Replicas;
 
-/// A step of an admin command. The response is an [`AdminReply`], or a refusal.
+/// A step of an admin command. The response is an [`AdminReply`] or an error.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AdminRequest {
-    /// Create a group, unless a request with the same token has; sent to the leader of the group's directory.
+    /// Create a group, unless a request with the same token already has. Send it to the leader of the group's catalog.
     Create {
         /// The group.
         group: GroupId,
-        /// How many voters choose a value; 0 means a majority.
+        /// The phase 2 quorum; 0 means a majority.
         phase_2: u16,
-        /// Its nodes; `None` for all.
+        /// The nodes to host the group; `None` for all.
         replicas: Option<Replicas>,
-        /// A random number, the same in all retries.
+        /// An idempotency token: random, and the same in all retries.
         token: u64,
-        /// How long the node may take.
+        /// The node-side timeout.
         wait_ms: u32,
     },
-    /// Set how long a group's log keeps its entries, only if the group has this uid; sent to the group's leader.
+    /// Set a group's retention policy, only if the group has this uid. Send it to the group's leader.
     Keep {
-        /// The uid.
+        /// The expected uid.
         uid: u128,
-        /// How long.
+        /// The retention policy.
         keep: Keep,
     },
-    /// Give a node no vote and no replica for a while; sent to each shard.
+    /// Temporarily prevent a node from being given a vote or a replica. Send it to each shard.
     Fence {
         /// The node.
         node: NodeId,
-        /// A random number that tells this fence from those of other commands.
+        /// A random number that distinguishes this fence from those of other commands.
         token: u64,
-        /// For how long; 0 lifts the fence.
+        /// The fence's duration; 0 lifts it.
         hold_ms: u32,
     },
-    /// Forget a node that is fenced with this token; sent to shard 0.
+    /// Permanently remove a node that is fenced with this token. Send it to shard 0.
     Forget {
         /// The node.
         node: NodeId,
         /// The fence's token.
         token: u64,
     },
-    /// List the forgotten nodes.
+    /// List the forgotten (permanently removed) nodes.
     Forgotten,
 }
 
@@ -56,11 +56,11 @@ pub enum AdminRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AdminReply {
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// The node cannot answer yet, or does not lead: send the request again.
+    /// The node is not ready, or is not the leader: retry the request.
     Retry {
-        /// Why.
+        /// The reason.
         reason: String,
     },
     /// The request was proposed, and its outcome is unknown.
@@ -69,14 +69,14 @@ pub enum AdminReply {
     Created {
         /// The group's uid.
         uid: u128,
-        /// Its first [version](crate::placement::GroupLayout::version), if it was created on chosen nodes.
+        /// The group's first [version](crate::placement::GroupLayout::version), if it was created on specific nodes.
         version: u64,
     },
     /// The group exists already.
     Exists {
-        /// Whether the node knows that no request with this token has created it.
+        /// Whether the node is certain that the group was not created with this token.
         is_foreign: bool,
     },
-    /// The nodes that were asked for.
+    /// The requested list of nodes.
     Nodes(Vec<NodeId>),
 }

@@ -1,5 +1,5 @@
-//! Creates a group exactly once. All attempts carry one token, by which the directory's leader tells the caller's own group
-//! from one that somebody else has created meanwhile.
+//! Creates a group exactly once. All attempts carry the same idempotency token, so the catalog's leader can tell the
+//! caller's group from one that another client created concurrently.
 
 use std::time::Duration;
 
@@ -16,20 +16,20 @@ use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::{ANSWER_TIME, Client, ClientError, ErrorKind, milliseconds};
 use crate::random::random_u128;
 
-/// A group that a call has created.
+/// The result of creating a group.
 pub(in crate::client) struct Created {
-    /// `None` if the directory's leader runs an older release, and placed the group.
+    /// `None` if the group was placed by a catalog leader of an older release.
     uid: Option<u128>,
     pub(in crate::client) version: u64,
 }
 
 impl Client {
-    /// Creates a group with a replica on every node, of which `phase_2` choose a value; 0 means a majority.
+    /// Creates a group with a replica on every node. `phase_2` is its phase 2 quorum; 0 means a majority.
     ///
-    /// If the leader changes meanwhile, the next one is told. Of several calls for one number, at most one succeeds.
+    /// Retries across leader changes. Of concurrent calls for the same id, at most one succeeds.
     ///
     /// # Errors
-    /// When no leader answers in time, or the group is not created: the text says why.
+    /// If no leader responds in time, or the group is not created: the text says why.
     pub fn create_group(&mut self, group: GroupId, phase_2: u16) -> Result<MadeGroupV1, ClientError> {
         let created = self.create(group, phase_2, None)?;
         self.describe(group, &created)
@@ -38,7 +38,7 @@ impl Client {
     /// Like [`Client::create_group`], on some of the nodes.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`Client::create_group`].
     pub fn create_group_on(
         &mut self,
         group: GroupId,
@@ -49,10 +49,11 @@ impl Client {
         self.describe(group, &created)
     }
 
-    /// Like [`Client::keep_log`], but spares a later group with the same number, unless the leader runs an older release.
+    /// Like [`Client::keep_log`], but never affects a later group with the same id, unless the leader runs an older
+    /// release.
     ///
     /// # Errors
-    /// When no leader answers in time, or the group was dropped.
+    /// If no leader responds in time, or the group was dropped.
     pub fn keep_log_of(&mut self, made: MadeGroupV1, keep: Keep) -> Result<(), ClientError> {
         let MadeGroupV1 { group, uid, .. } = made;
         Deadline::after(self.timeout).retry(|_| {
@@ -64,7 +65,7 @@ impl Client {
                 Ok(_) => GroupError::Unknown.to_string(),
                 Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
                 Err(error @ ClientError::Connection { .. }) => error.to_string(),
-                // The group's nodes may not have heard of it yet.
+                // The group's nodes may not know about the new group yet.
                 Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
                 Err(error) => return Err(error.into()),
             };
@@ -79,7 +80,7 @@ impl Client {
         replicas: Option<&Replicas>,
     ) -> Result<Created, ClientError> {
         let token = random_u128() as u64;
-        // An attempt may have taken effect; and one of those had no token.
+        // Whether an earlier attempt may have taken effect, and whether such an attempt had no token.
         let (mut lost, mut lost_without_token) = (false, false);
         let unknown = || ClientError::Failed(GroupError::Unknown.to_string());
         let transient = |lost, obstacle: String| match lost {
@@ -89,7 +90,7 @@ impl Client {
         Deadline::after(self.timeout).retry(|left| {
             let (directory, leader) = match self.directory_leader(group) {
                 Ok(found) => found,
-                // No node of the first release says how many directories there are.
+                // Nodes of the first release do not report the number of catalogs.
                 Err(error) if error.is_older_release() && !lost && replicas.is_none() => {
                     let made = self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })?;
                     return Ok(Created { uid: Some(made.uid), version: 0 });
@@ -124,7 +125,7 @@ impl Client {
         })
     }
 
-    /// One attempt at a leader of an older release. The uid is 0 if the leader does not name it.
+    /// One attempt at a leader of an older release. The uid is 0 if the leader does not report it.
     fn create_without_token(
         &mut self,
         leader: NodeId,
@@ -164,7 +165,7 @@ impl Client {
         made.ok_or_else(|| ClientError::Failed(format!("group {group} was created, and has been dropped since")))
     }
 
-    /// Whether the leader of a group's directory lists it.
+    /// Whether the catalog's leader lists the group.
     fn exists(&mut self, group: GroupId) -> bool {
         self.informant = self.directory_leader(group).ok().map(|(_, leader)| leader);
         matches!(self.locate(group), Ok(Some(_)))

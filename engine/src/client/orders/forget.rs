@@ -1,4 +1,4 @@
-//! Forgets a node: checks that nothing depends on it, fences it, checks again, and has a tombstone stored.
+//! Permanently removes a node: checks that nothing depends on it, fences it, checks again, and stores a tombstone.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::client::texts::OUTCOME_UNKNOWN;
 use crate::client::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, milliseconds};
 use crate::random::random_u128;
 
-/// How many groups a refusal names.
+/// The maximum number of groups listed in an error.
 const NAMED_MAX: usize = 8;
 
 /// One attempt to forget a node.
@@ -23,20 +23,21 @@ struct Forgetting {
     node: NodeId,
     token: u64,
     deadline: Deadline,
-    /// The nodes that were asked for a fence, with their numbers of shards.
+    /// The nodes that were sent a fence request, with their shard counts.
     fenced: BTreeMap<NodeId, u64>,
 }
 
 impl Client {
-    /// Takes a node out of the cluster permanently. No node dials it, accepts it or its certificate, or reports it as missing
-    /// any more, and its number cannot be used again. It may be running or not. Repeating the call does no harm.
+    /// Permanently removes a node from the cluster, whether or not it is running. The other nodes stop dialing it,
+    /// reject it and its certificate, and no longer report it as missing. Its id cannot be reused. The call is
+    /// idempotent.
     ///
-    /// The node must have no vote in any group or directory, and no replica of a placed group. Returns the nodes that are
-    /// down, or have not stored the change yet: they learn of it from the others.
+    /// The node must not vote in any group or catalog, nor host a replica of a placed group. Returns the nodes that are
+    /// down or have not persisted the removal yet; they learn of it from the others.
     ///
     /// # Errors
-    /// When the node still has a vote or a replica, a group has no leader that could say so, or a node runs an older release.
-    /// Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
+    /// If the node still has a vote or a replica, a group has no leader to confirm that it has none, or a node runs an
+    /// older release. Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
         let deadline = Deadline::after(self.timeout);
         let layout = self.current_layout()?;
@@ -48,7 +49,7 @@ impl Client {
         if layout.node(node).is_none() {
             return Err(ClientError::Unknown(format!("node {node}")));
         }
-        // The usual refusal needs no fence.
+        // Check before fencing too, so that the common error needs no fence.
         self.check_unused(node, deadline)?;
         let mut forgetting = Forgetting { node, token: random_u128() as u64, deadline, fenced: BTreeMap::new() };
         let outcome = self.fence_and_forget(&mut forgetting, &layout);
@@ -59,10 +60,10 @@ impl Client {
         Ok(others.into_iter().filter(|other| !stored.contains(other)).collect())
     }
 
-    /// The nodes that were [forgotten](Client::forget), by number, as `node` knows it.
+    /// Lists the [forgotten](Client::forget) nodes that `node` knows, sorted by id.
     ///
     /// # Errors
-    /// When the node does not answer, or runs an older release.
+    /// If the node does not respond, or runs an older release.
     pub fn forgotten(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<NodeId>, ClientError> {
         match self.admin(node, SHARDS, AdminRequest::Forgotten, timeout)? {
             AdminReply::Nodes(nodes) => Ok(nodes),
@@ -70,7 +71,7 @@ impl Client {
         }
     }
 
-    /// Those of `others` that do not say that they have forgotten a node.
+    /// The nodes in `others` that do not confirm having forgotten `node`.
     fn unaware_of(&mut self, node: NodeId, others: &[NodeId]) -> Vec<NodeId> {
         let is_unaware =
             |other: &NodeId| !self.forgotten(*other, CONNECT_TIME).is_ok_and(|nodes| nodes.contains(&node));
@@ -97,7 +98,7 @@ impl Client {
             });
             match outcome {
                 Ok(()) => stored.push(other),
-                // The first fence is the first to expire, so the others prove nothing after that.
+                // The first node's fence expires first; after that, the other fences guarantee nothing.
                 Err(error @ ClientError::Failed(_)) if !is_sent && stored.is_empty() => return Err(error),
                 Err(_) => (is_sent, refusal) = (true, Some(other)),
             }
@@ -111,7 +112,7 @@ impl Client {
         }
     }
 
-    /// Fences the node on all shards of another one, unless that is down.
+    /// Fences the node on all shards of `other`, unless `other` is down.
     fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
         let hold_ms = milliseconds(self.timeout.saturating_add(ANSWER_TIME));
@@ -129,7 +130,7 @@ impl Client {
             let obstacle = match obstacle {
                 Ok(None) => return Ok(()),
                 Ok(Some(reason)) => reason,
-                // A node that only this client cannot reach could still lead.
+                // A node that only this client cannot reach could still be a leader.
                 Err(error @ ClientError::Connection { .. }) if self.is_connected(other)? => error.to_string(),
                 Err(ClientError::Connection { .. }) => return Ok(()),
                 Err(error) => return Err(error.into()),
@@ -138,13 +139,13 @@ impl Client {
         })
     }
 
-    /// Whether the leader of the first directory can reach a node.
+    /// Whether the leader of catalog 0 can reach a node.
     fn is_connected(&mut self, node: NodeId) -> Result<bool, ClientError> {
         let (leader, _) = self.leader(directory_group(0))?;
         Ok(self.nodes_known_to(leader, 0)?.node(node).is_some_and(|of| of.up))
     }
 
-    /// A fence that is not lifted expires.
+    /// Best effort: a fence that is not lifted expires.
     fn lift_fences(&mut self, Forgetting { node, token, fenced, .. }: &Forgetting) {
         for (other, shards) in fenced {
             let lift = || AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
@@ -156,7 +157,7 @@ impl Client {
     /// Fails if a node has a vote, or a replica of a placed group.
     fn check_unused(&mut self, node: NodeId, deadline: Deadline) -> Result<(), ClientError> {
         let uses = deadline.retry(|_| match self.uses_of(node) {
-            // A leader has changed, or a group is just being created or dropped.
+            // A leader changed, or a group is being created or dropped.
             Err(error @ (ClientError::Connection { .. } | ClientError::Unknown(_))) => Err(Failure::transient(error)),
             uses => Ok(uses?),
         });
@@ -167,10 +168,10 @@ impl Client {
         }))
     }
 
-    /// What depends on a node, each with the cure.
+    /// Describes each remaining use of a node, with the command that ends it.
     fn uses_of(&mut self, node: NodeId) -> Result<Vec<String>, ClientError> {
         let mut directories = Vec::new();
-        // Before the groups are listed: a new group begins with the voters of its directory.
+        // Check the catalogs before listing the groups: a new group inherits its catalog's voters.
         for number in 0..self.directory_count()? {
             if self.membership(directory_group(number))?.voters.contains(&node) {
                 directories.push(number);
@@ -207,7 +208,7 @@ impl Client {
         Ok(uses.map(|(verb, noun, numbers, cure)| format!("it {verb} {} (`{cure}`)", named(noun, &numbers))).collect())
     }
 
-    /// The newest epoch of each group that a node leads, and that node. One search per group would take too long.
+    /// Each group's newest epoch and its leader, collected per node: a leader search per group would be too slow.
     fn leaders_among(&mut self, layout: &Layout) -> BTreeMap<GroupId, (u64, NodeId)> {
         let mut leaders = BTreeMap::new();
         for node in layout.nodes.iter().filter(|of| of.up).map(|of| of.node) {
