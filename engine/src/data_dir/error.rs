@@ -12,7 +12,7 @@ pub enum DirectoryError {
     /// The data directory does not exist, or was never initialized.
     #[error(
         "{0} holds no node: run `synod init` for a new one. If this node has voted before, its votes are lost with \
-         the directory; do not start it empty: put the directory back, or, if it is lost for good, run `synod init \
+         the directory; do not start it empty: put the directory back, or, if it is permanently lost, run `synod init \
          --replace`"
     )]
     NotInitialised(PathBuf),
@@ -74,8 +74,8 @@ pub enum DirectoryError {
     },
     /// A metadata file is damaged or missing.
     #[error(
-        "{0} is damaged or gone, and with it what this node must not forget: put it back, or, if it is lost for good, \
-         set the directory aside and run `synod init --replace`"
+        "{0} is damaged or gone, and this node cannot run safely without it: put it back, or, if it is permanently \
+         lost, set the directory aside and run `synod init --replace`"
     )]
     Damaged(PathBuf),
     /// The file of registered nodes is damaged. The other nodes have the same data.

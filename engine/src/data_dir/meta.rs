@@ -482,7 +482,7 @@ impl Directory {
     /// Deletes earlier eras and any incomplete new one. They are never read, so a failure only wastes space.
     pub(crate) fn remove_other_eras(&self) {
         if let Err(error) = remove_other_eras(&self.path, self.meta().era) {
-            tracing::warn!(%error, "what is left of another number of shards cannot be deleted");
+            tracing::warn!(%error, "cannot delete the WALs left over from resharding");
         }
     }
 

@@ -299,7 +299,7 @@ impl Peers {
                 tracing::error!(file = %file.display(), %error, "cannot persist a peer's identity");
                 Refusal {
                     status: HelloStatus::Busy,
-                    text: format!("node {} cannot write down who you are ({error}): see its log", self.owner.node),
+                    text: format!("node {} cannot persist your identity ({error}): see its log", self.owner.node),
                 }
             })?;
         }

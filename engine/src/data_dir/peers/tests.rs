@@ -120,7 +120,7 @@ fn nothing_is_told_that_cannot_be_kept() {
     fs::create_dir(dir.path().join("peers.new")).unwrap();
     let refusal = peers.meet(&ME, &said(2, 0), welcome).unwrap_err();
     assert_eq!(refusal.status, HelloStatus::Busy);
-    assert!(refusal.text.contains("cannot write down"), "{}", refusal.text);
+    assert!(refusal.text.contains("cannot persist your identity"), "{}", refusal.text);
     assert_eq!(peers.known(2), None);
 }
 
