@@ -9,12 +9,11 @@ use crate::platform::{BOOT_CLOCK, COARSE_CLOCK};
 
 static START: OnceLock<u64> = OnceLock::new();
 
-/// Nanoseconds since the first call in this process; never 0, and never going back. All instants in this crate use this
-/// clock.
+/// Monotonic nanoseconds since the first call in this process; never 0. All timestamps in this crate use this clock.
 ///
-/// The clock keeps running while the machine is suspended: a lease must not last longer than the other nodes think.
+/// The clock keeps running while the host is suspended, so that a lease never lasts longer than other nodes assume.
 pub fn now_ns() -> u64 {
-    // Another thread may have been first, but then its start is earlier than this reading.
+    // Read the start first: even if another thread sets it, it precedes the reading below.
     let start = *START.get_or_init(boot_time_ns);
     boot_time_ns() - start + 1
 }
@@ -38,27 +37,26 @@ fn nanoseconds(clock: ClockId) -> u64 {
     now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
 }
 
-/// Detects that the machine has stood still together with its clock, as a virtual machine does when it is paused or moved.
-/// This shows once the time of day has been corrected.
+/// Detects a pause during which the host's monotonic clock stopped, as when a virtual machine is paused or migrated.
+/// The pause shows as a forward jump of the wall clock, once that is corrected.
 pub(crate) struct Standstill {
     ahead_ns: i64,
 }
 
 impl Standstill {
-    /// A step of this size is more than the correction of a drifting clock.
+    /// A jump of this size is too large to be drift correction.
     const STEP_NS: i64 = 500_000_000;
 
     pub(crate) fn new() -> Self {
         Self { ahead_ns: Self::ahead_ns() }
     }
 
-    /// By how much the time of day is ahead of the clock.
+    /// The wall clock's offset from the monotonic clock.
     fn ahead_ns() -> i64 {
         nanoseconds(ClockId::Realtime) as i64 - boot_time_ns() as i64
     }
 
-    /// For how long the machine has stood still since the last call. This is a guess: someone may also have set the time of
-    /// day ahead.
+    /// The length of the pause since the last call, if any. A heuristic: the wall clock may also have been set forward.
     pub(crate) fn look(&mut self) -> Option<Duration> {
         self.advance(Self::ahead_ns())
     }
@@ -69,8 +67,7 @@ impl Standstill {
     }
 }
 
-/// A duration as people write it: `350 ms`, `1.5 s`, `31 s`, `4 min`, `2 h 30 min`, `3 days`. It is meant for messages, so it
-/// is rounded.
+/// Formats a duration for messages, rounded: `350 ms`, `1.5 s`, `31 s`, `4 min`, `2 h 30 min`, `3 days`.
 pub fn time_text(time: Duration) -> String {
     let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 2);
     let (tenths, seconds, minutes) = ((ms + 50) / 100, (ms + 500) / 1000, (ms + 30_000) / 60_000);

@@ -1,4 +1,4 @@
-//! A node's config: a TOML file or a struct, checked as a whole before anything starts.
+//! A node's config, from a TOML file or built in code. It is validated before anything starts.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,181 +30,179 @@ pub use metrics::MetricsConfig;
 pub use tls::TlsConfig;
 pub use validation::ConfigError;
 
-/// A leader must not count as lost while its support, and so its leases, may last.
+/// A leader must not be declared failed while the lease grants that it holds may still be valid.
 pub(crate) const LEADER_TIMEOUT_MS_MIN: u64 = 600;
-/// The most shards that a node can have.
+/// Maximum shards per node.
 pub(crate) const SHARDS_MAX: usize = 1024;
 
-/// Everything that a node needs to know to start.
+/// A node's settings: the contents of `node.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
-    /// The cluster's 128-bit id, as 32 hexadecimal digits: the same on all nodes, drawn once.
+    /// The cluster's random 128-bit id, as 32 hexadecimal digits. Must be the same on all nodes.
     pub cluster: String,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// This node's directory.
+    /// This node's data directory.
     pub dir: PathBuf,
-    /// How many groups the cluster begins with. They are numbered from 1, and the initial members vote in each. The same on
-    /// all nodes, and fixed with the directory: the node refuses to start with another number. More groups can be created
-    /// while the cluster runs, with [`Handle::create_group`](crate::Handle::create_group).
+    /// The number of static groups. They are numbered from 1, and the initial members vote in each. Must be the same on
+    /// all nodes, and cannot change once the data directory is initialized. To add dynamic groups at run time, use
+    /// [`Handle::create_group`](crate::Handle::create_group).
     #[serde(default = "defaults::groups")]
     pub groups: u64,
-    /// How many shards (cores) this node uses. If the number differs from the directory's, the node
-    /// first copies its logs when it starts. Other nodes may have another number, once the first ones have all met.
+    /// The number of shards (cores) on this node. After a change, the node reshards its WALs at startup. Nodes may use
+    /// different numbers once all initial members have been in contact.
     #[serde(default = "defaults::shards")]
     pub shards: usize,
-    /// How many shards the cluster began with, if `shards` differs. A directory stores it; it must only be set for
-    /// a new directory in an existing cluster.
+    /// The cluster's initial shard count, if it differs from `shards`. The data directory stores it, so it is needed
+    /// only for a new data directory in an existing cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_shards: Option<usize>,
-    /// How many voters choose a value in the initial `groups`, at least 1; 0 means a majority. If q of n voters choose a
-    /// value, n + 1 - q must elect a leader. The same on all nodes, and fixed with the directory: change the quorums of an
-    /// existing group with [`MembershipChange::Quorum`](crate::MembershipChange::Quorum).
+    /// The phase 2 quorum of the static groups; 0 means a majority. If q of n voters choose a value, electing a leader
+    /// takes n + 1 - q. Must be the same on all nodes, and cannot change once the data directory is initialized: for an
+    /// existing group, use [`MembershipChange::Quorum`](crate::MembershipChange::Quorum).
     #[serde(default)]
     pub phase_2: u16,
-    /// The members that are *witnesses*: they vote, keep votes but no entries, never lead, and serve no reads. The same on
-    /// all nodes, and fixed with the directory: to become a witness, or stop being one, a node must join as a new node or get
-    /// a directory made to replace its own. Each group must have fewer witnesses among its voters than it takes to choose a
-    /// value.
+    /// The members that are *witnesses*: they vote, but store no entries, never lead and serve no reads. Must be the
+    /// same on all nodes. To change its kind, a node must join as a new node or get a replacement data directory. Each
+    /// group must have fewer witnesses among its voters than its phase 2 quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub witnesses: Vec<NodeId>,
     /// When a vote counts as durable.
     #[serde(default)]
     pub sync: Sync,
-    /// The driver for sockets and logs.
+    /// The I/O driver for sockets and WALs.
     #[serde(default, skip_serializing_if = "IoDriver::is_auto")]
     pub io: IoDriver,
-    /// How the log reaches the disk.
+    /// How WAL writes are performed.
     #[serde(default)]
     pub disk: DiskBackend,
-    /// How a page of the log is written when nothing else waits for the shard's thread.
+    /// How a small WAL frame is written when the shard has no other work.
     #[serde(default)]
     pub lone_write: LoneWrite,
-    /// For how many microseconds a shard with nothing to do keeps looking for work before it sleeps. Only for shards that
-    /// have a core to themselves.
+    /// How long an idle shard busy-polls before it sleeps, in microseconds. Use it only if each shard has a dedicated
+    /// core.
     #[serde(default)]
     pub spin_us: u64,
     /// The node that should lead all groups; without it, leaders are spread evenly.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<NodeId>,
-    /// How long the log keeps the entries of groups with no setting of their own: `"window"` or `"until_trimmed"`. See
-    /// [`Keep`]. It may differ between nodes, and change with a restart.
+    /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Keep`]. It
+    /// may differ between nodes, and change at a restart.
     #[serde(default)]
     pub keep: Keep,
-    /// Log kept per shard for readers and lagging replicas, in MiB: each group keeps its own newest entries, up to an equal
-    /// share of it. State machines take checkpoints early enough for the log to stay near this size.
+    /// WAL retained per shard for readers and lagging replicas, in MiB. Each group retains its newest entries, up to an
+    /// equal share. Checkpoints are taken early enough to keep the WAL near this size.
     #[serde(default = "defaults::retain_mib")]
     pub retain_mib: u64,
-    /// Size of the log per shard, in MiB, at which new proposals are refused as overloaded.
+    /// WAL size per shard, in MiB, at which new proposals are rejected as overloaded.
     #[serde(default = "defaults::wal_mib_max")]
     pub wal_mib_max: u64,
-    /// Size of a log segment in MiB, at least 4.
+    /// Size of a WAL segment in MiB, at least 4.
     #[serde(default = "defaults::segment_mib")]
     pub segment_mib: u64,
-    /// Segments per shard that are zeroed in advance at the start. Two are always kept ready, even with 0 or 1 here.
+    /// Spare segments that each shard preallocates and zeroes at startup. At least two are always kept ready.
     #[serde(default = "defaults::spare_segments")]
     pub spare_segments: usize,
-    /// Memory per shard, in MiB, for recent batches.
+    /// Size of each shard's cache of recent batches, in MiB.
     #[serde(default = "defaults::cache_mib")]
     pub cache_mib: usize,
-    /// Memory per shard, in MiB, for the log's index, which takes 40 bytes per slot. Beyond this, log that no one needs is
-    /// trimmed even before `retain_mib` is reached; at twice this, new proposals are refused as overloaded.
+    /// Memory per shard, in MiB, for the WAL index, which takes 40 bytes per slot. Above this, unneeded entries are
+    /// trimmed even before `retain_mib` is reached; at twice this, new proposals are rejected as overloaded.
     #[serde(default = "defaults::index_mib")]
     pub index_mib: usize,
-    /// Entries in one slot, from 1 to 65536: proposals that arrive while a group's log is busy share a slot, up to this
-    /// number. They never wait for more to arrive. A batch that is proposed as a whole is never split.
+    /// Maximum entries per slot, from 1 to 65536. Proposals that arrive while the WAL is busy are batched up to this
+    /// limit; there is no batching delay. A batch that is proposed as a whole is never split.
     #[serde(default = "defaults::batch_entries_max")]
     pub batch_entries_max: usize,
-    /// How long a proposal may wait for its slot, in milliseconds, before it is refused as overloaded.
+    /// How long a proposal may be queued, in milliseconds, before it is rejected as overloaded.
     #[serde(default = "defaults::queue_ms_max")]
     pub queue_ms_max: u64,
-    /// Milliseconds without a heartbeat after which a node counts as lost, and its groups elect other leaders. The timeouts of
-    /// elections grow with it. Nodes may differ in it.
+    /// Failure detection timeout: after this many milliseconds without a heartbeat from a node, its groups elect new
+    /// leaders. Election timeouts scale with it. It may differ between nodes.
     #[serde(default = "defaults::leader_timeout_ms", skip_serializing_if = "defaults::is_leader_timeout_ms")]
     pub leader_timeout_ms: u64,
-    /// Client sessions kept per group, at most 1024. When one more is opened, the least recently used one ends.
+    /// Maximum client sessions per group, at most 1024. Opening another evicts the least recently used.
     #[serde(default = "defaults::sessions_max")]
     pub sessions_max: usize,
-    /// A session that is unused for this many seconds is ended by the leader, at the latest after twice that time.
+    /// The leader expires a session that has been idle for this many seconds, or at most twice as long.
     #[serde(default = "defaults::session_idle_seconds")]
     pub session_idle_seconds: u64,
     /// A group remembers a client's last [request id](crate::RequestId) for this many seconds, and at most twice as long.
     #[serde(default = "defaults::request_id_seconds", skip_serializing_if = "defaults::is_request_id_seconds")]
     pub request_id_seconds: u64,
-    /// By how many percent the clock rates of two nodes may differ. Only reads under a leader's lease depend on it.
+    /// The maximum difference between two nodes' clock rates, in percent. Only lease reads depend on it.
     #[serde(default = "defaults::clock_drift_percent")]
     pub clock_drift_percent: u64,
-    /// Take a state machine's checkpoint once this many entries were applied since the last one; 0 means never for this
-    /// reason.
+    /// Take a checkpoint once this many entries were applied since the last one; 0 disables this trigger.
     #[serde(default = "defaults::checkpoint_entries")]
     pub checkpoint_entries: u64,
-    /// Take a checkpoint once this many MiB of entries were applied since the last one; 0 means never for this reason.
+    /// Take a checkpoint once this many MiB of entries were applied since the last one; 0 disables this trigger.
     #[serde(default = "defaults::checkpoint_mib")]
     pub checkpoint_mib: u64,
-    /// Take a checkpoint once the last one is this many seconds old and something was applied since; 0 means never for this
-    /// reason.
+    /// Take a checkpoint once the last one is this many seconds old and outdated; 0 disables this trigger.
     #[serde(default = "defaults::checkpoint_seconds")]
     pub checkpoint_seconds: u64,
-    /// Entries kept in each group's log before its newest checkpoint, while the log is smaller than half of `wal_mib_max`.
+    /// Entries that each group retains before its newest checkpoint, while the WAL is below half of `wal_mib_max`.
     #[serde(default)]
     pub hold_entries: u64,
-    /// How fast a shard fetches checkpoints from other nodes, in MiB per second.
+    /// Rate limit per shard for fetching checkpoints from other nodes, in MiB per second.
     #[serde(default = "defaults::catch_up_mib_per_second")]
     pub catch_up_mib_per_second: u64,
-    /// How fast a shard fetches committed entries that it lacks from other nodes' logs, in MiB per second; small entries come
-    /// more slowly; 0 means as fast as possible. The limit applies only while entries are being committed that this could
-    /// slow down, and only to groups that can commit without this node's vote. It is never less than one and a quarter times
-    /// the rate at which they commit: otherwise a node would never catch up.
+    /// Rate limit per shard for fetching missing log entries from other nodes, in MiB per second; 0 means unlimited.
+    /// Small entries are fetched more slowly. The limit applies only while catch-up could slow down ongoing commits,
+    /// and only to groups that can commit without this node's vote. It never drops below 1.25 times their commit rate,
+    /// so the node always catches up.
     #[serde(default = "defaults::learn_mib_per_second")]
     pub learn_mib_per_second: u64,
-    /// What this node may fail together with, such as a rack. The copies of a [placed](crate::placement) group go to different
+    /// This node's failure domain, such as a rack. The replicas of a [placed](crate::placement) group go to different
     /// zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
-    /// The size of this machine, compared with the others: nodes get placed groups in proportion to it. 100 by default.
+    /// This node's relative weight: nodes get placed groups in proportion to it. 100 by default.
     #[serde(default = "defaults::capacity")]
     pub capacity: u16,
-    /// How often to look for moves that balance the placed groups, in seconds; 0 means never. It counts on the node that leads
-    /// a directory.
+    /// The interval of automatic rebalancing of placed groups, in seconds; 0 disables it. Takes effect on the node that
+    /// leads a catalog.
     #[serde(default)]
     pub balance_seconds: u64,
-    /// Refuse to place groups on nodes, for a program that needs every group on every node.
+    /// Reject placement commands, for applications that need every group on every node.
     #[serde(default)]
     pub groups_everywhere: bool,
-    /// Ask a quorum for each `Linearizable` read on this node, as [`Consistency::Quorum`](crate::Consistency) does. For
-    /// machines that may be paused while their clock stands still, such as virtual machines that are migrated or restored.
+    /// Confirm each `Linearizable` read on this node with a quorum instead of a lease, like
+    /// [`Consistency::Quorum`](crate::Consistency). For hosts whose clock may stop during a pause, such as virtual
+    /// machines that are migrated or restored.
     #[serde(default)]
     pub quorum_reads: bool,
     /// Pin each shard to its own core. By default this is done if there are enough cores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pin: Option<bool>,
-    /// Where this node listens, if that differs from its address in `members`, which the others dial: in a container or
-    /// behind NAT, often `"0.0.0.0:7000"`.
+    /// The listen address, if it differs from this node's advertised address in `members`: in a container or behind
+    /// NAT, often `"0.0.0.0:7000"`.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "as_text::optional")]
     pub listen: Option<SocketAddr>,
-    /// Allow addresses other than loopback although there is no TLS.
+    /// Allow non-loopback addresses without TLS.
     #[serde(default)]
     pub allow_plaintext: bool,
-    /// Send heartbeats and their answers by UDP, next to the TCP connections, between nodes that both enable it, so that they
-    /// do not wait behind data queued on TCP. Each shard receives datagrams on a port chosen by the system, at this node's
-    /// address. Where datagrams do not get through, everything goes by TCP. Cannot be combined with a custom transport.
+    /// Send heartbeats and their responses over UDP, so that they do not queue behind data on TCP. Used between nodes
+    /// that both enable it. Each shard binds an ephemeral port at this node's address. If datagrams do not get through,
+    /// heartbeats fall back to TCP. Cannot be combined with TLS or a custom transport.
     #[serde(default)]
     pub udp_lane: bool,
-    /// All nodes of the cluster, including this one. The members that the cluster begins with vote in its groups; a node that
-    /// is added here later, or introduced to the running nodes ([`Handle::introduce`](crate::Handle::introduce)), has no vote
-    /// until it is given one. This list takes precedence over introductions.
+    /// All nodes of the cluster, including this one. The initial members vote in its groups. A node that is added here
+    /// later, or registered at run time ([`Handle::introduce`](crate::Handle::introduce)), has no vote until a
+    /// membership change gives it one. This list takes precedence over registrations.
     pub members: Vec<Member>,
     /// Mutual TLS with peers and clients.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
-    /// Serve metrics, health checks and a status page. [`Node::metrics`](crate::Node::metrics) works without.
+    /// Serve metrics, health checks and a status page. Not needed for [`Node::metrics`](crate::Node::metrics).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
 }
 
 impl Config {
-    /// A config with all defaults.
+    /// Creates a config with default settings.
     pub fn new(cluster: u128, node: NodeId, dir: impl Into<PathBuf>, members: Vec<Member>) -> Self {
         Self {
             cluster: format!("{cluster:032x}"),
@@ -256,10 +254,10 @@ impl Config {
         }
     }
 
-    /// Reads and checks a file. Relative paths are relative to the file.
+    /// Reads and validates a file. Relative paths in it are resolved against the file's directory.
     ///
     /// # Errors
-    /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
+    /// If the file is unreadable, cannot be parsed, or has invalid values.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut config: Self = typed_file::read(path)?;
         if config.dir.is_relative()
@@ -272,12 +270,11 @@ impl Config {
         Ok(config)
     }
 
-    /// Whether a node is a witness.
     pub(crate) fn is_witness(&self, node: NodeId) -> bool {
         self.witnesses.contains(&node)
     }
 
-    /// What clients of this cluster need to know.
+    /// The cluster description that clients need.
     pub fn cluster(&self) -> Cluster {
         Cluster {
             cluster: self.cluster.clone(),
@@ -287,34 +284,33 @@ impl Config {
         }
     }
 
-    /// The cluster's id.
     pub(crate) fn cluster_id(&self) -> Option<u128> {
         cluster_file::cluster_id(&self.cluster)
     }
 
-    /// Where this node listens.
+    /// The listen address.
     pub(crate) fn listens(&self) -> SocketAddr {
         self.listen.unwrap_or_else(|| self.address())
     }
 
-    /// Where the others dial this node.
+    /// The advertised address, which other nodes dial.
     pub(crate) fn address(&self) -> SocketAddr {
         self.members.iter().find(|m| m.node == self.node).expect("validated").address
     }
 
-    /// The nodes, in order.
+    /// The members' ids, sorted.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.members.iter().map(|m| m.node).collect();
         nodes.sort_unstable();
         nodes
     }
 
-    /// Whether this node should lead a group when it can.
+    /// Whether this node is a group's preferred leader.
     pub(crate) fn prefers(&self, group: GroupId) -> bool {
         self.preferred(group) == self.node
     }
 
-    /// The node that should lead a group when it can: the same on all nodes.
+    /// A group's preferred leader; all nodes compute the same.
     pub(crate) fn preferred(&self, group: GroupId) -> NodeId {
         self.preferred_leader.unwrap_or_else(|| {
             let mut nodes = self.nodes();
@@ -323,12 +319,11 @@ impl Config {
         })
     }
 
-    /// How many shards the cluster began with, as far as this config says.
+    /// The cluster's initial shard count, according to this config.
     pub(crate) fn first_shards(&self) -> usize {
         self.first_shards.unwrap_or(self.shards)
     }
 
-    /// Which shard each group is on.
     pub(crate) fn shard_map(&self) -> ShardMap {
         ShardMap { groups: self.groups, first_shards: self.first_shards() as u64, shards: self.shards as u64 }
     }

@@ -1,56 +1,55 @@
-//! Where a node keeps its logs: the interface for bringing your own storage.
+//! The interface for custom write-ahead log (WAL) storage.
 //!
-//! For each shard's log, a node asks its [`LogStore`] for two things: the log's segments, which recovery reads, and a
-//! [`Disk`] that carries out the log's operations. The system's own store is [`DiskBackend`]: files in the node's directory,
-//! accessed through the node's driver or blocking calls. Pass another one as [`Options::log_store`](crate::Options::log_store); it may
-//! wrap the system's.
+//! For each shard's WAL, a [`LogStore`] provides the segments that recovery reads, and a [`Disk`] that executes I/O
+//! operations. The built-in store is [`DiskBackend`]: files in the data directory, accessed through the node's I/O
+//! driver or blocking calls. Set a custom store in [`Options::log_store`](crate::Options::log_store); it may wrap the
+//! built-in one.
 //!
-//! The store holds only the logs. What the node stores about itself and its peers, and the checkpoints of its state machines,
-//! remain files in its directory.
+//! The store holds only the WALs. Node and peer metadata, and checkpoints, remain files in the data directory.
 //!
 //! # Contract
-//! A vote leaves this node once the log has said that it is durable, so acknowledged entries are only as safe as this
-//! contract is kept:
+//! A node sends a vote once the store reports it as durable, so the safety of acknowledged entries depends on this
+//! contract:
 //!
-//! - **A log has a name**: [`LogPlace::log`], 128 bits that are drawn once. Whatever was written under a name is found again
-//!   under that name, in this process and all later ones, and under no other name. A log that must not be voted with again is
-//!   abandoned together with its name, and the shard continues with a new one.
-//! - **Segments**: a log is a set of files, *segments*, numbered by *generations*. Each has a fixed size. Where nothing was
-//!   written, it reads as zeros, or as the old content of the file that was recycled into it.
-//! - [`DiskOp::Write`]: once it is answered with `Ok`, its bytes survive whatever [`LogPlace::sync`] names: a power cut
-//!   ([`SyncMode::Durable`]), or the end of the process ([`SyncMode::Os`]). Until then each of its pages may be old or new,
-//!   or, if it was being written, damaged. Two writes may be in flight, and may be carried out in any order; no page filled
-//!   by an answered write may change.
-//! - [`DiskOp::Prepare`]: once it is answered with `Ok`, the segment survives a power cut, in its full size. With `recycle`
-//!   it replaces another segment, which is then gone: after a crash exactly one of the two exists, never both and never
-//!   neither. A segment that was prepared before a crash, but never written to, may or may not exist.
-//! - [`DiskOp::Discard`] has no answer. Until it is durable, the segment may come back after a crash, but only together with
-//!   all that were discarded or recycled after it: segments leave the log in order, oldest first, and a gap counts as damage.
-//! - [`DiskOp::Read`] is answered with as many records as were asked for, each complete and checked ([`RecordPlace::check`]),
-//!   or an error. Only records from answered writes are asked for.
-//! - **Order**: `Prepare`, `Discard` and `Read` are carried out in the order in which they are submitted. A `Write` only goes
-//!   into a segment whose `Prepare` was answered, or which recovery found.
-//! - **Each operation but `Discard` is answered exactly once**, by [`Disk::poll`] or [`Disk::wait`].
-//! - **A write error** means that the outcome of the write is unknown. The store must never retry the write and then report
-//!   `Ok`: after a failed sync the system forgets what it could not write. The shard never writes again, and the node stops
-//!   loudly ([`Options::on_fatal`](crate::Options::on_fatal)); recovery finds out whether the write is there. The same holds
-//!   for a failed `Prepare`, except when the disk is full ([`StorageFull`](std::io::ErrorKind::StorageFull),
-//!   [`QuotaExceeded`](std::io::ErrorKind::QuotaExceeded)): then the node waits, and submits the `Prepare` again.
-//! - **A read error** (an EIO) is logged, and the reader or peer gets nothing; votes are not affected. During recovery it
-//!   keeps the node from starting, and nothing is changed.
-//! - [`Disk::event_fd`] is a [`Signal`], or on Linux any *blocking* eventfd. It is raised whenever an operation completes after
-//!   [`Disk::submit`] has returned. Operations that complete within `submit` need not raise it. It remains the same, and
-//!   open, for as long as the disk lives.
-//! - **Threads**: [`LogStore`] may be called from several shards at once. A `Disk` stays on its shard's thread and must not
-//!   block it: all the shard's other work would wait. It is dropped only when nothing is in flight, unless the shard has
-//!   panicked.
+//! - **Identity**: each WAL has a random 128-bit id, [`LogPlace::log`]. Data written under an id must be found under
+//!   that id, and no other, in this and all later processes. A WAL that must no longer vote is abandoned together with
+//!   its id, and the shard continues with a new one.
+//! - **Segments**: a WAL is a set of fixed-size files, *segments*, numbered by *generation*. Unwritten ranges read as
+//!   zeros, or as the old content of a recycled segment.
+//! - [`DiskOp::Write`]: once it completes with `Ok`, its bytes survive the failure that [`LogPlace::sync`] names: a
+//!   power failure ([`SyncMode::Durable`]) or a process crash ([`SyncMode::Os`]). Until then each of its pages may be
+//!   old, new or, if it was being written, torn. Two writes may be in flight, and may execute in any order; no page
+//!   filled by a completed write may change.
+//! - [`DiskOp::Prepare`] preallocates a segment: once it completes with `Ok`, the segment survives a power failure at
+//!   its full size. With `recycle` it atomically replaces another segment: after a crash, exactly one of the two
+//!   exists. A segment that was prepared but never written may or may not exist after a crash.
+//! - [`DiskOp::Discard`] has no completion. Until it is durable, the segment may reappear after a crash, but only
+//!   together with all segments discarded or recycled after it: segments are removed oldest first, and a gap counts as
+//!   corruption.
+//! - [`DiskOp::Read`] completes with one result per requested record: the whole, verified record
+//!   ([`RecordPlace::check`]) or an error. Only records of completed writes are requested.
+//! - **Ordering**: `Prepare`, `Discard` and `Read` execute in submission order. A `Write` only targets a segment whose
+//!   `Prepare` has completed, or that recovery found.
+//! - **Every operation except `Discard` completes exactly once**, through [`Disk::poll`] or [`Disk::wait`].
+//! - **A write error** means that the write's outcome is unknown. The store must never retry the write and then report
+//!   `Ok`: after a failed sync, the operating system drops the unwritten data. The shard never writes again, and the
+//!   node stops with a fatal error ([`Options::on_fatal`](crate::Options::on_fatal)); recovery determines whether the
+//!   write persisted. The same applies to a failed `Prepare`, unless the disk is full
+//!   ([`StorageFull`](std::io::ErrorKind::StorageFull), [`QuotaExceeded`](std::io::ErrorKind::QuotaExceeded)): the node
+//!   then waits and retries the `Prepare`.
+//! - **A read error** (EIO) is logged, and the reader or peer gets no data; votes are unaffected. During recovery it
+//!   prevents the node from starting, and nothing is modified.
+//! - [`Disk::event_fd`] is a [`Signal`], or on Linux any *blocking* eventfd. It is signaled whenever an operation
+//!   completes after [`Disk::submit`] has returned; completions inside `submit` need not signal it. It must stay the
+//!   same, and open, for the disk's lifetime.
+//! - **Threads**: several shards may call [`LogStore`] concurrently. A `Disk` stays on its shard's thread and must not
+//!   block it. It is dropped only when nothing is in flight, unless the shard has panicked.
 //!
-//! A crash may take everything that was not answered, and nothing that was. If a store is found empty under a name that was
-//! opened before, the node does not start, since its votes are lost.
+//! A crash may lose any incomplete operation, but no completed one. If a previously opened WAL is found empty, the node
+//! refuses to start, because its votes are lost.
 //!
-//! What a store says is checked as far as possible: numbers, sizes, records' checksums, and that every answer belongs to an
-//! operation. A store that breaks the contract gets an error that says so, and so does one that returns other bytes than were
-//! written.
+//! The node validates a store's output as far as possible: generations, sizes, record checksums, and that every
+//! completion matches an operation. Contract violations and corrupted data are reported as errors.
 
 mod checked;
 #[cfg(any(test, feature = "simulation"))]
@@ -72,24 +71,24 @@ pub(crate) use checked::CheckedStore;
 use crate::config::{DiskBackend, IoDriver, LoneWrite, Sync};
 use crate::platform::uring;
 
-/// Which log, and how to store it.
+/// A WAL's identity, location and storage settings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LogPlace {
-    /// The log's name: drawn once, and never used for another log.
+    /// The WAL's id: random, and never reused.
     pub log: u128,
     /// The shard.
     pub shard: usize,
-    /// Where the system's store keeps this log. The directory exists when [`LogStore::open`] is called, and belongs to this
-    /// process alone.
+    /// Where the built-in store keeps this WAL. The directory exists when [`LogStore::open`] is called, and is
+    /// exclusive to this process.
     pub directory: PathBuf,
     /// The size of new segments, in bytes. Existing ones may have other sizes.
     pub segment_bytes: u64,
-    /// When a write counts as done.
+    /// When a write counts as durable.
     pub sync: SyncMode,
-    /// How to carry out a write that nothing else waits beside.
+    /// How to write a small WAL frame when the shard has no other work.
     pub lone_write: LoneWrite,
-    /// The node's driver.
+    /// The node's I/O driver.
     pub io: IoDriver,
 }
 
@@ -108,31 +107,31 @@ impl From<Sync> for SyncMode {
     }
 }
 
-/// Where logs are stored. The [module](self) describes its contract.
+/// A storage backend for WALs. The [module documentation](self) has its contract.
 pub trait LogStore: Send + std::marker::Sync {
-    /// The segments of a log, for recovery; none if nothing exists under its name. Nothing is written meanwhile. This may be
-    /// called several times, even without an `open` in between.
+    /// Returns a WAL's segments for recovery; none if the WAL does not exist. No writes happen meanwhile. May be called
+    /// several times, even without an `open` in between.
     ///
     /// # Errors
-    /// When they cannot be listed: the node does not start.
+    /// If the segments cannot be listed. The node then does not start.
     fn segments(&self, place: &LogPlace) -> io::Result<Box<dyn SegmentSource>>;
 
-    /// Opens a log for writing, on its shard's thread, once per start. `tail` is the newest segment that recovery found in
-    /// use. Before this returns, everything in that segment and the earlier ones must be as durable as an answered write,
-    /// because what recovery has read may never have reached the disk.
+    /// Opens a WAL for writing, on its shard's thread, once per start. `tail` is the newest segment that recovery found
+    /// in use. Before returning, the store must make that segment and all earlier ones as durable as a completed write,
+    /// because recovery may have read data that never reached the disk.
     ///
     /// # Errors
-    /// When the log cannot be written to: the node does not start.
+    /// If the WAL is not writable. The node then does not start.
     fn open(&self, place: &LogPlace, tail: Option<u64>) -> Result<Box<dyn Disk>, DiskError>;
 
-    /// A log is no longer used: its records were copied into others, or it was never finished. Its space may be reclaimed. A
-    /// crash may prevent this call. It is not made for damaged logs, which are kept for whoever looks for lost entries.
+    /// Reports that a WAL's space may be reclaimed: its records were copied to other WALs, or it was never completed. A
+    /// crash may prevent this call. It is not made for corrupted WALs, which are kept for salvaging entries.
     fn forget(&self, place: &LogPlace) {
         let _ = place;
     }
 }
 
-/// The system's files. An unused log is deleted together with its directory.
+/// The built-in, file-based store. An unused WAL is deleted together with its directory.
 impl LogStore for DiskBackend {
     fn segments(&self, place: &LogPlace) -> io::Result<Box<dyn SegmentSource>> {
         Ok(Box::new(FileSource::new(&place.directory)))

@@ -3,165 +3,165 @@
 synod_core::marks!(
     "simulation",
     pub(crate) enum Mark {
-        /// A full peer outbox makes all cursors wait.
+        /// A peer's full send queue pauses replication to it.
         OutboxFull,
-        /// A full outbox has room again.
+        /// A full send queue has room again.
         OutboxDrained,
         /// A peer was silent for too long: its connection is closed.
         PeerSilent,
-        /// The voters of a group that pauses are told what is chosen, and asked for no record.
+        /// An idle group's leader sends its commit index without asking the voters to persist it.
         HintSent,
         /// A peer has restarted.
         PeerRestarted,
-        /// A peer is considered gone.
+        /// A peer is declared failed.
         PeerLost,
-        /// Datagrams to a peer are no longer answered.
+        /// A peer stops responding to UDP heartbeats.
         LaneFellSilent,
-        /// A datagram arrived after one that was sent later, or arrived twice.
+        /// A datagram is reordered or duplicated.
         DatagramStale,
         /// A datagram has an unknown token, or is invalid.
         DatagramRefused,
-        /// A timer is put off because the log stands still.
+        /// A timer is postponed, for example because the WAL is stalled.
         TimerPutOff,
-        /// A node stays silent because its log stands still.
+        /// A node withholds heartbeats because its WAL is stalled.
         LogStuck,
         /// Chosen values are sent from memory.
         LearnFromMemory,
-        /// Chosen values are sent from the log.
+        /// Chosen values are sent from the WAL.
         LearnFromLog,
-        /// A request for chosen values waits for its turn.
+        /// A catch-up request is rate-limited.
         LearnWaits,
-        /// The request waits no longer: the leader may need this vote.
+        /// A catch-up request bypasses the rate limit, because the leader may need this vote.
         LearnHurries,
-        /// A state machine that lags at the start is fed from the log.
+        /// At startup, a lagging state machine is replayed from the WAL.
         MachineFromLog,
-        /// A state machine that lags at the start is fed from memory.
+        /// At startup, a lagging state machine is replayed from memory.
         MachineFromMemory,
-        /// An entry must be cut into parts.
+        /// A large entry is split into parts.
         LargeEntry,
-        /// Proposals wait until those before them are chosen.
+        /// Proposals wait until the round in flight is chosen.
         RoundAwaited,
-        /// A part waits, so that others find room next to it.
+        /// A part of a large entry waits, to leave room for other groups.
         PartWaits,
-        /// A large entry is given up after some of its parts were proposed.
+        /// A large entry is abandoned after some of its parts were proposed.
         LargeCutShort,
-        /// The last part of a large entry never came.
+        /// The last part of a large entry never arrived.
         LargeUnfinished,
-        /// A state is saved while a large entry is unfinished: without its parts.
+        /// The apply state is saved without the parts of an unfinished large entry.
         SettledState,
         /// Parts of a large entry are read back, to be reassembled.
         LargeFromLog,
         /// A large entry is reassembled for a reader.
         LargeRead,
-        /// A large entry is handed to a state machine.
+        /// A large entry is delivered to a state machine.
         LargeHandedOver,
-        /// An outcome waits for the state machine.
+        /// An outcome is deferred until the state machine has applied the entry.
         OutcomeHeld,
-        /// Values leave memory.
+        /// Values are evicted from the cache.
         CacheReleased,
-        /// A segment can be released.
+        /// A segment can be reclaimed.
         SegmentReleased,
-        /// What is still needed of the oldest segment is written again at the end of the log.
+        /// Compaction copies the oldest segment's live records to the WAL's tail.
         SegmentCleaned,
-        /// A log that refuses proposals writes its summaries again.
+        /// A full WAL rewrites its group summaries.
         SummariesRenewed,
-        /// A handle was refused: whatever it sends after that is refused too.
+        /// A proposal is rejected because its `Proposer` is closed.
         HandleRefused,
-        /// The log is too large: proposals are refused.
+        /// Proposals are rejected because the WAL is over its limit.
         LogOverLimit,
-        /// The disk is full: proposals are refused.
+        /// Proposals are rejected because the disk is full.
         DiskFull,
-        /// Open batches waited too long for a slot.
+        /// Open batches time out waiting for a slot.
         QueueExpired,
         /// Open batches are rejected, because this node no longer leads the group.
         OpenRejected,
-        /// Proposals in flight become unknown, because this node no longer leads the group.
+        /// Proposals in flight get an unknown outcome, because this node no longer leads the group.
         FlightUnknown,
-        /// Waiting votes are replaced by newer ones.
+        /// Queued votes are superseded by newer ones.
         VotesReplaced,
         /// A batch is void.
         BatchVoid,
-        /// A batch of a session was committed before.
+        /// A session's batch is a duplicate.
         BatchDuplicate,
-        /// A batch of a session that has ended is refused.
+        /// A batch is rejected because its session has ended.
         SessionUnknown,
-        /// A session makes room for a new one.
+        /// A session is evicted for a new one.
         SessionDisplaced,
-        /// A session ends because it was unused for too long.
+        /// An idle session expires.
         SessionExpired,
-        /// A batch does not fit into the frame that is being filled.
+        /// A batch does not fit into the open WAL frame.
         FrameFull,
         /// A batch waits, because the shard has too much in flight.
         ShardWindowFull,
-        /// A batch waits, because it is not known yet whether the disk has room for another segment.
+        /// A batch waits until it is known whether the disk has room for another segment.
         ReserveKept,
         /// A value is dropped, because the disk is full.
         ValueLeftForReserve,
         /// A value is dropped, because memory is full of unapplied values.
         MemoryFull,
-        /// Values leave memory although older ones must stay.
+        /// Values are evicted from the cache although older ones must stay.
         CacheReleasedBehind,
-        /// A voter has bound a group to this leader.
+        /// A voter has given this leader a lease promise for a group.
         VoterBound,
-        /// A leader says that it no longer leads: its voters are free.
+        /// A leader resigns, which releases its voters' lease promises.
         BindingReleased,
-        /// A pre-vote is not answered, because this voter is bound.
+        /// A pre-vote is ignored because of this voter's lease promise.
         PreVoteWithheld,
-        /// A Prepare is not answered, because this voter is bound or leads by a lease.
+        /// A Prepare is ignored because of this voter's lease promise or its own lease.
         PrepareWithheld,
-        /// An election is put off, because this voter is bound or has just started.
+        /// An election is postponed because this voter has a lease promise or has just started.
         ElectionPutOff,
-        /// A group has left for another shard of its node.
+        /// A group has migrated away from this shard.
         GroupLeft,
-        /// A group has come from another shard of its node.
+        /// A group has migrated to this shard.
         GroupArrived,
-        /// The node's directory could not record where a group is, and tries again.
+        /// Recording a migration in the data directory failed, and is retried.
         MoveNotedAgain,
-        /// A group did not leave for another shard after all.
+        /// A migration is aborted.
         GroupStayed,
-        /// The record of a moved group that was dropped is gone too.
+        /// A dropped group's migration record is deleted.
         MovedGroupForgotten,
-        /// An election waits until another has ended.
+        /// An election waits because too many are running.
         ElectionWaits,
-        /// A read is answered by a lease.
+        /// A read is served under a lease.
         LeaseRead,
         /// A read is confirmed by a quorum.
         QuorumRead,
-        /// A read is passed on to the leader.
+        /// A ReadIndex request is forwarded to the leader.
         PointForwarded,
-        /// A read has timed out.
+        /// A ReadIndex request times out.
         PointReadExpired,
-        /// Another node has taken over a group.
+        /// A leadership transfer succeeds.
         Transferred,
-        /// Another node did not take over a group in time.
+        /// A leadership transfer times out.
         TransferFailed,
-        /// A group is given back to its preferred node.
+        /// Leadership is transferred back to the preferred leader.
         GroupGoesHome,
         /// A checkpoint is durable.
         CheckpointWritten,
-        /// A checkpoint cannot be taken now: the machine is still catching up with the log.
+        /// A checkpoint is postponed because the state machine is still replaying the log.
         CheckpointPutOff,
         /// A checkpoint could not be written.
         CheckpointFailed,
         /// A lagging replica is offered a checkpoint.
         CheckpointOffered,
-        /// At a start, there is a checkpoint that the log does not record yet.
+        /// At startup, there is a checkpoint that the WAL does not record yet.
         CheckpointBeforeLog,
-        /// A machine can start from neither the log nor a checkpoint.
+        /// A state machine can recover from neither the WAL nor a checkpoint.
         CheckpointLacks,
         /// A checkpoint transfer begins.
         FetchBegins,
-        /// A transfer from before a restart is continued.
+        /// A checkpoint transfer resumes after a restart.
         FetchResumed,
         /// Part of a checkpoint did not arrive and is requested again.
         FetchAsksAgain,
         /// Another peer has the same checkpoint, and continues the transfer.
         FetchGoesOnElsewhere,
-        /// A transfer is abandoned: another checkpoint is offered.
+        /// A checkpoint transfer from a silent peer is abandoned for another offer.
         FetchGivenUp,
-        /// The log has supplied what the checkpoint was needed for.
+        /// A checkpoint transfer is no longer needed: the replica caught up from the log.
         FetchNotNeeded,
-        /// A checkpoint that was transferred is refused.
+        /// A transferred checkpoint is rejected.
         FetchFailed,
         /// A checkpoint was transferred and is durable.
         FetchFinished,
@@ -171,27 +171,27 @@ synod_core::marks!(
         PinExpired,
         /// A state machine changes an entry before it is proposed.
         EntryPrepared,
-        /// A state machine refuses an entry.
+        /// A state machine rejects an entry.
         EntryRefused,
-        /// Someone orders a log to be trimmed.
+        /// An admin command trims a log.
         TrimOrdered,
         /// Values that are accepted but not chosen are appended again.
         UnchosenRewritten,
-        /// A batch finds no room in the queue of a state machine on an apply thread.
+        /// An apply thread's queue is full.
         ApplyQueueFull,
-        /// A proposal waits until its state machine is back from an apply thread.
+        /// A proposal waits until its state machine returns from an apply thread.
         ProposalDeferred,
-        /// A follower at which somebody waits is told of a commit.
+        /// A follower with a waiting caller is notified of a commit at once.
         HintAwaited,
-        /// A submitted batch is sent again.
+        /// A submitted batch is retried.
         SubmissionRepeated,
-        /// A submitted batch gives up its sequence numbers.
+        /// A submitted batch is rejected, and releases its sequence numbers.
         SubmissionRejected,
-        /// A replica keeps its answers for a submitter.
+        /// A replica collects its state machine's answers for a remote submitter.
         SubmissionWatched,
-        /// A leader finds that a request id has taken effect.
+        /// A leader detects a duplicate request id.
         RequestRepeated,
-        /// A peer needs a checkpoint of a machine that takes them on demand.
+        /// A peer needs an on-demand checkpoint.
         CheckpointDemanded,
     }
 );

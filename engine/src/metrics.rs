@@ -1,29 +1,29 @@
-//! Where a commit spends its time: one histogram per phase, recorded once per slot and weighted by entries.
+//! Commit latency breakdown: one histogram per phase, recorded once per slot and weighted by entry count.
 
 use hdrhistogram::Histogram;
 
-/// The phases of a commit, as the leader sees them. All values are nanoseconds.
+/// Latency histograms of the phases of a commit, measured at the leader, in nanoseconds.
 #[derive(Clone, Debug)]
 pub struct Phases {
-    /// From submitting a proposal to its batch.
+    /// From submitting a proposal until it is added to a batch.
     pub queue: Histogram<u64>,
-    /// From the first entry of a batch until it was closed.
+    /// From a batch's first entry until the batch is closed.
     pub batch: Histogram<u64>,
-    /// From closing until the leader's own record was durable.
+    /// From closing the batch until the leader's own record is durable.
     pub wal: Histogram<u64>,
-    /// From handing the batch to the sockets until the acknowledgement that, with the leader's own vote, makes a quorum.
+    /// From sending the batch until the acknowledgement that, with the leader's own vote, completes a quorum.
     pub remote: Histogram<u64>,
-    /// That follower's time from submitting to its log until durability, as it reports it.
+    /// The WAL write latency reported by the follower that sent that acknowledgement.
     pub remote_wal: Histogram<u64>,
-    /// The difference: the network round trip, and both nodes' queues.
+    /// `remote` minus `remote_wal`: the network round trip, plus queueing on both nodes.
     pub network: Histogram<u64>,
-    /// From closing until the slot was chosen.
+    /// From closing the batch until its slot is chosen.
     pub quorum: Histogram<u64>,
     /// From chosen to applied.
     pub apply: Histogram<u64>,
-    /// From applied until the proposer was told, including everything else that the same turn applied and reported.
+    /// From applied until the proposer is notified, including the other work of that event loop turn.
     pub complete: Histogram<u64>,
-    /// From submitting a proposal until the proposer was told.
+    /// From submitting a proposal until the proposer is notified.
     pub total: Histogram<u64>,
 }
 
@@ -66,7 +66,7 @@ impl Phases {
         ]
     }
 
-    /// Forgets everything recorded.
+    /// Clears all histograms.
     pub fn reset(&mut self) {
         for histogram in [
             &mut self.queue,
@@ -85,22 +85,22 @@ impl Phases {
     }
 }
 
-/// The datagrams of a shard since its start.
+/// A shard's UDP heartbeat counters, since startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Datagrams {
-    /// Sent to peers.
+    /// Datagrams sent to peers.
     pub sent: u64,
-    /// Received.
+    /// Datagrams received and accepted.
     pub taken: u64,
-    /// Dropped, because a later one, or the same one, had already been received.
+    /// Datagrams dropped as reordered or duplicate.
     pub stale: u64,
-    /// Dropped, because they had an unknown token, were damaged or were invalid.
+    /// Datagrams dropped as corrupt, invalid, or having an unknown token.
     pub refused: u64,
-    /// How many peers they currently reach, as far as we can tell: heartbeats to those no longer need the connection.
+    /// The number of peers currently believed reachable by UDP; their heartbeats bypass TCP.
     pub peers: usize,
 }
 
-/// The instants of one slot at its leader, in nanoseconds of the shard's clock; 0 is "not yet".
+/// A slot's timestamps at its leader, in nanoseconds of the shard's clock; 0 means "not yet".
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SlotTimes {
     pub(crate) opened: u64,
@@ -132,7 +132,7 @@ impl SlotTimes {
     }
 }
 
-/// Weighted recording that never fails: a value out of bounds counts as the bound.
+/// Infallible weighted recording: out-of-range values are clamped.
 pub(crate) trait RecordWeighted {
     fn record_weighted(&mut self, value: u64, n: u64);
 }

@@ -1,6 +1,8 @@
-//! A node's numbers: what [`Node::metrics`](crate::Node::metrics) returns, and [`MetricsConfig`](crate::MetricsConfig) serves.
+//! A node's metrics and health: returned by [`Node::metrics`](crate::Node::metrics), and served over HTTP with
+//! [`MetricsConfig`](crate::MetricsConfig).
 //!
-//! Shards only count, and hand out copies. Everything else happens on other threads, and goes on when a shard is stuck.
+//! Shards only update counters and return snapshots. All other work runs on other threads, so it continues if a shard
+//! is stuck.
 
 #[cfg(feature = "metrics")]
 mod chart;
@@ -31,7 +33,7 @@ use crate::api::outcome::{GroupId, NodeId, Overload};
 use crate::config::IoDriver;
 use crate::metrics::Phases;
 
-/// A node at one moment.
+/// A snapshot of a node's metrics.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
@@ -39,112 +41,115 @@ pub struct Metrics {
     pub cluster: String,
     /// This node.
     pub node: NodeId,
-    /// Its directory.
+    /// The data directory.
     pub dir: std::path::PathBuf,
-    /// Whether it is a witness, which keeps no entries and so serves no clients.
+    /// Whether the node is a witness, which stores no entries and serves no clients.
     pub witness: bool,
-    /// The driver in use.
+    /// The I/O driver in use.
     pub io: IoDriver,
-    /// Whether it has started.
+    /// The node's lifecycle stage.
     pub stage: Stage,
-    /// The shards that have answered; none unless it is running.
+    /// The shards that responded; empty unless the node is running.
     pub shards: Vec<ShardMetrics>,
-    /// Those that have not answered within half a second.
+    /// The shards that did not respond within half a second.
     pub stuck_shards: Vec<usize>,
     /// The other nodes.
     pub peers: Vec<PeerMetrics>,
-    /// Bytes that are free on the directory's file system, and its size.
+    /// The free and total bytes of the data directory's file system.
     pub disk: Option<(u64, u64)>,
-    /// Its certificate, if it has TLS.
+    /// The node's certificate, if it uses TLS.
     pub certificate: Option<CertificateMetrics>,
-    /// Connections that were refused for who or what they are.
+    /// Connections rejected because of the peer's identity or type.
     pub refused_connections: u64,
-    /// What the embedding program has [reported](crate::Handle::report).
+    /// The problems and metrics that the application has [reported](crate::Handle::report).
     pub report: Report,
 }
 
-/// Where a node is in its life.
+/// A node's lifecycle stage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Stage {
-    /// It recovers its logs.
+    /// The node is recovering its WALs.
     #[default]
     Starting,
-    /// It runs.
+    /// The node is running.
     Running,
-    /// It was told to stop.
+    /// The node is shutting down.
     Stopping,
 }
 
-/// A shard. Counts are since the start, and times in histograms are nanoseconds.
+/// A shard's metrics. Counters are since startup, and histograms are in nanoseconds.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ShardMetrics {
-    /// Its number.
+    /// The shard's number.
     pub shard: usize,
-    /// Where the commits that it has led spent their time.
+    /// The latency breakdown of the commits that this shard led.
     pub phases: Phases,
-    /// How long frames of the log took to become durable.
+    /// The time that WAL frames took to become durable.
     pub log_sync: Histogram<u64>,
-    /// Entries that were proposed to it and have their outcome.
+    /// Proposed entries that have completed, successfully or not.
     pub proposals: u64,
-    /// Those that failed, by reason.
+    /// Failed entries, by reason.
     pub failed: BTreeMap<&'static str, u64>,
-    /// How often one of its groups got a leader.
+    /// How often one of the shard's groups got a new leader.
     pub leader_changes: u64,
-    /// How often a state machine has held up its thread for 100 ms or more.
+    /// How often a state machine blocked the shard's thread for 100 ms or more.
     pub slow_applies: u64,
     /// How many groups are in each state.
     pub states: BTreeMap<GroupState, u64>,
     /// How many groups each node leads.
     pub leaders: BTreeMap<NodeId, u64>,
-    /// All groups if that was asked for; otherwise the first few in trouble.
+    /// All groups if requested; otherwise the first few that are leaderless or catching up.
     pub groups: Vec<GroupMetrics>,
-    /// The size of its log.
+    /// The size of the WAL.
     pub log_bytes: u64,
-    /// The size at which proposals are refused.
+    /// The WAL size at which proposals are rejected.
     pub log_bytes_max: u64,
-    /// Its disk does not finish a write.
+    /// Whether a WAL write is stalled.
     pub log_stuck: bool,
-    /// While its disk is far slower than those of its peers, which then lead its groups: its typical sync time, and theirs.
+    /// Set while this disk is far slower than the peers', which then take over leadership: its typical sync time, and
+    /// theirs.
     pub slow_disk: Option<(Duration, Duration)>,
-    /// What has no room for proposals.
+    /// The exhausted resource, if proposals are being rejected.
     pub lacks_room: Option<Overload>,
-    /// How many of its groups take no proposals, because this node or their leader has no room.
+    /// The number of groups that reject proposals because this node or their leader is out of space.
     pub groups_refusing_writes: u64,
-    /// How many of the groups and directories in which it votes have stopped, or would stop with one more voter. Those that
-    /// were [given one or two copies](FaultTolerance::FewCopies) count only while a voter is unavailable.
+    /// The number of groups and catalogs in which this node votes that have lost their quorum, or would with one more
+    /// failure. Groups [configured with one or two replicas](FaultTolerance::FewCopies) count only while a voter is
+    /// unavailable.
     pub groups_at_risk: u64,
-    /// What is wrong with the first of them.
+    /// A description of the first group at risk.
     pub first_risk: Option<String>,
-    /// A directory is fetching what it has missed, so groups may be missing here.
+    /// Whether a catalog is catching up, so that groups may be missing on this node.
     pub directory_catching_up: bool,
-    /// The longest time since a checkpoint, or since the start, among groups that have applied entries since.
+    /// The age of the oldest outdated checkpoint: the longest time since a checkpoint, or since startup, among groups
+    /// that have applied entries since.
     pub checkpoint_age: Duration,
-    /// How long the last heartbeat to each connected peer took.
+    /// The latest heartbeat round-trip time to each connected peer.
     pub round_trips: BTreeMap<NodeId, Duration>,
 }
 
-/// What a node is to a group.
+/// This node's state in a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[non_exhaustive]
 pub enum GroupState {
-    /// It leads.
+    /// The node is the leader.
     Leader,
-    /// It votes.
+    /// The node is a voting follower.
     Follower,
-    /// It has the entries, but no vote.
+    /// The node receives entries but does not vote.
     Learner,
-    /// It is fetching what it has missed.
+    /// The node is fetching entries that it missed.
     CatchingUp,
-    /// It knows no leader.
+    /// The node knows no leader.
     NoLeader,
 }
 
 impl GroupState {
     pub(crate) const ALL: &[Self] = &[Self::Leader, Self::Follower, Self::Learner, Self::CatchingUp, Self::NoLeader];
 
-    /// Its name in labels.
+    /// The state's name in metric labels.
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -160,49 +165,49 @@ impl GroupState {
     }
 }
 
-/// A group on this node.
+/// A group's metrics on this node.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct GroupMetrics {
-    /// Its number.
+    /// The group id.
     pub group: GroupId,
-    /// What this node is to it.
+    /// This node's state in the group.
     pub state: GroupState,
-    /// Who leads it.
+    /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// Slots that this node knows it lacks.
+    /// The number of slots that this node knows it is behind.
     pub lag: u64,
     /// The first index in the log.
     pub first_index: u64,
     /// The index that the next entry gets.
     pub next_index: u64,
-    /// Its share of the log.
+    /// The group's share of the WAL.
     pub log_bytes: u64,
 }
 
-/// How a replica of a group or directory is, in its own view.
+/// The self-reported health of a replica of a group or catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct ReplicaHealth {
-    /// It lacks many slots, or its state machine is behind the log or is being restored.
+    /// Whether the replica is many slots behind, or its state machine is lagging or being restored.
     pub catching_up: bool,
-    /// Its node was told to stop.
+    /// Whether the node is shutting down.
     pub stopping: bool,
     /// How many voters the group has.
     pub voters: usize,
-    /// How many of them answer this node's heartbeats, have room on their disks and are not stopping, this replica included.
+    /// The voters, including this replica, that respond to heartbeats, have disk space and are not shutting down.
     pub voters_available: usize,
 }
 
-/// Another node.
+/// A peer's metrics.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PeerMetrics {
-    /// Its number.
+    /// The peer's id.
     pub node: NodeId,
-    /// Where it is dialled.
+    /// The peer's address.
     pub address: String,
-    /// The slowest shard's last heartbeat; or why not all shards hear from it.
+    /// The latest heartbeat round-trip time of the slowest shard, or why some shard cannot reach the peer.
     pub round_trip: Result<Duration, String>,
 }
 
@@ -210,13 +215,13 @@ pub struct PeerMetrics {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct CertificateMetrics {
-    /// Its file.
+    /// The certificate's file.
     pub file: String,
-    /// Negative once it has expired.
+    /// Seconds until expiry; negative once expired.
     pub seconds_left: i64,
-    /// Each file of `[tls]`, and whether it cannot be used as it is now.
+    /// Each file of `[tls]`, and whether it is currently unusable.
     pub files: BTreeMap<String, bool>,
-    /// What is wrong, and what to do.
+    /// Problems, with remedies.
     pub problems: Vec<String>,
 }
 
@@ -226,7 +231,7 @@ impl Metrics {
         self.shards.iter().filter_map(|shard| shard.states.get(&state)).sum()
     }
 
-    /// Why the node does not count as alive; empty if it does.
+    /// The reasons why the node fails its liveness check; empty if it passes.
     pub fn unhealthy(&self) -> Vec<String> {
         let stuck = |shard| {
             format!("shard {shard} is stuck: its thread does not answer; look at the disk and the state machine")
@@ -234,7 +239,7 @@ impl Metrics {
         self.stuck_shards.iter().map(stuck).collect()
     }
 
-    /// Why a client that is sent here may not be served; empty if it can read and write every group of this node.
+    /// The reasons why the node fails its readiness check; empty if clients can read and write all of its groups.
     pub fn unready(&self) -> Vec<String> {
         [self.unready_for_reads(), self.write_obstacles()].concat()
     }
@@ -277,7 +282,7 @@ impl Metrics {
         self.shards.iter().map(|shard| shard.groups_at_risk).sum()
     }
 
-    /// The threads and logs that stand still.
+    /// Describes the stalled shard threads and WALs.
     pub(crate) fn stuck(&self) -> Vec<String> {
         let logs = self.shards.iter().filter(|shard| shard.log_stuck && shard.lacks_room.is_none());
         let logs =
@@ -285,7 +290,7 @@ impl Metrics {
         self.unhealthy().into_iter().chain(logs).collect()
     }
 
-    /// A slow disk is a problem, but the node still serves and votes.
+    /// Describes slow disks. They do not affect readiness: the node still serves and votes.
     pub(crate) fn slow_disks(&self) -> Vec<String> {
         let of_shard = |shard: &ShardMetrics| {
             let (own, peers) = shard.slow_disk?;
@@ -297,7 +302,7 @@ impl Metrics {
         self.shards.iter().filter_map(of_shard).collect()
     }
 
-    /// Everything that a person should look at.
+    /// All problems that need an operator's attention.
     pub fn problems(&self) -> Vec<String> {
         let mut all = [self.read_obstacles(), self.write_obstacles(), self.slow_disks()].concat();
         all.extend(

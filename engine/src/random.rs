@@ -1,6 +1,6 @@
 //! Randomness from the system, for ids and seeds.
 
-/// 128 bits from the system's generator, never 0, because 0 stands for none.
+/// 128 bits from the operating system's generator; never 0, which means "none".
 pub(crate) fn random_u128() -> u128 {
     let mut bytes = [0; 16];
     getrandom::getrandom(&mut bytes).expect("the system gives randomness");

@@ -24,7 +24,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAd
     }
 }
 
-/// The same for an address that may be left out.
+/// The same for an optional address.
 pub(super) mod optional {
     use super::{Deserializer, Serializer, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! `cluster.toml` as a whole. [`Cluster`] was released with all its fields, so what came later stands beside it.
+//! `cluster.toml`. [`Cluster`] is a released, exhaustive struct, so newer keys are in [`ClusterConfig`].
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,32 +13,32 @@ use crate::api::outcome::NodeId;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its number; never 0.
+    /// The node id; never 0.
     pub node: NodeId,
-    /// Where the other nodes dial it. It may name a host: see [`hosts`](crate::hosts).
+    /// The address that other nodes dial. It may be a host name: see [`hosts`](crate::hosts).
     #[serde(with = "as_text")]
     pub address: SocketAddr,
 }
 
-/// What a client needs to know about a cluster: the file that `synod local` writes.
+/// A client's description of a cluster: the `cluster.toml` that `synod local` writes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
     /// The cluster's id, as 32 hexadecimal digits.
     pub cluster: String,
-    /// How many groups there are, numbered from 1.
+    /// The number of static groups, numbered from 1.
     pub groups: u64,
-    /// How many shards the largest node has. With another number, requests take a detour through a second shard.
+    /// The largest shard count of any node. With another value, requests take an extra hop between shards.
     pub shards: usize,
     /// All nodes.
     pub members: Vec<Member>,
 }
 
 impl Cluster {
-    /// Reads and checks a file, and leaves out its `[tls]`: for that, see [`Connector`](crate::client::Connector).
+    /// Reads and validates a file, ignoring its `[tls]` table. For TLS, see [`Connector`](crate::client::Connector).
     ///
     /// # Errors
-    /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
+    /// If the file is unreadable, cannot be parsed, or has invalid values.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         ClusterConfig::read(path).map(|config| config.cluster)
     }
@@ -54,7 +54,7 @@ pub(super) fn cluster_id(text: &str) -> Option<u128> {
     u128::from_str_radix(text, 16).ok().filter(|id| hexadecimal && *id != 0)
 }
 
-/// What a client's file says.
+/// The full contents of a client's `cluster.toml`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "Keys", into = "Keys")]
 #[non_exhaustive]
@@ -90,15 +90,15 @@ impl From<ClusterConfig> for Keys {
 }
 
 impl ClusterConfig {
-    /// A cluster, with TLS or without.
+    /// Combines a cluster with optional TLS settings.
     pub fn new(cluster: Cluster, tls: Option<TlsConfig>) -> Self {
         Self { cluster, tls }
     }
 
-    /// Reads and checks a file. Relative paths are relative to the file.
+    /// Reads and validates a file. Relative paths in it are resolved against the file's directory.
     ///
     /// # Errors
-    /// When the file cannot be read, is not valid TOML for it, or has values that cannot work.
+    /// If the file is unreadable, cannot be parsed, or has invalid values.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         let mut config: Self = typed_file::read(path)?;
         config.tls.iter_mut().for_each(|tls| tls.beside(path));

@@ -15,14 +15,14 @@ const PREFIX: &str = "SYNOD_";
 const PATH_KEYS: [&str; 5] = ["dir", "certificate", "key", "ca", "revoked"];
 
 impl Config {
-    /// Reads and checks a config from the environment, and from a file that may have some of the keys.
+    /// Reads and validates a config from environment variables, merged with an optional file.
     ///
-    /// `retain_mib` is `SYNOD_RETAIN_MIB`, and `listen` of `[metrics]` is `SYNOD_METRICS_LISTEN`. Lists have commas:
-    /// `SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000`. Without `node`, this is the member that has this host's name, or else the
-    /// ordinal at the end of that name plus one.
+    /// `retain_mib` is `SYNOD_RETAIN_MIB`, and `listen` in `[metrics]` is `SYNOD_METRICS_LISTEN`. Lists are
+    /// comma-separated: `SYNOD_MEMBERS=1=db-0:7000,2=db-1:7000`. `node` defaults to the member whose address has this
+    /// host's name, or else to the host name's trailing ordinal plus one.
     ///
     /// # Errors
-    /// As [`Config::read`], and for a variable that is unknown or contradicts the file.
+    /// As for [`Config::read`], or if a variable is unknown or contradicts the file.
     pub fn from_env(file: Option<&Path>) -> Result<Self, ConfigError> {
         node_config(file, std::env::vars_os(), &rustix::system::uname().nodename().to_string_lossy())
     }
@@ -32,7 +32,7 @@ impl ClusterConfig {
     /// A client's config from the variables of [`Config::from_env`]. It needs `SYNOD_CLUSTER` and `SYNOD_MEMBERS`.
     ///
     /// # Errors
-    /// For a variable that is missing, unknown, or has a value that cannot work.
+    /// If a variable is missing, unknown or invalid.
     pub fn from_env() -> Result<Self, ConfigError> {
         let mut settings = Settings::default();
         settings.add_variables(std::env::vars_os())?;
@@ -61,7 +61,7 @@ fn node_config(
 fn node_of(host: &str, members: &[Member]) -> Result<NodeId, String> {
     let first_label = |name: &str| name.split(['.', ':']).next().unwrap_or_default().to_ascii_lowercase();
     let label = first_label(host);
-    // First, since hosts may count from 1.
+    // Match by name before using the ordinal, since host names may count from 1.
     let namesakes: Vec<_> =
         members.iter().filter(|member| first_label(&hosts::show(member.address)) == label).collect();
     if let [member] = namesakes[..] {
@@ -79,7 +79,7 @@ fn node_of(host: &str, members: &[Member]) -> Result<NodeId, String> {
     }
 }
 
-/// Checked values by their keys, such as `shards` and `tls.ca`.
+/// Validated values by dotted key, such as `shards` and `tls.ca`.
 #[derive(Default)]
 struct Settings(BTreeMap<String, Value>);
 
@@ -124,7 +124,8 @@ impl Settings {
             let key = key.ok_or_else(|| invalid(format!("unknown variable: {}", suggestion(suffix, variable))))?;
             let text = text.to_str().ok_or_else(|| invalid("the value is not UTF-8".into()))?.trim();
             if text.is_empty() {
-                // An unset variable in a template; the default could be `keep = "window"` where all entries must be kept.
+                // Probably an unset template variable. Falling back to a default, such as `keep = "window"`, could lose
+                // data.
                 return Err(invalid("the value is empty: set one, or remove the variable".into()));
             }
             let value = parse(leaf(key), text).map_err(invalid)?;
@@ -171,11 +172,11 @@ fn assemble(values: BTreeMap<String, Value>) -> Result<Config, String> {
         };
         table.insert(leaf(&key).into(), value);
     }
-    // Through text, which shares the parser's code with files.
+    // Round-trip through text, to reuse the parser code that files need anyway.
     toml::from_str(&root.to_string()).map_err(|error| error.message().to_owned())
 }
 
-/// A config with only this value: an error is this key's, and two spellings of one value compare equal.
+/// A normalized config with only this value, so that errors point to this key and equivalent spellings compare equal.
 fn alone(key: &str, value: &Value) -> Result<Config, String> {
     let mut config = assemble([(key.to_owned(), value.clone())].into())?;
     config.members.sort_by_key(|member| member.node);
@@ -184,7 +185,7 @@ fn alone(key: &str, value: &Value) -> Result<Config, String> {
     Ok(config)
 }
 
-/// The value of a variable.
+/// Parses a variable's value.
 fn parse(key: &str, text: &str) -> Result<Value, String> {
     let items = || text.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
     let pairs = |form: &str| {
@@ -201,7 +202,7 @@ fn parse(key: &str, text: &str) -> Result<Value, String> {
     typed(key, value)
 }
 
-/// Converts text that stands for a number, a size, a time or a truth value.
+/// Converts strings that denote a number, size, duration or boolean.
 fn typed(key: &str, value: Value) -> Result<Value, String> {
     Ok(match value {
         _ if TEXT_KEYS.contains(&key) => value,
@@ -218,7 +219,8 @@ fn typed(key: &str, value: Value) -> Result<Value, String> {
     })
 }
 
-/// Variables of `synod kv` and `synod lock`, and those that Kubernetes sets for each service whose name begins with `synod`.
+/// Variables to ignore: those of `synod kv` and `synod lock`, and those that Kubernetes sets for services named
+/// `synod*`.
 fn is_foreign(suffix: &str) -> bool {
     ["KV_", "LOCK_"].iter().any(|prefix| suffix.starts_with(prefix))
         || suffix.split('_').any(|word| word == "SERVICE" || word == "PORT")
@@ -246,7 +248,7 @@ fn all_keys() -> Vec<String> {
     keys_of::<Config>().iter().flat_map(of).collect()
 }
 
-/// The fields of a struct, as serde knows them: so a new key has its variable at once.
+/// A struct's field names, obtained from serde, so that each new key gets a variable automatically.
 pub(super) fn keys_of<T: DeserializeOwned>() -> &'static [&'static str] {
     struct Fields(&'static [&'static str]);
 

@@ -1,9 +1,9 @@
-//! Addresses that name a host: `db-1.internal:7000`.
+//! Addresses with host names, such as `db-1.internal:7000`.
 //!
-//! A [`Member`] holds a [`SocketAddr`], which has no room for a name. So this process keeps a list of the names it was given,
-//! and represents each by an address in `100::/64`, where no host can ever be (RFC 6666). Such an address means nothing to
-//! other processes. To connect to an address, look it up first with [`resolve`], every time: the name may point elsewhere by
-//! then. To display or store an address, use [`show`].
+//! A [`Member`] holds a [`SocketAddr`], which cannot store a name. So each process interns its host names, and
+//! represents each by a placeholder address in the discard-only prefix `100::/64` (RFC 6666). A placeholder is
+//! meaningless to other processes. Call [`resolve`] before every connection attempt, because DNS may change. Use
+//! [`show`] to display or store an address.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, ToSocketAddrs};
@@ -14,17 +14,17 @@ use synod_transport::net::listen::DialError;
 
 use crate::config::Member;
 
-/// The prefix of the addresses that stand for names; the name's position in the list follows.
+/// The prefix of placeholder addresses; the low bits are the name's index in `HOSTS`.
 const NAMED: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
-/// How long the result of a lookup stays valid, at least: all shards dial at about the same time.
+/// The minimum time that a lookup is cached: all shards dial at about the same time.
 const COUNTS: Duration = Duration::from_secs(1);
-/// The longest host name, and the longest part of one.
+/// The maximum length of a host name, and of one label.
 const HOST_BYTES_MAX: usize = 253;
 const PART_BYTES_MAX: usize = 63;
 
 static HOSTS: Mutex<Vec<Arc<Host>>> = Mutex::new(Vec::new());
 
-/// A host known by its name.
+/// An interned host name.
 struct Host {
     name: String,
     known: Mutex<Known>,
@@ -32,21 +32,21 @@ struct Host {
     found: Condvar,
 }
 
-/// What is known about a host.
+/// A host's DNS cache entry.
 #[derive(Default)]
 struct Known {
-    /// A lookup is under way.
+    /// Whether a lookup is in progress.
     busy: bool,
-    /// The result of the last lookup, and until when it is valid.
+    /// The last lookup's result and its expiry.
     last: Option<(Result<Vec<SocketAddr>, String>, Instant)>,
-    /// The host's address when it was last found.
+    /// The first address from the last successful lookup.
     at: Option<SocketAddr>,
 }
 
-/// Reads an address: `10.0.0.1:7000`, `[fd00::1]:7000`, or `db-1.internal:7000`, in upper or lower case. Nothing is looked up.
+/// Parses an address: `10.0.0.1:7000`, `[fd00::1]:7000` or `db-1.internal:7000`. Case-insensitive; does no DNS lookup.
 ///
 /// # Errors
-/// With what is wrong with it, as one line.
+/// A one-line description of the problem.
 pub fn parse(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -70,14 +70,14 @@ pub fn parse(text: &str) -> Result<SocketAddr, String> {
     if host.len() > HOST_BYTES_MAX || !parts.clone().all(is_part) {
         return wrong("the name of a host has letters, digits and hyphens, with dots between its parts");
     }
-    // The system would read `10.1` as 10.0.0.1.
+    // The resolver would read `10.1` as 10.0.0.1.
     if parts.next_back().is_some_and(|part| part.bytes().all(|byte| byte.is_ascii_digit())) {
         return wrong("an IPv4 address has four numbers from 0 to 255");
     }
     Ok(named(&host.to_ascii_lowercase(), port))
 }
 
-/// The address that stands for a name.
+/// Interns a name and returns its placeholder address.
 fn named(name: &str, port: u16) -> SocketAddr {
     let mut hosts = hosts();
     let place = hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
@@ -88,28 +88,28 @@ fn named(name: &str, port: u16) -> SocketAddr {
 }
 
 fn hosts() -> MutexGuard<'static, Vec<Arc<Host>>> {
-    // It only ever grows by whole entries.
+    // Poisoning is harmless: the list is append-only.
     HOSTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The host that an address stands for.
+/// The host that a placeholder address stands for.
 fn host(address: SocketAddr) -> Option<Arc<Host>> {
     let IpAddr::V6(ip) = address.ip() else { return None };
     let place = u32::try_from(ip.to_bits() ^ NAMED).ok()?;
     hosts().get(place as usize).cloned()
 }
 
-/// Whether an address names a host.
+/// Whether an address is a placeholder for a host name.
 pub fn is_name(address: SocketAddr) -> bool {
     host(address).is_some()
 }
 
-/// An address in the form that people write.
+/// Formats an address, showing the host name instead of a placeholder.
 pub fn show(address: SocketAddr) -> String {
     host(address).map_or_else(|| address.to_string(), |host| format!("{}:{}", host.name, address.port()))
 }
 
-/// Whether an address is on this machine. Among names, only `localhost` is known to be.
+/// Whether an address is loopback. Of host names, only `localhost` and `*.localhost` count.
 pub(crate) fn is_loopback(address: SocketAddr) -> bool {
     host(address).map_or(address.ip().is_loopback(), |host| {
         let name = host.name.strip_suffix('.').unwrap_or(&host.name);
@@ -117,11 +117,11 @@ pub(crate) fn is_loopback(address: SocketAddr) -> bool {
     })
 }
 
-/// Where an address leads now: to itself, or to all addresses of the host that it names. That may take as long as `timeout`:
-/// never call this on a shard's thread.
+/// Resolves a host name to all of its addresses; an IP address resolves to itself. Blocks for up to `timeout`, so never
+/// call this on a shard's thread.
 ///
 /// # Errors
-/// When the name leads nowhere, or the answer does not come in time.
+/// If the lookup fails or times out.
 pub fn resolve(address: SocketAddr, timeout: Duration) -> io::Result<Vec<SocketAddr>> {
     let Some(host) = host(address) else { return Ok(vec![address]) };
     let mut found = host.look_up(Instant::now() + timeout)?;
@@ -129,17 +129,16 @@ pub fn resolve(address: SocketAddr, timeout: Duration) -> io::Result<Vec<SocketA
     Ok(found)
 }
 
-/// The member with an address that other processes understand.
+/// The member with its host name resolved, so that the address can be sent to other processes.
 pub(crate) fn looked_up(member: Member, timeout: Duration) -> io::Result<Member> {
     let found = resolve(member.address, timeout)?;
     Ok(Member { address: found[0], ..member })
 }
 
-/// Dials the addresses that this one leads to, one after another, until one answers as a node does. Those that `allows`
-/// rejects are skipped.
+/// Resolves an address and dials each result that `allows` accepts, until one responds to the handshake.
 ///
 /// # Errors
-/// When there is no address to dial. The result of dialling is the inner one.
+/// The outer error means that there is no address to dial; the inner one is from dialing.
 pub(crate) fn dial_each<T>(
     address: SocketAddr,
     timeout: Duration,
@@ -161,13 +160,13 @@ pub(crate) fn dial_each<T>(
     failure.map(Err).ok_or_else(|| plaintext(address))
 }
 
-/// The error for a name that leads away from this machine while nothing is encrypted.
+/// The error for a name that resolves to a remote host while plaintext is not allowed.
 pub(crate) fn plaintext(address: SocketAddr) -> io::Error {
     let text = format!("{} is another machine, and nothing is encrypted: set `allow_plaintext = true`", show(address));
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
-/// Where an address leads, if that is known without waiting.
+/// The resolved address, if it is available without blocking.
 pub(crate) fn known(address: SocketAddr) -> Option<SocketAddr> {
     let Some(host) = host(address) else { return Some(address) };
     let mut at = host.known.try_lock().ok()?.at?;
@@ -176,8 +175,8 @@ pub(crate) fn known(address: SocketAddr) -> Option<SocketAddr> {
 }
 
 impl Host {
-    /// The system offers no timeout for lookups, so a separate thread does them. A caller who gives up before the lookup ends
-    /// finds its result at the next try.
+    /// The system resolver has no timeout, so lookups run on a separate thread. A caller that times out finds the
+    /// result on its next attempt.
     fn look_up(self: &Arc<Self>, deadline: Instant) -> io::Result<Vec<SocketAddr>> {
         let failed = |kind, why: &str| Err(io::Error::new(kind, format!("{} cannot be looked up: {why}", self.name)));
         let mut known = self.known();
@@ -202,7 +201,7 @@ impl Host {
         let begin = Instant::now();
         let found = (&*self.name, 0).to_socket_addrs().map(|found| {
             let mut found: Vec<SocketAddr> = found.collect();
-            // The system rotates the list with each answer.
+            // The resolver rotates the list with each response.
             found.sort_unstable();
             found.dedup();
             found
@@ -216,7 +215,7 @@ impl Host {
             known.at = found.first().copied();
         }
         known.busy = false;
-        // A caller who gave up meanwhile tries again within about the same time.
+        // Cache a slow result for longer, so that a caller that timed out still finds it on retry.
         known.last = Some((found, Instant::now() + begin.elapsed().max(COUNTS)));
         self.found.notify_all();
     }

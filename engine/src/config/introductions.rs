@@ -1,17 +1,16 @@
-//! Nodes introduced to a running cluster, and what each node remembers of that.
+//! The registry of nodes that were added to a running cluster.
 //!
-//! To *introduce* a node is to say where it listens, so that the others accept or dial it without a restart. What one node is
-//! told spreads to all: a node that hears something new passes on everything it knows.
+//! *Registering* ("introducing") a node announces its address, so that the other nodes accept or dial it without a
+//! restart. Registrations spread by gossip: a node that learns something new forwards its whole list.
 //!
 //! Invariants:
-//! - Of two introductions of the same node, every node picks the same one: the one with the higher version, or with equal
-//!   versions the one with the greater address.
-//! - A list only grows, and an introduction is only replaced by one that takes precedence. So the order in which nodes hear
-//!   of introductions makes no difference, as long as the list has room for all of them.
-//! - What the config says of a node takes precedence over any introduction of it.
-//! - An introduction gives no vote: the groups' configurations say who votes.
-//! - A node is *forgotten* by a tombstone: an introduction with the highest version, which nothing replaces, and which takes
-//!   precedence even over the config. Older releases store it and pass it on like any other.
+//! - All nodes resolve conflicting registrations in the same way: the higher version wins, then the greater address.
+//! - The list only grows, and an entry is replaced only by one that wins. So the delivery order does not matter, as
+//!   long as the list is not full.
+//! - A node's entry in the config takes precedence over its registration.
+//! - A registration grants no vote: the groups' configurations determine the voters.
+//! - A node is *forgotten* (permanently removed) by a tombstone: a registration with the highest version, which takes
+//!   precedence even over the config. Older releases store and forward it like any other registration.
 
 use std::net::{Ipv6Addr, SocketAddr, SocketAddrV6};
 
@@ -22,39 +21,39 @@ use crate::config::{Config, Member};
 
 /// The version of a tombstone.
 const FORGOTTEN: u64 = u64::MAX;
-/// A tombstone's address if the node's is a name that was never looked up: no host is there (RFC 6666).
+/// A tombstone's address if the node's host name was never resolved: a discard-only address (RFC 6666).
 const NOWHERE: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
-/// How a node was introduced.
+/// A node's registration in a running cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Introduction {
-    /// Its number.
+    /// The node id.
     pub node: NodeId,
-    /// Where it listens.
+    /// The node's address.
     pub address: SocketAddr,
-    /// It is a witness: it votes and keeps no entries.
+    /// Whether the node is a witness, which votes but stores no entries.
     pub witness: bool,
-    /// Counts how often the node was introduced with a change, from 1; the highest version wins. 0 means that the node is a
-    /// member by the config of the node that was asked, and needs no introduction there.
+    /// Starts at 1 and increases with each change; the highest version wins. 0 means that the node is in the responding
+    /// node's config, and needs no registration there.
     pub version: u64,
 }
 
-/// Why a node was not introduced. Only [`IntroduceError::Unknown`] leaves open whether it was.
+/// Why registering a node failed. Only after [`IntroduceError::Unknown`] may it have taken effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IntroduceError {
-    /// The node that was asked does not accept it now: see [`Rejection`].
+    /// The responding node rejected the request: see [`Rejection`].
     #[error("{0}")]
     Rejected(#[from] Rejection),
-    /// No node can have the number 0.
+    /// 0 is not a valid node id.
     #[error("no node has the number 0: they count from 1")]
     NoNumber,
-    /// A node cannot be introduced to itself.
+    /// A node cannot be registered with itself.
     #[error("a node cannot be introduced to itself: ask a node other than {0}")]
     Itself(NodeId),
-    /// This address cannot be dialled.
+    /// The address cannot be dialed.
     #[error("no node can be dialled at {}: give a host and a port", hosts::show(*.0))]
     NoAddress(SocketAddr),
-    /// The config of the node that was asked says otherwise, and takes precedence.
+    /// The registration conflicts with the responding node's config, which takes precedence.
     #[error(
         "node {node} is among the `members` of this node's configuration, at {}{}: correct that, and restart this node",
         hosts::show(*.address),
@@ -63,41 +62,41 @@ pub enum IntroduceError {
     Configured {
         /// The node.
         node: NodeId,
-        /// Where it listens by the config.
+        /// The node's configured address.
         address: SocketAddr,
-        /// Whether it is a witness by the config.
+        /// Whether the node is configured as a witness.
         witness: bool,
     },
-    /// Another node listens there.
+    /// Another node has this address.
     #[error("{} is the address of node {node}", hosts::show(*.address))]
     AddressInUse {
         /// The address.
         address: SocketAddr,
-        /// Whose it is.
+        /// The node that has the address.
         node: NodeId,
     },
-    /// Nothing is encrypted, and the config does not allow that beyond this machine.
+    /// The address is not loopback, and the config has neither TLS nor `allow_plaintext`.
     #[error("nothing is encrypted: nodes at {0} need `allow_plaintext = true` in this node's configuration")]
     Plaintext(SocketAddr),
-    /// As many nodes have been introduced as can be.
+    /// The maximum number of nodes is registered.
     #[error(
         "{INTRODUCED_MAX} nodes were introduced, which is the limit: add further ones to the `members` of all nodes' \
          configs"
     )]
     TooMany,
-    /// The introduction could not be stored, so nothing has changed.
+    /// The registration could not be persisted, so nothing has changed.
     #[error("the introduction cannot be stored ({0}): nothing has changed")]
     NotKept(String),
-    /// No answer came.
+    /// No response arrived.
     #[error("the outcome of the introduction is unknown: introduce the node again, which does no harm")]
     Unknown,
 }
 
-/// The outcome: the introduction that now applies to the node, stored durably at the node that was asked.
+/// The registration now in effect, which the responding node has persisted.
 pub type IntroduceOutcome = Result<Introduction, IntroduceError>;
 
 impl Introduction {
-    /// Says that a node is forgotten. It keeps the node's address and kind, so nothing changes for an older release.
+    /// Marks a node as forgotten. Keeps the node's address and kind, so that older releases see no change.
     pub(crate) fn tombstone(Member { node, address }: Member, witness: bool) -> Self {
         let is_valid = |at: &SocketAddr| at.port() > 0 && !at.ip().is_unspecified();
         let address = hosts::known(address).filter(is_valid).map_or(NOWHERE, canonical);
@@ -108,13 +107,13 @@ impl Introduction {
         self.version == FORGOTTEN
     }
 
-    /// Of two introductions of one node, the one with the greater rank wins.
+    /// Of two registrations of one node, the greater rank wins.
     fn rank(&self) -> (u64, SocketAddr, bool) {
         (self.version, self.address, self.witness)
     }
 }
 
-/// All introductions that a node knows, one per introduced node, sorted by number.
+/// All registrations that a node knows: one per registered node, sorted by id.
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Introductions {
@@ -123,16 +122,16 @@ pub struct Introductions {
 
 #[cfg_attr(not(feature = "simulation"), allow(unreachable_pub, reason = "the simulator's nodes have them too"))]
 impl Introductions {
-    /// All of them, sorted by the nodes' numbers.
+    /// The registrations, sorted by node id.
     pub fn list(&self) -> &[Introduction] {
         &self.list
     }
 
-    /// Introduces a node to the one with this config. If it is already known, or named by the config, nothing
-    /// changes.
+    /// Registers `member` with the node that has this config. A no-op if it is already registered or configured
+    /// identically.
     ///
     /// # Errors
-    /// Why the node cannot be introduced.
+    /// If the registration is invalid or conflicts with another node.
     pub fn introduce(&mut self, config: &Config, member: Member, witness: bool) -> IntroduceOutcome {
         let (node, address) = (member.node, canonical(member.address));
         if node == 0 {
@@ -180,8 +179,7 @@ impl Introductions {
         Ok(introduction)
     }
 
-    /// Takes over each introduction from another node that takes precedence over the one known here. New nodes are left out
-    /// once the list is full.
+    /// Merges another node's registrations, keeping the winner for each node. Ignores new nodes once the list is full.
     pub fn merge(&mut self, heard: &[Introduction]) {
         for introduction in heard {
             match self.list.binary_search_by_key(&introduction.node, |of| of.node) {
@@ -197,12 +195,11 @@ impl Introductions {
         }
     }
 
-    /// Whether a node is forgotten.
     pub(crate) fn is_forgotten(&self, node: NodeId) -> bool {
         self.list.binary_search_by_key(&node, |of| of.node).is_ok_and(|at| self.list[at].is_tombstone())
     }
 
-    /// The members of the node with this config, including itself: those that the config names, then the introduced ones.
+    /// All members, including this node: the configured ones, then the registered ones, without forgotten peers.
     pub(crate) fn members(&self, config: &Config) -> impl Iterator<Item = Member> {
         let counts = |of: &&Introduction| config.members.iter().all(|member| member.node != of.node);
         let usable = |of: &&Introduction| config.allows(of.address);
@@ -216,7 +213,7 @@ impl Introductions {
             .filter(|of| of.node == config.node || !self.is_forgotten(of.node))
     }
 
-    /// Logs the introductions that the node with this config ignores although others may act on them.
+    /// Logs the registrations that this node ignores but other nodes may use.
     pub(crate) fn warn_of_conflicts(&self, config: &Config) {
         if self.is_forgotten(config.node) {
             tracing::warn!("the cluster has forgotten this node: stop it, and delete its directory");
@@ -239,7 +236,7 @@ impl Introductions {
     }
 }
 
-/// Whether an introduction says what the config says. A name may lead to another address at any time.
+/// Whether a registration matches the config. A host name matches any address, because DNS may change.
 fn agrees((at, is_witness): (SocketAddr, bool), (address, witness): (SocketAddr, bool)) -> bool {
     (at == address || hosts::is_name(at)) && is_witness == witness
 }

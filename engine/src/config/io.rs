@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::ConfigError;
 use crate::platform::uring;
 
-/// How shards wait for sockets and write their logs. Formats and guarantees are the same with each driver, so the nodes of a
-/// cluster may differ, and a node may change its driver at any start.
+/// How shards poll sockets and write their WALs. Formats and guarantees do not depend on the driver, so it may differ
+/// between nodes and change at any restart.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -18,15 +18,15 @@ pub enum IoDriver {
     Auto,
     /// io_uring, under a glommio executor. Set this if your code starts glommio tasks on a shard.
     Uring,
-    /// epoll or kqueue, and a writer thread for each log.
+    /// epoll or kqueue, and a writer thread for each WAL.
     Portable,
 }
 
 impl IoDriver {
-    /// The driver that so many shards would get in this process: never `Auto`. A fallback is logged with its reason.
+    /// The driver that this process would use for `shards` shards; never `Auto`. A fallback is logged with its reason.
     ///
     /// # Errors
-    /// For `Uring`, where io_uring cannot be used.
+    /// For `Uring`, if io_uring is unavailable.
     pub fn resolve(self, shards: usize) -> Result<Self, ConfigError> {
         match self {
             Self::Portable => Ok(self),
@@ -52,7 +52,7 @@ impl IoDriver {
         }
     }
 
-    /// Earlier releases refuse a file with this key, so the default is not written.
+    /// Earlier releases reject a file with this key, so the default is not serialized.
     pub(super) fn is_auto(&self) -> bool {
         *self == Self::Auto
     }
@@ -72,34 +72,34 @@ impl fmt::Display for IoDriver {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sync {
-    /// After fdatasync: survives a power cut.
+    /// After fdatasync: survives a power failure.
     #[default]
     Durable,
-    /// Once the operating system has it: survives only a crash of the process. For measurements.
+    /// Once written to the operating system, without a sync: survives only a process crash. For benchmarks.
     Os,
 }
 
-/// How the log reaches the disk.
+/// How WAL writes are performed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskBackend {
-    /// In the background, by the node's [`IoDriver`]: an io_uring or a writer thread for each shard.
+    /// Asynchronously, by the node's [`IoDriver`]: an io_uring or a writer thread for each shard.
     #[default]
     Uring,
     /// Blocking system calls on the shard's thread: for fault injection.
     Blocking,
 }
 
-/// How a page of the log is written when nothing else waits for the shard's thread.
+/// How a small WAL frame is written when the shard has no other work.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum LoneWrite {
-    /// By a blocking call while such writes take less than 2 ms on average, otherwise through the ring.
+    /// By a blocking call while such writes average less than 2 ms, otherwise asynchronously.
     #[default]
     Auto,
     /// By a blocking call, which saves two wake-ups.
     Blocking,
-    /// Through the ring or the writer thread, like every other write: the shard serves reads meanwhile.
+    /// Asynchronously, like every other write, so the shard keeps serving reads.
     Ring,
 }

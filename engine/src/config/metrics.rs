@@ -1,23 +1,23 @@
-//! The `[metrics]` table of a node's file.
+//! The `[metrics]` table of `node.toml`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// Where a node serves its metrics, health checks and status page: by plain HTTP, to whoever asks.
+/// Settings of the HTTP server for metrics, health checks and the status page. It has no TLS or authentication.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct MetricsConfig {
-    /// The address; `127.0.0.1:9417` by default. While it is in use, the node runs without, and keeps trying.
+    /// The listen address; `127.0.0.1:9417` by default. If it is in use, the node runs without the server and retries.
     #[serde(with = "super::as_text")]
     pub listen: SocketAddr,
-    /// False: nothing is served, not by `synod serve` either.
+    /// Set to false to disable the server, even under `synod serve`.
     pub enabled: bool,
 }
 
 impl MetricsConfig {
-    /// Serves at this address.
+    /// Enables the server at this address.
     pub fn new(listen: SocketAddr) -> Self {
         Self { listen, enabled: true }
     }

@@ -1,4 +1,4 @@
-//! TOML files as people type and save them.
+//! A lenient reader for hand-written TOML files.
 
 use std::io::{Error, ErrorKind};
 use std::ops::Range;
@@ -13,8 +13,8 @@ use crate::config::ConfigError;
 /// Keys whose values are text, even if they look like numbers.
 pub(super) const TEXT_KEYS: [&str; 8] = ["cluster", "dir", "zone", "certificate", "key", "ca", "revoked", "names"];
 
-/// Reads a file. It understands quotes changed by an editor, numbers in quotes, and times and sizes with units. Whatever it
-/// does not understand is reported with its line and, where there is one, a remedy.
+/// Reads a file, tolerating typographic quotes, quoted numbers, and durations and sizes with units. Errors include the
+/// line and, if possible, a suggested fix.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let read = std::fs::read(path).and_then(|bytes| decode(&bytes));
     let text = read.map_err(|error| ConfigError::Read { path: path.to_owned(), error })?;
@@ -24,7 +24,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     })
 }
 
-/// The text of a file in UTF-8 or UTF-16.
+/// Decodes UTF-8 or UTF-16.
 fn decode(bytes: &[u8]) -> Result<String, Error> {
     let of_pairs = |bytes: &[u8], number: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
@@ -48,7 +48,7 @@ fn decode(bytes: &[u8]) -> Result<String, Error> {
     })
 }
 
-/// Corrects, line by line, a file that is not quite TOML into what its author meant.
+/// Rewrites almost-valid TOML as valid TOML, preserving line numbers.
 fn clean(text: &str) -> Result<String, toml::de::Error> {
     let plain = text.replace(['\u{201c}', '\u{201d}', '\u{201e}'], "\"").replace(['\u{2018}', '\u{2019}'], "'");
     let mut plain: String = plain.split_inclusive('\n').map(quote_measure).collect();
@@ -72,7 +72,7 @@ fn quote_measure(line: &str) -> String {
     if is_measure { format!("{key}={}", rest.replacen(value, &format!("\"{value}\""), 1)) } else { line.to_owned() }
 }
 
-/// What should be at places in a text, or what is wrong at one of them.
+/// Replacements by byte range, and an error at a byte range.
 type Meant = Vec<(Range<usize>, String)>;
 type Wrong = (Range<usize>, String);
 
@@ -131,8 +131,8 @@ const SIZES: &[(&str, u128)] = &[
     ("tb", 1_000_000_000_000),
 ];
 
-/// The number or truth value that a text stands for, in the unit that the key names. A value in another unit is accepted if
-/// it is a whole number in this one. `None`: it is neither a number nor a truth value.
+/// Parses a boolean or a number, in the unit that the key's name implies. Another unit is accepted if the value
+/// converts to an integer. `None` if the text is neither a number nor a boolean.
 pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     let words = text.trim().replace('_', "").to_ascii_lowercase();
     if words == "true" || words == "false" {
@@ -167,7 +167,7 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     whole(&(number / one).to_string()).map(Some).ok_or_else(no_measure)
 }
 
-/// An unknown key, with the key that was probably meant.
+/// Adds a spelling suggestion to an unknown-key error.
 fn explain(error: toml::de::Error, text: &str) -> toml::de::Error {
     let (Some(place), true) = (error.span(), error.message().starts_with("unknown field")) else { return error };
     let mut names = error.message().split('`').skip(1).step_by(2);
@@ -186,7 +186,7 @@ pub(super) fn nearest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -
     (distance <= 1 + unknown.len() / 4).then_some(key)
 }
 
-/// How many letters must be inserted, removed or changed to turn one word into the other.
+/// The Levenshtein distance, ignoring the case of `one`.
 fn distance(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();
@@ -201,7 +201,7 @@ fn distance(one: &str, other: &str) -> usize {
     row[other.len()]
 }
 
-/// An error of our own at a place in a text, in the form of the parser's errors.
+/// Builds a TOML parser error with a custom message at a byte range.
 fn error_at(text: &str, place: Range<usize>, why: &str) -> toml::de::Error {
     struct Said<'a>(&'a str);
     impl<'de> DeserializeSeed<'de> for Said<'_> {

@@ -7,27 +7,28 @@ use super::Config;
 use crate::api::groups::directory_number;
 use crate::api::outcome::GroupId;
 
-/// An odd factor keeps uids of one cluster apart and scatters those of different clusters.
+/// Multiplying by an odd constant is a bijection: it keeps one cluster's uids distinct, and scatters different
+/// clusters'.
 const SCATTER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 impl Config {
-    /// A group's uid: derived from the cluster's id, so it is the same on all nodes and different in every other cluster.
+    /// A static group's uid: the same on all nodes, and different in every other cluster.
     pub(crate) fn group_uid(&self, group: GroupId) -> u128 {
         self.uid_of(u128::from(group))
     }
 
-    /// The uid of a directory.
+    /// A catalog's uid.
     pub(crate) fn directory_uid(&self, directory: u64) -> u128 {
         self.uid_of(u128::from(u64::MAX - directory))
     }
 
-    /// The uid of the group created by the order in a slot of a directory. No slot is used twice.
+    /// The uid of the dynamic group created in `slot` of a catalog. Unique, because slots are never reused.
     pub(crate) fn made_uid(&self, directory: u64, slot: u64) -> u128 {
         self.uid_of(u128::from(slot) << 64 | u128::from(directory))
     }
 
-    /// The uid of a group. If `made` is not 0, it is the group created by the order in that slot of its directory; otherwise
-    /// it is a group of the config, or a directory.
+    /// The uid of any group. `made` is the catalog slot that created a dynamic group; 0 for a static group or a
+    /// catalog.
     pub(crate) fn uid_of_group(&self, group: GroupId, made: Slot) -> u128 {
         let slot = if is(Bug::UidsAreUsedAgain) { group } else { made.0 };
         match directory_number(group) {
@@ -37,28 +38,28 @@ impl Config {
         }
     }
 
-    /// Whether a uid was made by [`Config::made_uid`].
+    /// Whether a uid belongs to a dynamic group.
     pub(crate) fn is_made_uid(&self, uid: u128) -> bool {
         self.name_in(uid) >> 64 != 0
     }
 
-    /// The directory with this uid, or the one whose order created the group with this uid.
+    /// The number of the catalog that has this uid, or that created the group with this uid.
     #[cfg(feature = "simulation")]
     pub(crate) fn directory_of(&self, uid: u128) -> u64 {
         let name = self.name_in(uid);
         if name >> 64 == 0 { u64::MAX - name as u64 } else { name as u64 }
     }
 
-    /// The name that a uid was derived from.
+    /// The inverse of [`Config::uid_of`].
     fn name_in(&self, uid: u128) -> u128 {
         let cluster = self.cluster_id().expect("validated");
-        // Each step doubles the number of correct bits, starting from three.
+        // Newton's iteration for the inverse modulo 2^128: each step doubles the correct bits, starting from three.
         let gather =
             (0..6).fold(SCATTER, |inverse, _| inverse.wrapping_mul(2u128.wrapping_sub(SCATTER.wrapping_mul(inverse))));
         (uid ^ cluster.rotate_left(64)).wrapping_mul(gather)
     }
 
-    /// Every name in a cluster gets its own uid.
+    /// Maps a cluster-local name to a uid, one to one.
     fn uid_of(&self, name: u128) -> u128 {
         let cluster = self.cluster_id().expect("validated");
         cluster.rotate_left(64) ^ SCATTER.wrapping_mul(name)

@@ -12,12 +12,12 @@ use crate::api::outcome::NodeId;
 use crate::api::placement::choice::check_zone;
 
 const LEADER_TIMEOUT_MS_MAX: u64 = 60_000;
-/// An hour: the longest that `queue_ms_max` may let a proposal wait.
+/// One hour.
 const QUEUE_MS_MAX: u64 = 3_600_000;
-/// A year: the longest time that a session may be idle.
+/// One year.
 const SESSION_IDLE_SECONDS_MAX: u64 = 365 * 24 * 3600;
 
-/// A config that cannot work.
+/// An unreadable or invalid config.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
@@ -25,15 +25,15 @@ pub enum ConfigError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         error: std::io::Error,
     },
-    /// The file is not valid TOML for it.
+    /// The file is not valid TOML, or does not match the schema.
     #[error("{path}: {error}")]
     Parse {
         /// The file.
         path: PathBuf,
-        /// Where and why.
+        /// The position and cause.
         error: Box<toml::de::Error>,
     },
     /// A value is out of range, or two values contradict each other.
@@ -42,10 +42,10 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Checks every value.
+    /// Validates all values.
     ///
     /// # Errors
-    /// For the first value that cannot work.
+    /// For the first invalid value.
     pub fn validate(&self) -> Result<(), ConfigError> {
         check(self.cluster_id().is_some(), "`cluster` must be 32 hexadecimal digits, not all zero")?;
         check_cluster(self.groups, self.shards, &self.members)?;
@@ -130,10 +130,7 @@ impl Config {
         )
     }
 
-    /// Checks who votes at the beginning: witnesses alone must never suffice to choose a value.
-    ///
-    /// # Errors
-    /// When they would.
+    /// Validates the initial voters: witnesses alone must not form a phase 2 quorum.
     pub(crate) fn check_founders(&self, founding: &[NodeId]) -> Result<(), ConfigError> {
         let witnesses = founding.iter().filter(|node| self.is_witness(**node)).count();
         let enough = usize::from(self.phase_2) <= founding.len();
@@ -148,7 +145,7 @@ impl Config {
         )))
     }
 
-    /// Whether a node may be at this address: plain text leaves the machine only if that is allowed.
+    /// Whether a node may use this address: non-loopback addresses require TLS or `allow_plaintext`.
     pub(crate) fn allows(&self, address: SocketAddr) -> bool {
         self.allow_plaintext
             || hosts::is_loopback(address)
@@ -156,7 +153,7 @@ impl Config {
     }
 }
 
-/// Checks what a node's file and a cluster file have in common.
+/// Validates the keys that `node.toml` and `cluster.toml` share.
 pub(super) fn check_cluster(groups: u64, shards: usize, members: &[Member]) -> Result<(), ConfigError> {
     check(!members.is_empty(), "`members` is empty")?;
     check(members.len() <= synod_core::replica::VOTERS_MAX, "there are more than 15 `members`")?;
@@ -168,14 +165,14 @@ pub(super) fn check_cluster(groups: u64, shards: usize, members: &[Member]) -> R
     check(groups >= shards as u64, "there are fewer `groups` than `shards`")
 }
 
-/// Refuses members if two of them share a value.
+/// Fails if two members have the same value for `key`.
 fn check_differ<T: Ord + fmt::Display>(key: &str, mut values: Vec<T>) -> Result<(), ConfigError> {
     values.sort_unstable();
     let twice = values.windows(2).find(|pair| pair[0] == pair[1]);
     twice.map_or(Ok(()), |pair| Err(ConfigError::Invalid(format!("two members have the same `{key}`, {}", pair[0]))))
 }
 
-/// Refuses a table whose Cargo feature, of the same name, is off.
+/// Rejects a table whose Cargo feature, of the same name, is disabled.
 fn check_feature(name: &str, is_built: bool) -> Result<(), ConfigError> {
     check(
         is_built,

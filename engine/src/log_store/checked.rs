@@ -1,4 +1,4 @@
-//! Checks what a store other than the system's says: anything it gets wrong becomes an error, never a panic.
+//! Validates the output of a custom log store: contract violations become errors, never panics.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use super::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, RecordPlace, SegmentSource};
 
-/// No config allows larger segments.
+/// The largest segment size that any config allows.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Generations are below this.
+/// The exclusive upper bound of segment generations.
 const GENERATION_MAX: u64 = 1 << 63;
 
-/// A store provided by the user.
+/// Wraps a user-provided store.
 pub(crate) struct CheckedStore(pub(crate) Arc<dyn LogStore>);
 
 impl LogStore for CheckedStore {
@@ -63,14 +63,13 @@ impl SegmentSource for CheckedSource {
     }
 }
 
-/// Passes on only answers to operations that were submitted. After any other answer the log is finished: its next answer is
-/// an error.
+/// Forwards only completions of submitted operations. Any other completion poisons the WAL with a write error.
 struct CheckedDisk {
     disk: Box<dyn Disk>,
     writes: HashSet<u64>,
     prepared: HashSet<u64>,
     reads: HashMap<u64, Vec<RecordPlace>>,
-    /// What the disk got wrong, until that is reported.
+    /// A contract violation that has not been reported yet.
     wrong: Option<String>,
     raw: Vec<DiskDone>,
 }
@@ -102,8 +101,8 @@ impl CheckedDisk {
         }
     }
 
-    /// The log looks for errors in the answers to writes. So replace the first such answer, or else make up one for a write
-    /// in flight.
+    /// Reports a violation as a write error, which is what the WAL checks: replaces the first write completion, or else
+    /// fails a write in flight.
     fn spoil(&mut self, wrong: &str, done: &mut Vec<DiskDone>) {
         tracing::error!(wrong, "the log store breaks its contract");
         let error = DiskError::invalid("trust", "the log store", format!("it breaks its contract: {wrong}"));
@@ -123,7 +122,7 @@ impl CheckedDisk {
     }
 }
 
-/// The records, each checked, and as many as were asked for.
+/// Verifies each record, and returns exactly one result per requested record.
 fn check_records(places: &[RecordPlace], result: Vec<Result<Vec<u8>, DiskError>>) -> Vec<Result<Vec<u8>, DiskError>> {
     let mut records = result.into_iter();
     let check = |place: &RecordPlace| {

@@ -1,4 +1,4 @@
-//! A log store whose disks fail when a test tells them to.
+//! A log store with fault injection, for tests.
 
 use std::fmt;
 use std::io;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, SegmentSource};
 
-/// Decides whether an operation fails: if it returns an error, the operation is not carried out. Called once per operation.
+/// Called once per operation. Returning an error fails the operation without executing it.
 type Fails = Arc<dyn Fn(&DiskOp) -> Option<DiskError> + Send + Sync>;
 
-/// A store on top of another one, whose writes and preparations fail on request.
+/// Wraps a store, and fails its writes and segment preallocations on request.
 #[derive(Clone)]
 pub struct FailingStore {
     store: Arc<dyn LogStore>,
@@ -18,7 +18,7 @@ pub struct FailingStore {
 }
 
 impl FailingStore {
-    /// A store on top of `store`.
+    /// Wraps `store`.
     pub fn new(store: Arc<dyn LogStore>, fails: impl Fn(&DiskOp) -> Option<DiskError> + Send + Sync + 'static) -> Self {
         Self { store, fails: Arc::new(fails) }
     }

@@ -1,4 +1,4 @@
-//! A value over the last minutes, as inline SVG. Its words are HTML, so they keep their size on any screen.
+//! A bar chart of recent values, as inline SVG. Its labels are HTML, so they keep their size on any screen.
 
 use super::history::{SPAN, Step};
 

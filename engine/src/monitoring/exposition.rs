@@ -1,4 +1,4 @@
-//! Families as text, in Prometheus's format or as OpenMetrics.
+//! Encodes metric families in the Prometheus or OpenMetrics text format.
 
 use std::fmt;
 
@@ -53,7 +53,7 @@ fn encode_value(encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
         Value::Counter(value) => encoder.encode_counter::<NoLabelSet, _, f64>(value, None),
         Value::Gauge(value) => encoder.encode_gauge(value),
         Value::Histogram(times) => {
-            // The library's sign for no upper end.
+            // The library represents +Inf as `f64::MAX`.
             let buckets: Vec<_> = times.iter().map(|(end, count)| (end.min(f64::MAX), count)).collect();
             encoder.encode_histogram::<NoLabelSet>(times.sum(), times.count(), &buckets, None)
         }

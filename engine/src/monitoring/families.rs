@@ -1,25 +1,25 @@
-//! The numbers by the names that Prometheus knows them by.
+//! The node's metrics as Prometheus metric families.
 
 use hdrhistogram::Histogram;
 
 use super::{GroupMetrics, GroupState, Metrics, ShardMetrics};
 use crate::config::IoDriver;
 
-/// The upper end of the first bucket, in nanoseconds. Each next one is twice as high, up to 10 s.
+/// The first bucket's upper bound, in nanoseconds. Each further bound doubles it, up to 10 s.
 const FIRST_NS: u64 = 10_000;
 const BUCKETS: usize = 21;
-/// The phases that are shown.
+/// The commit phases that are exported.
 pub(super) const PHASES: [&str; 8] = ["queue", "batch", "wal", "remote", "network", "quorum", "apply", "total"];
 
-/// All series of one name.
+/// A metric family: all series with one name.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Family {
-    /// The name; that of a counter ends with `_total`.
+    /// The metric name; a counter's ends with `_total`.
     pub name: &'static str,
-    /// What it means.
+    /// The help text.
     pub help: &'static str,
-    /// All have values of the same kind.
+    /// The series, all of the same type.
     pub samples: Vec<Sample>,
 }
 
@@ -29,18 +29,18 @@ pub type Sample = (Vec<(&'static str, String)>, Value);
 /// The value of a series.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
-    /// It only grows, until the next start.
+    /// A counter, which only increases until the next restart.
     Counter(f64),
-    /// It goes up and down.
+    /// A gauge, which can go up and down.
     Gauge(f64),
-    /// Times.
+    /// A latency histogram.
     Histogram(Buckets),
 }
 
-/// Times by their length.
+/// A latency histogram with exponential buckets.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct Buckets {
-    /// The last one has no upper end.
+    /// The last bucket has no upper bound.
     counts: [u64; BUCKETS + 1],
     sum: f64,
 }
@@ -56,17 +56,17 @@ impl Buckets {
         buckets
     }
 
-    /// Each bucket's upper end in seconds, and how many times are in it and in no earlier one. The last end is infinite.
+    /// Each bucket's upper bound in seconds, and its non-cumulative count. The last bound is infinite.
     pub fn iter(&self) -> impl Iterator<Item = (f64, u64)> {
         (0..BUCKETS).map(|at| (FIRST_NS << at) as f64 / 1e9).chain([f64::INFINITY]).zip(self.counts)
     }
 
-    /// How many times there are.
+    /// The number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// Their sum in seconds, to within 1 %.
+    /// The sum of the observations in seconds, to within 1 %.
     pub fn sum(&self) -> f64 {
         self.sum
     }
@@ -75,7 +75,7 @@ impl Buckets {
 /// For the status page.
 #[cfg(any(test, feature = "metrics"))]
 impl Buckets {
-    /// What was added after `earlier`.
+    /// The observations added since `earlier`.
     pub(super) fn since(&self, earlier: &Self) -> Self {
         let counts = std::array::from_fn(|at| self.counts[at].saturating_sub(earlier.counts[at]));
         Self { counts, sum: (self.sum - earlier.sum).max(0.0) }
@@ -85,7 +85,7 @@ impl Buckets {
         (self.count() > 0).then(|| self.sum / self.count() as f64)
     }
 
-    /// The upper end of the bucket that a quantile is in.
+    /// The upper bound of the bucket that contains a quantile.
     pub(super) fn bound(&self, quantile: f64) -> Option<f64> {
         let (wanted, mut seen) = ((quantile * self.count() as f64).max(1.0), 0);
         self.iter().find_map(|(end, count)| {
@@ -122,7 +122,7 @@ impl ShardMetrics {
 }
 
 impl Metrics {
-    /// What `/metrics` serves, but for the process's own numbers: for an embedder's registry.
+    /// The metrics of `/metrics`, except `process_*`, for export through an application's own registry.
     pub fn families(&self) -> Vec<Family> {
         let info = vec![
             ("version", env!("CARGO_PKG_VERSION").into()),
@@ -220,7 +220,7 @@ impl Metrics {
         all
     }
 
-    /// By shard, so that no counter falls while one shard does not answer.
+    /// Labeled by shard, so that no counter decreases while a shard is unresponsive.
     fn shard_families(&self) -> [Family; 11] {
         let several = |name, help, samples: fn(&ShardMetrics) -> Vec<Sample>| {
             let samples = self.shards.iter().flat_map(|of| {
@@ -262,7 +262,7 @@ impl Metrics {
         ]
     }
 
-    /// What `/metrics/groups` serves: see [`Node::group_metrics`](crate::Node::group_metrics).
+    /// The metrics of `/metrics/groups`: see [`Node::group_metrics`](crate::Node::group_metrics).
     pub fn group_families(&self) -> Vec<Family> {
         let each = |name, help, value: fn(&GroupMetrics) -> u64| {
             let groups = self.shards.iter().flat_map(|shard| &shard.groups);

@@ -1,4 +1,4 @@
-//! Commits of the last minutes, for the status page.
+//! Recent commit latencies, for the status page.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 use super::families::PHASES;
 use super::{Buckets, Metrics, Stage};
 
-/// How often the shards are asked, and how long their answers are kept.
+/// The sampling interval, and how long samples are kept.
 pub(super) const STEP: Duration = Duration::from_secs(5);
 pub(super) const SPAN: Duration = Duration::from_secs(600);
 
-/// The times of all commits until each of some moments, by phase.
+/// Timestamped samples of the cumulative latency histograms, by phase.
 #[derive(Clone, Default)]
 pub(super) struct History(VecDeque<(Instant, [Buckets; PHASES.len()])>);
 
-/// The commits between two moments.
+/// The commits between two samples.
 pub(super) struct Step {
-    /// From its end to the newest moment.
+    /// The time from the end of this step to the newest sample.
     pub(super) ago: Duration,
     pub(super) length: Duration,
     pub(super) times: Buckets,
@@ -24,7 +24,7 @@ pub(super) struct Step {
 
 impl History {
     pub(super) fn note(&mut self, now: Instant, metrics: &Metrics) {
-        // Without one shard, the sums would fall.
+        // Skip incomplete samples: without one shard, the cumulative sums would decrease.
         if metrics.stuck_shards.is_empty() && metrics.stage != Stage::Stopping {
             let sum = |phase| Buckets::of(metrics.shards.iter().filter_map(|shard| shard.phase(phase)));
             self.0.push_back((now, PHASES.map(sum)));
@@ -32,7 +32,7 @@ impl History {
         self.0.retain(|(at, _)| now - *at <= SPAN);
     }
 
-    /// A phase's times over all of it.
+    /// A phase's histogram over the whole history.
     pub(super) fn whole(&self, phase: usize) -> Buckets {
         self.0.back().zip(self.0.front()).map(|(last, first)| last.1[phase].since(&first.1[phase])).unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! Stands in for `server.rs` without the feature `metrics`. Validation refuses a config that would start it.
+//! A stub for `server.rs` without the `metrics` feature. Validation rejects a config that would start it.
 
 use std::io;
 use std::net::SocketAddr;

@@ -24,7 +24,7 @@ fn bytes(bytes: u64) -> String {
     if bytes < 10 << 30 { format!("{} MiB", bytes >> 20) } else { format!("{} GiB", bytes >> 30) }
 }
 
-/// A section with a table, which a keyboard can scroll where it is too wide. Nothing if there are no rows.
+/// A section with a keyboard-scrollable table; empty if there are no rows.
 fn table<const N: usize>(title: &str, heads: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let row = |row: [String; N]| {
         let cells: String = row[1..].iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect();

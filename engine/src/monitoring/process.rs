@@ -1,4 +1,4 @@
-//! The process's own numbers, by the names that all clients of Prometheus give them.
+//! The standard Prometheus `process_*` metrics.
 
 use std::fs;
 
@@ -7,10 +7,10 @@ use rustix::process::{Resource, getrlimit};
 
 use super::families::{Family, Value, family, gauge, plain};
 
-/// What `/proc` does not tell is left out.
+/// Omits the metrics that `/proc` does not provide.
 pub(super) fn families() -> [Family; 7] {
     let [stat, system] = ["/proc/self/stat", "/proc/stat"].map(|file| fs::read_to_string(file).unwrap_or_default());
-    // By their numbers in proc(5). The second is the program's name, which may have spaces.
+    // Fields are numbered as in proc(5). Field 2 is the program's name, which may contain spaces.
     let field = |number: usize| stat.rsplit_once(") ")?.1.split(' ').nth(number - 3)?.parse::<u64>().ok();
     let seconds = |number| Some(field(number)? as f64 / clock_ticks_per_second() as f64);
     let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<f64>().ok());

@@ -1,4 +1,4 @@
-//! Problems and gauges of the program that embeds the node, shown beside the node's own.
+//! The application's own problems and metrics, shown alongside the node's.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use super::Metrics;
 use super::families::{Family, Value, family, plain};
 
-/// The health of one part of the embedding program: see [`Handle::report`](crate::Handle::report).
+/// The health of one component of the application: see [`Handle::report`](crate::Handle::report).
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub(crate) problems: Vec<String>,
@@ -14,7 +14,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Adds a problem that a person should look at, for `synod status` and the status page.
+    /// Adds a problem for operators, shown by `synod status` and on the status page.
     #[must_use]
     pub fn problem(mut self, text: impl Into<String>) -> Self {
         self.problems.push(text.into());

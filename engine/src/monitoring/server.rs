@@ -1,4 +1,4 @@
-//! The HTTP server, on a thread of its own. It only reads, and answers one request per connection.
+//! The read-only HTTP server, on its own thread. It serves one request per connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,11 +20,11 @@ use super::history::{History, STEP};
 use super::{Metrics, exposition, page, process};
 use crate::config::hosts;
 
-/// With more connections the oldest is closed: idle ones cannot keep a health check out.
+/// Beyond this limit the oldest connection is closed, so that idle connections cannot block health checks.
 const CONNECTIONS_MAX: usize = 64;
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(30);
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Threads that ask the shards and make the answers.
+/// Threads that query the shards and build responses.
 const THREADS_MAX: usize = 4;
 const RETRY: Duration = Duration::from_secs(1);
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -33,13 +33,13 @@ const TEXT: &str = "text/plain; charset=utf-8";
 pub(crate) struct Server(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
 
 struct Site {
-    /// With true: for each group too.
+    /// Collects the metrics; `true` includes those of each group.
     measure: Box<dyn Fn(bool) -> Metrics + Send + Sync>,
     history: Mutex<History>,
 }
 
 impl Server {
-    /// `bound` gets the address once the port is ours.
+    /// Sets `bound` to the address once the port is bound.
     pub(crate) fn start(
         address: SocketAddr,
         bound: Arc<OnceLock<SocketAddr>>,
@@ -104,7 +104,7 @@ impl Site {
         let mut open: Vec<AbortHandle> = Vec::new();
         loop {
             let Ok((stream, _)) = listener.accept().await else {
-                // Most likely too many files are open.
+                // Most likely the process is out of file descriptors.
                 sleep(RETRY).await;
                 continue;
             };
@@ -127,7 +127,7 @@ impl Site {
     fn answer(self: Arc<Self>, request: Request<()>) -> oneshot::Receiver<Response<String>> {
         let (tell, told) = oneshot::channel();
         spawn_blocking(move || {
-            // No work for a connection that was closed while it waited.
+            // Skip the work if the connection closed while the request was queued.
             if tell.is_closed() {
                 return;
             }

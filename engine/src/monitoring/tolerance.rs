@@ -1,35 +1,36 @@
-//! Whether a group's configuration survives the loss of a voter. Nodes and `synod status` both judge by this rule.
+//! Whether a group's configuration survives the loss of a voter. Nodes and `synod status` share this rule.
 
 use crate::api::outcome::NodeId;
 
-/// What becomes of a group whose voters are all healthy when any one of them stops.
+/// What happens to a healthy group when any one voter fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FaultTolerance {
-    /// The others elect a leader and commit.
+    /// The remaining voters can elect a leader and commit.
     Survives,
-    /// The group stops, as its owner has chosen: it was given one or two copies.
+    /// The group becomes unavailable, by design: it was configured with one or two replicas.
     FewCopies,
-    /// The group stops: it is down to one or two voters, although this node has a replica that could vote.
+    /// The group becomes unavailable: it is down to one or two voters, although this node has a replica that could
+    /// vote.
     UnusedReplica(NodeId),
-    /// The group stops: it has three voters or more, and one of its quorums needs all of them.
+    /// The group becomes unavailable: it has three or more voters, but one of its quorums needs all of them.
     QuorumOfAll,
 }
 
 impl FaultTolerance {
-    /// Judges a configuration by its `version`, its number of `voters`, and the larger of its two quorums.
+    /// Classifies a configuration by its `version`, its number of `voters`, and the larger of its two quorums.
     ///
-    /// `learners` are the running nodes that have a replica without a vote, each with whether it was introduced to the
-    /// running cluster. A placed group has none: it has exactly the copies that were ordered.
+    /// `learners` lists the running nodes with a non-voting replica, each with whether it was registered at run time. A
+    /// placed group has none: it has exactly the requested replicas.
     pub fn of(version: u64, voters: usize, quorum: usize, learners: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
-        // Witnesses need no rule of their own: no quorum that commits consists of witnesses alone.
+        // Witnesses need no special case: they never form a phase 2 quorum alone.
         if voters > quorum {
             return Self::Survives;
         }
         if voters > 2 {
             return Self::QuorumOfAll;
         }
-        // It takes one change to take a founder's vote away, and two to give a later node a vote and take it away again.
+        // Demoting an initial member takes one change; promoting and then demoting a later node takes two.
         let may_have_voted = |(_, introduced): &(NodeId, bool)| version > u64::from(*introduced);
         learners.into_iter().find(may_have_voted).map_or(Self::FewCopies, |(node, _)| Self::UnusedReplica(node))
     }
