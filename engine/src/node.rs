@@ -32,8 +32,8 @@ use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
 use crate::node::dialers::{Dialers, News};
 use crate::node::handle::Handle;
-use crate::node::introductions::Introducer;
 use crate::node::mailbox::{Mail, Mailbox, Post, mailbox};
+use crate::node::registration::Introducer;
 use crate::node::runtime::{Built, Setup};
 use crate::random::random_u128;
 use crate::shard::events::OnEvent;
@@ -50,32 +50,32 @@ pub(crate) mod bootstrap;
 mod calls;
 mod certificates;
 mod checkpoint_thread;
-mod copies;
+mod clone_check;
+mod data_dir_watch;
 pub(crate) mod dialers;
 mod dialing;
-mod directory_watch;
+mod event_log;
 mod fatal;
 pub(crate) mod handle;
-pub(crate) mod handover;
-pub(crate) mod introductions;
-mod leads;
+mod leader_changes;
 pub(crate) mod mailbox;
 mod monitor;
-mod pairs;
 mod peer_watch;
+pub(crate) mod registration;
 pub(crate) mod runtime;
+mod shard_pairs;
 pub(crate) mod shard_stream;
-mod telling;
+pub(crate) mod thread_start;
 mod yielding;
 
 use apply_threads::{APPLY_THREADS_MAX, ApplyThreads};
 use calls::Calls;
+use event_log::{Refusals, Teller};
 use fatal::Fatal;
 use handle::Pending;
-use handover::Handover;
-use introductions::members;
-use pairs::Pair;
-use telling::{Refusals, Teller};
+use registration::members;
+use shard_pairs::Pair;
+use thread_start::Handover;
 
 /// How often the watchdog checks the shard threads and the host's clock.
 const WATCH: Duration = Duration::from_millis(100);
@@ -398,7 +398,7 @@ impl Node {
         node.start_introducer(introducing);
         node.start_shards(mailboxes, &options, &large, listener.local_addr())?;
         node.watch =
-            Some(directory_watch::start(shared.directory.watched(), node.posts.clone(), options.on_fatal.clone()));
+            Some(data_dir_watch::start(shared.directory.watched(), node.posts.clone(), options.on_fatal.clone()));
         let handle = node.handle();
         node.threads.push(spawn("synod-places", move || handle.set_places()));
         shared.start_dialers(&node.dialers, &node.posts);
@@ -469,7 +469,7 @@ impl Node {
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
             let run = move |setup| run_shard(shard, io, cpu, setup, on_fatal.as_ref());
-            self.shards.push(handover::start(&name, setup, handover::BEGIN_MAX, run));
+            self.shards.push(thread_start::start(&name, setup, thread_start::BEGIN_MAX, run));
             ready.push(told);
         }
         for (shard, told) in ready.into_iter().enumerate() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod_transport::tls::Tls;
 
-use super::telling::Refusals;
+use super::event_log::Refusals;
 use super::{Node, spawn};
 use crate::clock::now_ns;
 use crate::monitoring::CertificateMetrics;

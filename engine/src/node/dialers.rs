@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use crate::api::outcome::NodeId;
-use crate::node::pairs::Pair;
+use crate::node::shard_pairs::Pair;
 
 /// An event for a peer's dialer.
 pub(crate) enum News {

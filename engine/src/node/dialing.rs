@@ -31,8 +31,8 @@ use crate::data_dir::peers::Said;
 use crate::node::calls::Network;
 use crate::node::dialers::News;
 use crate::node::mailbox::{Mail, Post};
-use crate::node::pairs::Pair;
 use crate::node::peer_watch::{Line, Watch};
+use crate::node::shard_pairs::Pair;
 use crate::shard::links::PeerHello;
 
 /// The first dial exchanges identities and the second confirms them. The third allows for a peer restart in between.

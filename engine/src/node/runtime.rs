@@ -29,9 +29,9 @@ use crate::data_dir::pins::Pins;
 use crate::node::apply_threads::JobSender;
 use crate::node::checkpoint_thread::Helper;
 use crate::node::dialers::News;
-use crate::node::handover::Handover;
-use crate::node::introductions::Introducer;
 use crate::node::mailbox::{Mailbox, Post, ProposalsWake};
+use crate::node::registration::Introducer;
+use crate::node::thread_start::Handover;
 use crate::platform::pin_thread;
 use crate::platform::uring::Executor;
 use crate::random::random_u128;
@@ -42,17 +42,17 @@ use crate::shard::moving::Pass;
 
 mod connections;
 mod disk;
-mod lane;
 mod mail;
 mod requests;
 mod tasks;
 mod ticks;
 mod turn;
+mod udp;
 
 use connections::Link;
-use lane::LaneSocket;
 use tasks::{Guests, Signal, Spawner, Tasks};
 use ticks::Ticks;
+use udp::LaneSocket;
 
 /// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
 pub(crate) type Built = (Shard, Box<dyn Disk>, usize, Store);

@@ -5,7 +5,7 @@ use std::io;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use rustix::time::ClockId;
 
-pub(crate) mod machine_restored;
+pub(crate) mod vm_restore;
 
 /// Monotonic, and keeps running while the host is suspended.
 pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;

@@ -17,7 +17,7 @@ pub(crate) fn pin_thread(_: usize) -> io::Result<()> {
 }
 
 /// No event announces that a virtual machine was restored.
-pub(crate) mod machine_restored {
+pub(crate) mod vm_restore {
     use std::convert::Infallible;
 
     pub(crate) fn listen() -> Option<Infallible> {

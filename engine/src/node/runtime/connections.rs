@@ -13,7 +13,7 @@ use super::tasks::Signal;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
 use crate::node::dialers::News;
-use crate::node::pairs::Pair;
+use crate::node::shard_pairs::Pair;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::clients::CLIENT_BODY_BYTES_MAX;

@@ -8,8 +8,8 @@ use crate::client::log_requests::{LogReply, LogRequest};
 use crate::client::message::ClientRequest;
 use crate::client::protocol::rejected;
 use crate::data_dir::pins::Placing;
-use crate::node::introductions::{Introducing, Question};
 use crate::node::mailbox::Mail;
+use crate::node::registration::{Introducing, Question};
 use crate::shard::clients::Caller;
 use crate::shard::request::{Callback, ShardRequest};
 

@@ -9,8 +9,8 @@ use super::disk::on_disk;
 use crate::clock::now_ns;
 use crate::data_dir::pins::Placing;
 use crate::node::dialers::News;
-use crate::node::introductions::Introducing;
 use crate::node::mailbox::{Mail, ProposalsWake};
+use crate::node::registration::Introducing;
 use crate::node::yielding::yield_now;
 use crate::shard::{Notice, Shard};
 

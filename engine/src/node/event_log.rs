@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::spawn;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::now_ns;
-use crate::node::leads::{Leads, Line, listed};
+use crate::node::leader_changes::{Leads, Line, listed};
 use crate::shard::events::{Event, OnEvent};
 
 /// A group event that a shard reports.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::fatal::{self, Fatal};
 use super::{OnFatal, spawn};
 use crate::node::mailbox::{Mail, Post};
-use crate::platform::machine_restored;
+use crate::platform::vm_restore;
 
 const LOOK: Duration = Duration::from_secs(1);
 /// How long the shards get to stop before the process exits.
@@ -50,9 +50,9 @@ pub(super) fn start(paths: Vec<PathBuf>, posts: Vec<Post>, on_fatal: Option<OnFa
 }
 
 fn watch(places: &[Place], posts: &[Post], on_fatal: Option<&OnFatal>, stopped: &Receiver<()>) {
-    let events = machine_restored::listen();
+    let events = vm_restore::listen();
     while stopped.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
-        let reason = if events.as_ref().is_some_and(machine_restored::is_told) {
+        let reason = if events.as_ref().is_some_and(vm_restore::is_told) {
             RESTORED.into()
         } else if let Some(gone) = places.iter().find(|place| place.is_gone()) {
             format!(
