@@ -116,7 +116,7 @@ impl TaskLoad {
             std::thread::sleep(Duration::from_millis(2));
         }
         let outcomes = |state: MutexGuard<'_, State>| {
-            Vec::from_iter(state.streams.iter().map(|of| (of.group, of.outcomes().clone())))
+            Vec::from_iter(state.streams.iter().map(|stream| (stream.group, stream.outcomes().clone())))
         };
         Ok(self.states().flat_map(outcomes).collect())
     }

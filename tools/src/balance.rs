@@ -120,14 +120,14 @@ fn balance(client: &mut Client, mut loads: BTreeMap<GroupId, Load>, args: &Args)
     let mut count = 0;
     loop {
         let layout = client.current_layout()?;
-        if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|of| !of.drained)) {
+        if let Some(node) = args.drain.iter().find(|node| layout.node(**node).is_some_and(|entry| !entry.drained)) {
             return Err(ToolError::Failed(format!("another command has undrained node {node}")));
         }
         let layout = with_voters(client, layout)?;
         let moves = planned(&layout, &loads, args)?;
         let is_done = moves.is_empty() && moves_in_progress(&layout).next().is_none();
         // A healthy node keeps its catalog votes until all moves are done, because until then the drain can still fail.
-        let loses_vote = |of: &NodeLayout| of.drained && (is_done || !of.up || of.full);
+        let loses_vote = |entry: &NodeLayout| entry.drained && (is_done || !entry.up || entry.full);
         for directory in 0..layout.directories {
             drain_catalog(client, &layout, directory, loses_vote)?;
         }
@@ -154,17 +154,17 @@ impl Args {
 fn with_flags(layout: &Layout, args: &Args) -> Result<Layout, ToolError> {
     let mut layout = layout.clone();
     for (node, drained) in args.flags() {
-        let known = list(&layout.nodes.iter().map(|of| of.node).collect::<Vec<_>>());
+        let known = list(&layout.nodes.iter().map(|entry| entry.node).collect::<Vec<_>>());
         let unknown = || ToolError::Failed(format!("there is no node {node}: the cluster's nodes are {known}"));
-        layout.nodes.iter_mut().find(|of| of.node == node).ok_or_else(unknown)?.drained = drained;
+        layout.nodes.iter_mut().find(|entry| entry.node == node).ok_or_else(unknown)?.drained = drained;
     }
     Ok(layout)
 }
 
 /// Fills in the voters of the groups that have no explicit placement.
 fn with_voters(client: &mut Client, mut layout: Layout) -> Result<Layout, ToolError> {
-    for of in layout.groups.iter_mut().filter(|of| of.policy.is_none() && of.nodes.is_empty()) {
-        of.nodes = client.membership(of.group)?.voters;
+    for entry in layout.groups.iter_mut().filter(|entry| entry.policy.is_none() && entry.nodes.is_empty()) {
+        entry.nodes = client.membership(entry.group)?.voters;
     }
     Ok(layout)
 }
@@ -172,7 +172,7 @@ fn with_voters(client: &mut Client, mut layout: Layout) -> Result<Layout, ToolEr
 fn measure(client: &mut Client, layout: &Layout) -> BTreeMap<GroupId, Load> {
     let mut sample = || {
         let mut logs = BTreeMap::<GroupId, (u64, u64)>::new();
-        for node in layout.nodes.iter().filter(|of| of.up) {
+        for node in layout.nodes.iter().filter(|entry| entry.up) {
             for log in client.logs(node.node, NODE_TIMEOUT).unwrap_or_default() {
                 let (next_index, bytes) = logs.entry(log.group).or_default();
                 (*next_index, *bytes) = (log.next_index.max(*next_index), log.bytes.max(*bytes));
@@ -205,14 +205,15 @@ fn planned(layout: &Layout, loads: &BTreeMap<GroupId, Load>, args: &Args) -> Res
 fn moves_in_progress(layout: &Layout) -> impl Iterator<Item = (GroupId, u64)> {
     let any =
         |nodes: &[NodeId], is: fn(&NodeLayout) -> bool| nodes.iter().filter_map(|node| layout.node(*node)).any(is);
-    let moving = layout.groups.iter().filter(|of| of.moving && !of.is_dropped());
+    let moving = layout.groups.iter().filter(|entry| entry.moving && !entry.is_dropped());
     moving
-        .filter(move |of| !any(&of.nodes, |of| !of.up) || any(&of.leaving, |of| of.drained))
-        .map(|of| (of.group, of.version))
+        .filter(move |entry| !any(&entry.nodes, |entry| !entry.up) || any(&entry.leaving, |entry| entry.drained))
+        .map(|entry| (entry.group, entry.version))
 }
 
 fn show(layout: &Layout, Move { group, nodes, .. }: &Move) {
-    let from = layout.group(*group).filter(|of| of.policy.is_some()).map_or("all".into(), |of| list(&of.nodes));
+    let from =
+        layout.group(*group).filter(|entry| entry.policy.is_some()).map_or("all".into(), |entry| list(&entry.nodes));
     say(format_args!("group {group}: {from} -> {}\n", list(nodes)));
 }
 
@@ -239,7 +240,8 @@ fn execute(
             };
             progress = Progress::new();
             show(layout, &step);
-            let new = step.nodes.iter().filter(|node| layout.group(step.group).is_some_and(|of| !of.is_on(**node)));
+            let new =
+                step.nodes.iter().filter(|node| layout.group(step.group).is_some_and(|entry| !entry.is_on(**node)));
             let mib =
                 (new.count() as u64 * loads.get(&step.group).map_or(0, |load| load.bytes)) as f64 / f64::from(1 << 20);
             (started, progressed) = (started + 1, Instant::now());
@@ -276,7 +278,7 @@ fn order(client: &mut Client, layout: &Layout, step: &Move, limit: Duration) -> 
         Ok(version) => Ok(version),
         Err(error) => {
             let now = client.current_layout()?;
-            let is_moved = now.group(step.group).is_none_or(|of| of.version != step.version);
+            let is_moved = now.group(step.group).is_none_or(|entry| entry.version != step.version);
             if is_moved || drained_nodes(&now) != drained_nodes(layout) { Ok(None) } else { Err(error.into()) }
         }
     }
@@ -298,10 +300,12 @@ fn drain_catalog(
             failures = 0;
         }
         let voters = || now.voters.iter().filter_map(|node| layout.node(*node));
-        let Some(old) = voters().filter(|of| loses_vote(of)).min_by_key(|of| of.up) else { return Ok(()) };
-        let may_vote =
-            |of: &&NodeLayout| of.obstacle().is_none() && of.witness == old.witness && !now.voters.contains(&of.node);
-        let neighbours = |of: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(of)).count();
+        let Some(old) = voters().filter(|entry| loses_vote(entry)).min_by_key(|entry| entry.up) else { return Ok(()) };
+        let may_vote = |entry: &&NodeLayout| {
+            entry.obstacle().is_none() && entry.witness == old.witness && !now.voters.contains(&entry.node)
+        };
+        let neighbours =
+            |entry: &&NodeLayout| voters().filter(|voter| !voter.drained && voter.shares_zone(entry)).count();
         let successor = layout.nodes.iter().filter(may_vote).min_by_key(neighbours);
         let change = successor.map_or(MembershipChange::Remove(old.node), |successor| {
             MembershipChange::Replace(old.node, successor.node)

@@ -333,7 +333,7 @@ impl Import {
     fn differs(&self, index: u64, why: &str) -> ToolError {
         let Self { group, origin, found, .. } = self;
         // Indexes differ if the export does not start at 1.
-        let present = match origin.first_index {
+        let export_index = match origin.first_index {
             1 => String::new(),
             first => format!(" ({} in the export)", first + index - 1),
         };
@@ -342,7 +342,8 @@ impl Import {
             count => format!("{count} entries before that were appended"),
         };
         ToolError::Failed(format!(
-            "group {group} differs from the export at index {index}{present}: {why}; {appended}; import into a new group"
+            "group {group} differs from the export at index {index}{export_index}: {why}; {appended}; import into a \
+             new group"
         ))
     }
 }

@@ -45,9 +45,9 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let is_peer = |peer: &NodeId| *peer != args.node && !forgotten.contains(peer);
     for peer in cluster.members.iter().map(|member| member.node).filter(is_peer) {
         match client.introduce(peer, member, args.witness, TIMEOUT) {
-            Ok(of) => {
+            Ok(entry) => {
                 known = true;
-                say(format_args!("node {peer} knows node {} at {}{}\n", of.node, of.address, origin(&of)));
+                say(format_args!("node {peer} knows node {} at {}{}\n", entry.node, entry.address, origin(&entry)));
             }
             Err(error @ ClientError::Connection { .. }) => {
                 say(format_args!("node {peer} does not answer: the other nodes will notify it when it is back\n"));
@@ -72,8 +72,8 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 }
 
 /// Describes whether an address comes from the config or from a registration.
-fn origin(of: &Introduction) -> String {
-    match of.version {
+fn origin(entry: &Introduction) -> String {
+    match entry.version {
         0 => ", by its configuration".into(),
         version => format!(", introduction {version}"),
     }
@@ -85,8 +85,8 @@ fn introductions(cluster: &Connector) -> BTreeMap<(NodeId, u64, SocketAddr), Vec
     let _waiting = Waiting::new(cluster, WaitFor::All, "to list the registered nodes");
     let mut knowing = BTreeMap::<_, Vec<NodeId>>::new();
     for member in &cluster.members {
-        for of in client.introductions(member.node, TIMEOUT).unwrap_or_default() {
-            knowing.entry((of.node, of.version, of.address)).or_default().push(member.node);
+        for entry in client.introductions(member.node, TIMEOUT).unwrap_or_default() {
+            knowing.entry((entry.node, entry.version, entry.address)).or_default().push(member.node);
         }
     }
     knowing
@@ -118,7 +118,7 @@ pub(crate) fn show(cluster: &Connector) {
 /// Fails unless the node is in the cluster file or registered.
 pub(crate) fn check_member(cluster: &Connector, node: NodeId) -> Result<(), ToolError> {
     check_node(cluster, node).or_else(|unknown| {
-        let introduced = introductions(cluster).into_keys().any(|(of, ..)| of == node);
+        let introduced = introductions(cluster).into_keys().any(|(id, ..)| id == node);
         if introduced { Ok(()) } else { Err(unknown) }
     })
 }

@@ -128,7 +128,7 @@ struct Quorum {
 #[derive(clap::Args)]
 struct Versioned {
     #[command(flatten)]
-    of: VotersOf,
+    target: VotersOf,
     /// Fail unless the membership still has this version [default: the current version]
     #[arg(long)]
     version: Option<u64>,
@@ -136,10 +136,10 @@ struct Versioned {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     match &args.action {
-        Action::Show(of) => {
-            let mut client = of.client()?;
-            let waiting = Waiting::new(client.connector(), WaitFor::Leader(of.group()), "to report the voters");
-            let membership = client.membership(of.group())?;
+        Action::Show(target) => {
+            let mut client = target.client()?;
+            let waiting = Waiting::new(client.connector(), WaitFor::Leader(target.group()), "to report the voters");
+            let membership = client.membership(target.group())?;
             drop(waiting);
             show(&membership);
             introduce::show(client.connector());
@@ -150,7 +150,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Action::Add(Add { change, witness: true }) => change.execute(MembershipChange::AddWitness(change.node))?,
         Action::Remove(change) => change.execute(MembershipChange::Remove(change.node))?,
         Action::Replace(Replace { change, with }) => {
-            introduce::check_member(&change.at.of.cluster()?, *with)?;
+            introduce::check_member(&change.at.target.cluster()?, *with)?;
             change.execute(MembershipChange::Replace(change.node, *with))?;
         }
         Action::Quorum(Quorum { at, phase_2 }) => at.execute(MembershipChange::Quorum(*phase_2))?,
@@ -160,14 +160,14 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 
 impl Change {
     fn execute(&self, change: MembershipChange) -> Result<(), ToolError> {
-        introduce::check_member(&self.at.of.cluster()?, self.node)?;
+        introduce::check_member(&self.at.target.cluster()?, self.node)?;
         self.at.execute(change)
     }
 }
 
 impl Versioned {
     fn execute(&self, change: MembershipChange) -> Result<(), ToolError> {
-        let (mut client, group) = (self.of.client()?, self.of.group());
+        let (mut client, group) = (self.target.client()?, self.target.group());
         let _waiting = Waiting::new(client.connector(), WaitFor::Leader(group), "to change the voters");
         let version = match self.version {
             Some(version) => version,

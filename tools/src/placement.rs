@@ -39,18 +39,18 @@ pub(crate) fn list(nodes: &[NodeId]) -> String {
 
 /// A group's layout, if it is known to have an explicit placement.
 pub(crate) fn placed(client: &mut Client, group: GroupId) -> Option<GroupLayout> {
-    client.locate(group).ok()?.filter(|of| of.policy.is_some())
+    client.locate(group).ok()?.filter(|layout| layout.policy.is_some())
 }
 
 /// The nodes that have a replica of a group.
 pub(crate) fn holders(cluster: &Connector, group: GroupId) -> Vec<NodeId> {
     let all = || cluster.members.iter().map(|member| member.node).collect();
-    placed(&mut cluster.client(), group).map_or_else(all, |of| [of.nodes, of.leaving].concat())
+    placed(&mut cluster.client(), group).map_or_else(all, |layout| [layout.nodes, layout.leaving].concat())
 }
 
 /// A group's layout, once the move to placement `version` or later is complete.
 pub(crate) fn moved(client: &mut Client, group: GroupId, version: u64) -> Option<GroupLayout> {
-    placed(client, group).filter(|of| of.version >= version && !of.moving)
+    placed(client, group).filter(|layout| layout.version >= version && !layout.moving)
 }
 
 /// Waits until the move to placement `version` or later is complete.

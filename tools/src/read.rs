@@ -36,7 +36,7 @@ enum Freshness {
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    of: Source,
+    source: Source,
     /// The consistency level
     #[arg(long, value_enum, default_value = "linearizable")]
     consistency: Freshness,
@@ -58,10 +58,10 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
         Freshness::AtLeast => Consistency::AtLeast(args.index.unwrap_or(0)),
         Freshness::Stale => Consistency::Stale,
     };
-    let (mut client, node) = args.of.open()?;
+    let (mut client, node) = args.source.open()?;
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
     let waiting = Waiting::new(client.connector(), WaitFor::Node(node), "to reach the read index");
-    let last = client.read_index(node, args.of.group, consistency, wait)?;
+    let last = client.read_index(node, args.source.group, consistency, wait)?;
     drop(waiting);
-    tail::copy(&mut client, node, args.of.group, args.from, last.saturating_add(1))
+    tail::copy(&mut client, node, args.source.group, args.from, last.saturating_add(1))
 }

@@ -123,11 +123,19 @@ fn show(cluster: &Connector, group: Option<GroupId>) -> Result<(), ToolError> {
 
 /// The name comes last, since it may contain spaces.
 fn table(mut cursors: Vec<(NodeId, ReaderPlace)>) -> String {
-    let end =
-        |group| cursors.iter().filter(|(_, of)| of.group == group).map(|(_, of)| of.next_index).max().unwrap_or(0);
-    let ends: Vec<u64> = cursors.iter().map(|(_, of)| end(of.group)).collect();
+    let end = |group| {
+        cursors
+            .iter()
+            .filter(|(_, reader)| reader.group == group)
+            .map(|(_, reader)| reader.next_index)
+            .max()
+            .unwrap_or(0)
+    };
+    let ends: Vec<u64> = cursors.iter().map(|(_, reader)| end(reader.group)).collect();
     let mut lines: Vec<_> = cursors.drain(..).zip(ends).collect();
-    lines.sort_by(|((a, of_a), _), ((b, of_b), _)| (of_a.group, &of_a.name, a).cmp(&(of_b.group, &of_b.name, b)));
+    lines.sort_by(|((a, reader_a), _), ((b, reader_b), _)| {
+        (reader_a.group, &reader_a.name, a).cmp(&(reader_b.group, &reader_b.name, b))
+    });
     let mut out = format!("{:>7} {:>5} {:>10} {:>10}  reader\n", "group", "node", "place", "behind");
     for ((node, ReaderPlace { group, name, index, .. }), end) in lines {
         let behind = end.saturating_sub(index);
@@ -189,7 +197,7 @@ pub(crate) fn find_cursor(
     // An unreachable node has no higher cursor, unless the reader last ran while only such nodes were up.
     let known = nodes.into_iter().filter_map(|node| client.readers(node, Some(group), TIMEOUT).ok()).flatten();
     // A node that was down for long may still have a dropped group with the same number.
-    let cursor = known.filter(|of| of.name == name && of.uid == log.uid).map(|of| of.index).max();
+    let cursor = known.filter(|reader| reader.name == name && reader.uid == log.uid).map(|reader| reader.index).max();
     if let Some(cursor) = cursor {
         client.place_reader(node, group, name, cursor, TIMEOUT)?;
         return Ok(cursor);

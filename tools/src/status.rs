@@ -45,8 +45,8 @@ Problems are printed first, on stderr. The table has one line per replica:
   next        the index of the next entry
   chain       a running checksum of the applied entries; nodes with the same
               `applied` must have the same `chain`
-  votes       whether the node votes in the group; a `witness` votes, but stores
-              no entries
+  votes       whether the node votes in the group; a `witness` votes, but
+              stores no entries
   lease       whether the leader can serve linearizable reads locally; it
               acquires a lease on the first such read
   checkpoint  the last index that the node's newest checkpoint covers
@@ -123,7 +123,11 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
 fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> String {
     let of_node = |(node, peers): (&NodeId, &Vec<PeerInfo>)| {
         let node = *node;
-        peers.iter().filter(|of| of.waited_for).map(move |of| (of.node, (node, of.clone()))).collect::<Vec<_>>()
+        peers
+            .iter()
+            .filter(|peer| peer.waited_for)
+            .map(move |peer| (peer.node, (node, peer.clone())))
+            .collect::<Vec<_>>()
     };
     // For each missing node, quote the first node that reports it, unless a later one knows the reason.
     let mut missing = BTreeMap::<NodeId, (NodeId, PeerInfo)>::new();
@@ -143,7 +147,8 @@ fn why_leaderless(survey: &Survey, peers: &BTreeMap<NodeId, Vec<PeerInfo>>) -> S
             "a new cluster starts once all its initial members have connected, and is waiting for {waited}"
         );
     }
-    let down: Vec<String> = survey.nodes.iter().filter(|of| of.1.is_err()).map(|of| format!("node {}", of.0)).collect();
+    let down: Vec<String> =
+        survey.nodes.iter().filter(|entry| entry.1.is_err()).map(|entry| format!("node {}", entry.0)).collect();
     let now = match down.len() {
         0 => "an election may be in progress".into(),
         1 => format!("{} does not answer", down[0]),

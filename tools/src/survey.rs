@@ -37,12 +37,13 @@ impl Survey {
                     .group_info(*node, directory_group(0), TIMEOUT)
                     .ok()
                     .flatten()
-                    .map(|of| (of.applied_slot, of.epoch)),
+                    .map(|info| (info.applied_slot, info.epoch)),
             )
         });
         let mut layout = up.into_iter().find_map(|node| client.layout(node, TIMEOUT).ok()).unwrap_or_default();
-        layout.groups.retain(|of| of.policy.is_some());
-        let holders = layout.groups.iter().flat_map(|of| of.nodes.iter().chain(&of.leaving)).copied().collect();
+        layout.groups.retain(|entry| entry.policy.is_some());
+        let holders =
+            layout.groups.iter().flat_map(|entry| entry.nodes.iter().chain(&entry.leaving)).copied().collect();
         let mut survey = Self { nodes, layout };
         survey.add(client, holders);
         survey
@@ -66,7 +67,7 @@ impl Survey {
     pub(crate) fn holders(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
         let placed = self.layout.group(group);
         let holds = move |node: &NodeId| {
-            placed.is_none_or(|of| of.is_on(*node) || of.moving && self.group(*node, group).is_some())
+            placed.is_none_or(|entry| entry.is_on(*node) || entry.moving && self.group(*node, group).is_some())
         };
         self.nodes.iter().map(|(node, _)| *node).filter(holds)
     }
@@ -74,7 +75,7 @@ impl Survey {
     /// How many replicas of a placed group are down or not voting.
     pub(crate) fn copies_lacking(&self, group: GroupId) -> usize {
         let voting = self.holders(group).filter(|node| self.group(*node, group).is_some_and(|info| info.votes));
-        self.layout.group(group).map_or(0, |of| of.nodes.len().saturating_sub(voting.count()))
+        self.layout.group(group).map_or(0, |entry| entry.nodes.len().saturating_sub(voting.count()))
     }
 
     /// One replica's status; `None` if the node is down or does not have the group.
@@ -97,8 +98,8 @@ impl Survey {
     /// The static groups and all other known groups, except dropped ones.
     pub(crate) fn groups(&self, cluster: &Cluster) -> BTreeSet<GroupId> {
         let known = self.answers().flat_map(|node| node.groups.iter().map(|info| info.group));
-        let all = (1..=cluster.groups).chain(known).chain(self.layout.groups.iter().map(|of| of.group));
-        all.filter(|group| self.layout.group(*group).is_none_or(|of| !of.is_dropped())).collect()
+        let all = (1..=cluster.groups).chain(known).chain(self.layout.groups.iter().map(|entry| entry.group));
+        all.filter(|group| self.layout.group(*group).is_none_or(|entry| !entry.is_dropped())).collect()
     }
 
     /// The first group without a leader. A dynamic group counts only if most running nodes have it and one of its

@@ -75,7 +75,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    of: Source,
+    source: Source,
     /// The index of the first entry to write [default: 1; with --reader, the first retained entry]
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     from: Option<u64>,
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     if let Some(name) = &args.reader {
         check_reader_name(name).map_err(ToolError::Usage)?;
     }
-    let ((mut client, node), group) = (args.of.open()?, args.of.group);
+    let ((mut client, node), group) = (args.source.open()?, args.source.group);
     let timeout = args.patience.map_or(STALL_TIMEOUT, |seconds| Duration::from_secs(seconds.into()));
     let timeout = args.until_end.then_some(timeout);
     let end = match timeout {
@@ -103,7 +103,7 @@ pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     };
     let output = Output::new()?;
     let mut copier = Copier::new(&mut client, (node, group), end, timeout);
-    copier.follows = args.of.node.is_none();
+    copier.follows = args.source.node.is_none();
     let Some(name) = &args.reader else { return copier.copy(args.from.unwrap_or(1), &output) };
 
     let from = copier.find_cursor(name, args.from)?;
@@ -298,11 +298,12 @@ impl<'a> Copier<'a> {
             }
             ClientError::Failed(_) if error.kind() == ErrorKind::Witness => return Err(error.into()),
             ClientError::Failed(_) if error.kind() == ErrorKind::NotFound => {
-                if let Some(of) = placed(self.client, self.group).filter(|of| !of.is_on(self.node) && !of.is_dropped())
+                if let Some(layout) =
+                    placed(self.client, self.group).filter(|layout| !layout.is_on(self.node) && !layout.is_dropped())
                 {
                     return Err(ToolError::Failed(format!(
                         "{error}: it is on nodes {}; leave out --node, and {}",
-                        list(&of.nodes),
+                        list(&layout.nodes),
                         self.resume_hint(next)
                     )));
                 }

@@ -25,7 +25,7 @@ deleted when the WAL exceeds `retain_mib`. See `synod help group`.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Args {
     #[command(flatten)]
-    of: Replica,
+    replica: Replica,
     /// The index of the first entry to keep
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     before: u64,
@@ -36,9 +36,12 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<(), ToolError> {
     let wait = Duration::from_millis(u64::from(args.timeout_ms));
-    let mut client = args.of.client()?;
-    let _waiting = Waiting::new(client.connector(), WaitFor::Node(args.of.node), "to trim its log");
-    let first_index = client.trim(args.of.node, args.of.group, args.before, wait)?;
-    say(format_args!("the log of group {} on node {} begins at index {first_index}\n", args.of.group, args.of.node));
+    let mut client = args.replica.client()?;
+    let _waiting = Waiting::new(client.connector(), WaitFor::Node(args.replica.node), "to trim its log");
+    let first_index = client.trim(args.replica.node, args.replica.group, args.before, wait)?;
+    say(format_args!(
+        "the log of group {} on node {} begins at index {first_index}\n",
+        args.replica.group, args.replica.node
+    ));
     Ok(())
 }

@@ -172,16 +172,16 @@ impl Cluster {
         loop {
             let (layout, status) =
                 (client.layout(1, RESPONSE_TIMEOUT).map_err(|error| failed(&error))?, self.status()?);
-            let is_right = |node: u64, of: &GroupStatus| {
-                layout.group(of.group).is_some_and(|placed| {
+            let is_right = |node: u64, status: &GroupStatus| {
+                layout.group(status.group).is_some_and(|placed| {
                     let leader = wanted.filter(|node| placed.is_on(*node)).or(placed.nodes.first().copied());
                     placed.policy.is_some()
                         && !placed.moving
                         && placed.is_on(node)
-                        && of.leads == (leader == Some(node))
+                        && status.leads == (leader == Some(node))
                 })
             };
-            if status.iter().all(|(node, groups)| groups.iter().all(|of| is_right(*node, of))) {
+            if status.iter().all(|(node, groups)| groups.iter().all(|status| is_right(*node, status))) {
                 return Ok(());
             }
             self.in_time(start, PREPARE_MAX, "not all groups are on their nodes")?;
@@ -319,8 +319,9 @@ impl Cluster {
             let status = self.status()?;
             let seen = status.iter().flat_map(|(_, groups)| groups).all(|group| group.applied == group.observed);
             let mut first = std::collections::BTreeMap::new();
-            let agrees =
-                |of: &GroupStatus| *first.entry(of.group).or_insert((of.slot, of.applied)) == (of.slot, of.applied);
+            let agrees = |status: &GroupStatus| {
+                *first.entry(status.group).or_insert((status.slot, status.applied)) == (status.slot, status.applied)
+            };
             if seen && status.iter().flat_map(|(_, groups)| groups).all(agrees) {
                 return Ok(true);
             }

@@ -122,8 +122,8 @@ fn check_room(log: &mut Log, logs: &Logs, bytes: u64) -> Result<(), ToolError> {
         {
             if let Some(room) = room.filter(|room| *room < bytes) {
                 return Err(ToolError::Failed(format!(
-                    "the import needs {} MiB, and the {storage} of node {node} has room for {} MiB; nothing was appended; {remedy}, \
-                     or trim other groups",
+                    "the import needs {} MiB, and the {storage} of node {node} has room for {} MiB; nothing was \
+                     appended; {remedy}, or trim other groups",
                     bytes.div_ceil(1 << 20),
                     room >> 20
                 )));

@@ -34,7 +34,7 @@ impl DrainFlags {
         (node, drained): (NodeId, bool),
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        let is_change = before.node(node).is_some_and(|of| of.drained != drained);
+        let is_change = before.node(node).is_some_and(|entry| entry.drained != drained);
         for directory in 0..planned.directories {
             let plain = Order::Drain { directory, node, drained };
             let mut order = match directory == 0 && drained {
@@ -82,5 +82,5 @@ impl DrainFlags {
 }
 
 pub(super) fn drained_nodes(layout: &Layout) -> Vec<NodeId> {
-    layout.nodes.iter().filter(|of| of.drained).map(|of| of.node).collect()
+    layout.nodes.iter().filter(|entry| entry.drained).map(|entry| entry.node).collect()
 }

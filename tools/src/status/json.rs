@@ -8,23 +8,23 @@ use super::report::Report;
 pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
     let Report { survey, health, verdict, problems, failure, .. } = report;
     let nodes = survey.nodes.iter().map(|(node, answer)| {
-        let (member, layout) = (cluster.members.iter().find(|of| of.node == *node), survey.layout.node(*node));
+        let (member, layout) = (cluster.members.iter().find(|member| member.node == *node), survey.layout.node(*node));
         let health = health.get(node);
         json!({
             "node": node,
             "address": member.map(|member| hosts::show(member.address)),
-            "zone": layout.map(|of| &of.zone),
-            "drained": layout.is_some_and(|of| of.drained),
+            "zone": layout.map(|layout| &layout.zone),
+            "drained": layout.is_some_and(|layout| layout.drained),
             "up": answer.is_ok(),
             "error": answer.as_ref().err().map(ToString::to_string),
             "process": answer.as_ref().ok().map(|up| up.process),
-            "ready": health.and_then(|of| of.ready),
-            "ready_for_reads": health.and_then(|of| of.ready_for_reads),
-            "release": health.map(|of| &of.version),
-            "io": health.map(|of| of.io),
-            "lone_write": health.map(|of| &of.lone_write),
-            "metrics": health.map(|of| &of.metrics),
-            "certificate_not_after": health.map(|of| of.certificate_not_after),
+            "ready": health.and_then(|health| health.ready),
+            "ready_for_reads": health.and_then(|health| health.ready_for_reads),
+            "release": health.map(|health| &health.version),
+            "io": health.map(|health| health.io),
+            "lone_write": health.map(|health| &health.lone_write),
+            "metrics": health.map(|health| &health.metrics),
+            "certificate_not_after": health.map(|health| health.certificate_not_after),
         })
     });
     let groups = survey.groups(cluster).into_iter().map(|group| {
@@ -33,8 +33,8 @@ pub(super) fn render(cluster: &Cluster, report: &Report) -> String {
         json!({
             "group": group,
             "leader": survey.leader(group),
-            "placed_on": placed.map(|of| &of.nodes),
-            "moving": placed.is_some_and(|of| of.moving),
+            "placed_on": placed.map(|placed| &placed.nodes),
+            "moving": placed.is_some_and(|placed| placed.moving),
             "copies_lacking": survey.copies_lacking(group),
             "replicas": replicas,
         })

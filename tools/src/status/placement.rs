@@ -13,15 +13,15 @@ const NAMED_MAX: usize = 12;
 
 /// The under-replicated placed groups, worst first, and then the moving groups. Each with its missing replica count.
 fn unsettled(survey: &Survey) -> Vec<(usize, &GroupLayout)> {
-    let all = survey.layout.groups.iter().map(|of| (survey.copies_lacking(of.group), of));
-    let mut unsettled: Vec<_> = all.filter(|(lacking, of)| *lacking > 0 || of.moving).collect();
+    let all = survey.layout.groups.iter().map(|entry| (survey.copies_lacking(entry.group), entry));
+    let mut unsettled: Vec<_> = all.filter(|(lacking, entry)| *lacking > 0 || entry.moving).collect();
     unsettled.sort_by_key(|(lacking, _)| Reverse(*lacking));
     unsettled
 }
 
 pub(super) fn problem(survey: &Survey) -> Option<String> {
     let lacking: Vec<_> =
-        unsettled(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, of)| of.group).collect();
+        unsettled(survey).into_iter().filter(|(lacking, _)| *lacking > 0).map(|(_, entry)| entry.group).collect();
     let remedy = "start their nodes, or replace a lost node's replicas with `synod balance --drain NODE`";
     (!lacking.is_empty()).then(|| format!("groups that lack copies: {}; {remedy}", named(&lacking)))
 }
@@ -49,12 +49,15 @@ pub(super) fn table(survey: &Survey) -> String {
     for (node, answer) in &survey.nodes {
         let layout = survey.layout.node(*node);
         let (state, groups): (_, Vec<GroupId>) = match answer {
-            Ok(up) => ("up", up.groups.iter().map(|of| of.group).collect()),
-            Err(_) => ("down", survey.layout.groups.iter().filter(|of| of.is_on(*node)).map(|of| of.group).collect()),
+            Ok(up) => ("up", up.groups.iter().map(|entry| entry.group).collect()),
+            Err(_) => (
+                "down",
+                survey.layout.groups.iter().filter(|entry| entry.is_on(*node)).map(|entry| entry.group).collect(),
+            ),
         };
-        let state = if layout.is_some_and(|of| of.drained) { "drained" } else { state };
+        let state = if layout.is_some_and(|entry| entry.drained) { "drained" } else { state };
         let leads = groups.iter().filter(|group| survey.leader(**group) == Some(*node)).count();
-        let zone = layout.and_then(|of| of.zone.as_deref()).unwrap_or("-");
+        let zone = layout.and_then(|entry| entry.zone.as_deref()).unwrap_or("-");
         out += &row([&node.to_string(), zone, state, &groups.len().to_string(), &leads.to_string(), &named(&groups)]);
     }
     out
