@@ -148,6 +148,7 @@ impl Configuration {
         *voter = Voter { member: MemberId(self.next_member), node, replica };
         next.version += 1;
         next.next_member += 1;
+        debug_assert!(next.follows(self));
         Some(next)
     }
 
@@ -163,6 +164,7 @@ impl Configuration {
         next.voters.push(Voter { member: MemberId(self.next_member), node, replica });
         next.version += 1;
         next.next_member += 1;
+        debug_assert!(next.follows(self));
         Some(next).filter(Self::is_legal)
     }
 

@@ -190,6 +190,7 @@ impl<P: Payload> Replica<P> {
         };
         // A new replica is no leader, so the actions can be discarded.
         replica.adopt_configurations(recovered.floor, &mut Vec::new());
+        replica.check_invariants();
         replica
     }
 
@@ -276,6 +277,7 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a message.
     pub fn receive(&mut self, from: MemberId, message: Message<P>, out: Out<'_, P>) {
+        self.check_invariants();
         match message {
             Message::LearnRequest { from: slot, bytes } => {
                 self.report_caught_up(from, slot, out);
@@ -341,6 +343,7 @@ impl<P: Payload> Replica<P> {
 
     /// Handles a vote.
     pub fn receive_vote(&mut self, from: MemberId, vote: Vote<P>, out: Out<'_, P>) {
+        self.check_invariants();
         if let Vote::Prepare { version, .. } = &vote
             && !self.same_configuration(from, *version, out)
         {
@@ -368,6 +371,7 @@ impl<P: Payload> Replica<P> {
 
     /// Reports that record `seq` and all earlier ones are durable.
     pub fn durable(&mut self, seq: RecordSeq, out: Out<'_, P>) {
+        self.check_invariants();
         assert!(seq <= self.records, "a record that was never appended cannot be durable");
         match &mut self.role {
             Role::Leader(_) => self.own_durable(seq, out),
@@ -382,6 +386,7 @@ impl<P: Payload> Replica<P> {
 
     /// Reports that the timer fired.
     pub fn timeout(&mut self, out: Out<'_, P>) {
+        self.check_invariants();
         match self.timer() {
             Timer::Off => {}
             Timer::Election => self.on_election_timeout(out),
@@ -453,6 +458,23 @@ impl<P: Payload> Replica<P> {
     /// How many voters each phase needs.
     pub fn quorums(&self) -> Quorums {
         self.electorate.quorums
+    }
+
+    /// Asserts the invariants of the module docs, which hold between inputs.
+    fn check_invariants(&self) {
+        let chosen = self.log().chosen();
+        debug_assert!(self.log().floor() <= chosen && chosen <= self.log().last());
+        debug_assert!(self.low <= chosen, "only chosen slots may be trimmed");
+        debug_assert!(self.chosen_recorded <= chosen, "the chosen prefix never shrinks");
+        debug_assert!(self.configured_at <= chosen, "only a chosen configuration is in effect");
+        if !matches!(self.role, Role::Follower) {
+            debug_assert!(self.votes() && !self.is_witness(), "only a full voter campaigns or leads");
+            debug_assert!(self.following.is_none(), "only a follower has a leader");
+        }
+        if let Role::Leader(leader) = &self.role {
+            debug_assert_eq!(leader.ballot, self.promised(), "a higher promise deposes a leader");
+            debug_assert_eq!(Some(leader.ballot.member), self.electorate.me, "a leader uses its own ballot");
+        }
     }
 
     /// Whether `from` is another replica, and both are voters.
@@ -579,6 +601,7 @@ impl<P: Payload> Replica<P> {
             let value = self.stored_form(value);
             if is_missing {
                 mark(Mark::LearnedWritten);
+                debug_assert!(self.is_witness() || !value.is_stub(), "only a witness stores stubs");
                 self.acceptor.log.put(slot, Entry { accepted: Ballot::ZERO, value: value.clone() });
                 self.persist(Record::Learned { slot, value }, out);
             } else {

@@ -48,6 +48,7 @@ impl<P: Payload> Acceptor<P> {
         {
             up_to = up_to.next();
         }
+        debug_assert!(self.log.chosen() <= up_to && up_to <= self.log.last(), "only stored slots are acknowledged");
         self.run = Some((ballot, up_to));
         up_to
     }
@@ -68,6 +69,12 @@ impl<P: Payload> Acceptor<P> {
     /// Stores a value accepted at `ballot`, which also promises that ballot.
     pub(crate) fn accept(&mut self, ballot: Ballot, slot: Slot, value: Value<P>) {
         assert!(ballot >= self.promised, "never accept below the promise");
+        debug_assert!(
+            self.log.get(slot).is_none_or(|entry| entry.accepted <= ballot)
+                || is(Bug::AcceptPromisesNothing)
+                || is(Bug::InstallForgetsPromise),
+            "a slot's accepted ballot never decreases"
+        );
         if !is(Bug::AcceptPromisesNothing) {
             self.promised = ballot;
         }
@@ -97,6 +104,7 @@ impl<P: Payload> Replica<P> {
         } else {
             mark(Mark::PrepareAgain);
         }
+        assert!(!self.leads(), "a replica that promises another's ballot does not lead");
         // The reports may cover any record appended so far, so they wait for the last one.
         let seq = self.last_record();
         let (chosen, mut last) = (self.log().chosen(), self.log().last());
@@ -125,6 +133,7 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn promise_followed(&mut self, ballot: Ballot, out: Out<'_, P>) {
         if ballot > self.promised() && self.following.is_some_and(|following| following.ballot == ballot) {
             mark(Mark::FollowedPromised);
+            assert!(matches!(self.role, Role::Follower), "only a follower has a leader");
             self.acceptor.promised = ballot;
             self.persist(Record::Promise { ballot }, out);
         }
@@ -156,6 +165,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         self.follow(from, ballot, first, out);
+        debug_assert!(matches!(self.role, Role::Follower), "a valid Accept ends a campaign or leadership");
         if self.log().chosen().next() < first {
             // Slots chosen before this ballot are missing here, and the leader will not re-propose them.
             mark(Mark::AcceptBeforeLearning);
@@ -199,6 +209,8 @@ impl<P: Payload> Replica<P> {
         };
         // The last record carries this chosen prefix, so once that record is durable the prefix is too.
         let stable = self.chosen_recorded;
+        debug_assert!(stable <= up_to, "the run covers the chosen prefix");
+        debug_assert!(seq <= self.last_record(), "a vote waits for a record that exists");
         out.push(Action::SendAfter { seq, to: ballot.member, vote: Vote::Accepted { ballot, up_to, stable } });
     }
 

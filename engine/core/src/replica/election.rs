@@ -16,11 +16,13 @@ use crate::leader::Leader;
 use crate::marks::{Mark, mark};
 use crate::message::{Message, Vote};
 use crate::planted::{Bug, is};
-use crate::replica::{Out, Replica, Role};
+use crate::replica::{Out, Replica, Role, VOTERS_MAX};
 use crate::value::{Body, Payload, Value};
 
 /// The number of phase-1 attempts at one ballot before a new pre-vote.
 const ATTEMPTS_MAX: u32 = 3;
+
+const _: () = assert!(VOTERS_MAX <= u32::BITS as usize, "the pre-vote bitmap has a bit per voter");
 
 /// A received promise, with the reports that have arrived so far.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -69,6 +71,7 @@ impl<P> Candidate<P> {
 impl<P: Payload> Replica<P> {
     /// Asks all voters whether they would promise. No promise changes, so a replica that cannot win disrupts nobody.
     fn start_pre_vote(&mut self, out: Out<'_, P>) {
+        assert!(!self.leads() && !self.is_witness(), "neither a leader nor a witness campaigns");
         // Reset `round_seen`, so that one stray message cannot inflate the rounds permanently.
         let round = core::mem::take(&mut self.round_seen).max(self.promised().round) + 1;
         if round > Ballot::ROUND_MAX {
@@ -167,6 +170,7 @@ impl<P: Payload> Replica<P> {
     fn conclude_pre_vote(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let Stage::PreVote { granted } = &candidate.stage else { return };
+        assert_eq!(granted >> self.electorate.voters.len(), 0, "only voters grant pre-votes");
         // Require both quorums: a leader that can commit nothing is useless.
         if (granted.count_ones() as usize) < self.electorate.quorums.both() {
             return;
@@ -183,6 +187,10 @@ impl<P: Payload> Replica<P> {
     /// Persists the candidate's own promise, then sends Prepare to all voters.
     pub(crate) fn begin_phase_1(&mut self, ballot: Ballot, order: Ballot, out: Out<'_, P>) {
         assert!(!self.is_witness(), "a witness never leads");
+        assert!(!self.leads(), "a leader steps down before it campaigns");
+        assert!(ballot > self.promised(), "no ballot is used twice");
+        assert_eq!(ballot.member, self.electorate.own(), "a candidate uses its own ballot");
+        assert!(ballot.round <= Ballot::ROUND_MAX, "a ballot fits its packed form");
         self.following = None;
         self.acceptor.promised = ballot;
         self.round_seen = ballot.round;
@@ -248,6 +256,7 @@ impl<P: Payload> Replica<P> {
             return;
         }
         promise.reports.push((slot, accepted, value));
+        debug_assert!(promise.reports.len() <= promise.expected as usize);
         self.conclude_phase_1(out);
     }
 
@@ -255,6 +264,8 @@ impl<P: Payload> Replica<P> {
     pub(crate) fn conclude_phase_1(&mut self, out: Out<'_, P>) {
         let Role::Candidate(candidate) = &self.role else { return };
         let Stage::Phase1 { own_durable: true, promises, .. } = &candidate.stage else { return };
+        assert_eq!(promises.len(), self.electorate.voters.len(), "a new configuration ends a campaign");
+        assert!(promises[self.electorate.index_of(self.electorate.own())].is_none(), "its own promise counts once");
         let prefix = self.log().chosen();
         // The candidate's own promise, which is durable.
         let mut counted = if is(Bug::SamePromiseCountsTwice) { 2 } else { 1 };

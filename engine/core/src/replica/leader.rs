@@ -18,6 +18,7 @@ use alloc::vec::Vec;
 use crate::action::{Action, Record, RecordSeq};
 use crate::configuration::{Configuration, Electorate};
 use crate::ids::{Ballot, MemberId, Slot};
+use crate::log::Entry;
 use crate::marks::{Mark, mark};
 use crate::message::{Hint, Message};
 use crate::planted::{Bug, is};
@@ -165,6 +166,8 @@ impl Leader {
 impl<P: Payload> Replica<P> {
     /// Becomes leader: re-proposes the adopted values, then proposes the epoch start.
     pub(crate) fn lead(&mut self, leader: Leader, adopted: Vec<Value<P>>, out: Out<'_, P>) {
+        assert!(matches!(self.role, Role::Candidate(_)), "only a candidate is elected");
+        assert_eq!(leader.proposed, self.log().chosen(), "a ballot starts right after the chosen prefix");
         let ballot = leader.ballot;
         self.following = None;
         self.role = Role::Leader(leader);
@@ -210,6 +213,7 @@ impl<P: Payload> Replica<P> {
     /// When [`Replica::can_propose`] is false.
     pub fn propose(&mut self, payload: P, out: Out<'_, P>) -> Slot {
         assert!(self.can_propose(), "the caller checks `can_propose` first");
+        debug_assert!(self.log().chosen() >= self.leader_mut().epoch_start, "batches follow a chosen epoch start");
         let slot = self.log().last().next();
         let origin = self.leader_mut().ballot;
         self.propose_at(slot, Value { origin, body: Body::Batch(payload) }, out);
@@ -220,6 +224,7 @@ impl<P: Payload> Replica<P> {
         let leader = self.leader_mut();
         let (ballot, first) = (leader.ballot, leader.first);
         assert!(slot == leader.proposed.next(), "slots are proposed in order");
+        debug_assert!(!value.is_stub(), "a value is proposed with its payload");
         leader.proposed = slot;
         leader.unchosen_bytes += value.bytes();
         self.acceptor.accept(ballot, slot, value.clone());
@@ -260,7 +265,8 @@ impl<P: Payload> Replica<P> {
         let last = if is(Bug::UnproposedIsSent) { log.last() } else { to_send };
         while peer.next <= last {
             let slot = peer.next;
-            let value = &log.get(slot).expect("the log is contiguous").value;
+            let Entry { accepted, value } = log.get(slot).expect("the log is contiguous");
+            debug_assert!(*accepted == ballot || is(Bug::UnproposedIsSent), "only this ballot's proposals are sent");
             let value = if peer.witness { value.stub() } else { value.clone() };
             peer.next = slot.next();
             out.push(Action::Send { to, message: Message::Accept { ballot, first, slot, chosen, value } });
@@ -328,6 +334,7 @@ impl<P: Payload> Replica<P> {
             && record <= seq
         {
             leader.pending_votes.pop_front();
+            debug_assert!(slot <= leader.proposed, "a leader votes only for its proposals");
             let own = &mut leader.peers[index];
             own.acked = own.acked.max(slot);
             own.stable = own.stable.max(chosen);
@@ -355,6 +362,11 @@ impl<P: Payload> Replica<P> {
     }
 
     fn choose_acknowledged(&mut self, out: Out<'_, P>) {
+        debug_assert_eq!(
+            self.leader_mut().peers.len(),
+            self.electorate.voters.len(),
+            "votes are counted in one configuration"
+        );
         let quorum = self.electorate.quorums.phase_2;
         let chosen = self.log().chosen();
         let up_to = self.leader_mut().quorum_acked(quorum);
@@ -371,7 +383,10 @@ impl<P: Payload> Replica<P> {
         let bytes: u64 = (chosen.0 + 1..=up_to.0)
             .map(|slot| self.log().get(Slot(slot)).expect("the log is contiguous").value.bytes())
             .sum();
-        self.leader_mut().unchosen_bytes -= bytes;
+        let leader = self.leader_mut();
+        debug_assert!(up_to <= leader.proposed, "only this ballot's proposals are chosen at it");
+        leader.unchosen_bytes -= bytes;
+        debug_assert!(up_to < leader.proposed || leader.unchosen_bytes == 0, "an empty pipeline holds no bytes");
         self.choose(up_to, out);
         let Role::Leader(leader) = &mut self.role else { return };
         leader.open |= up_to >= leader.epoch_start && !leader.configuration_proposed;
@@ -404,6 +419,7 @@ impl<P: Payload> Replica<P> {
 
     /// Stops leading, and tells all voters.
     pub(crate) fn resign(&mut self, ballot: Ballot, out: Out<'_, P>) {
+        assert_eq!(self.leader_mut().ballot, ballot, "a leader resigns its own ballot");
         self.role = Role::Follower;
         self.broadcast(&Message::Resign { ballot }, out);
         out.push(Action::SteppedDown { ballot });

@@ -76,6 +76,10 @@ impl<P: Payload> Replica<P> {
         let drained = self.log().last() == self.log().chosen() || is(Bug::ConfigurationOvertakes);
         let Role::Leader(leader) = &mut self.role else { return };
         if drained && let Some(next) = leader.next_configuration.take() {
+            assert!(
+                leader.open && !leader.configuration_proposed,
+                "one configuration per ballot, after its epoch start"
+            );
             leader.configuration_proposed = true;
             let origin = leader.ballot;
             let slot = self.log().last().next();
@@ -103,6 +107,7 @@ impl<P: Payload> Replica<P> {
         if !newer || !configuration.is_legal() {
             return;
         }
+        assert!(slot <= self.log().chosen(), "only a chosen configuration takes effect");
         if let Role::Leader(leader) = &self.role {
             // Voters that accepted the configuration learn that it is chosen, and can promise under it immediately.
             let message = leader.commit_message(self.log().chosen(), self.low);
@@ -144,6 +149,7 @@ impl<P: Payload> Replica<P> {
             Role::Candidate(_) => self.role = Role::Follower,
             Role::Follower => {}
         }
+        assert!(!self.leads(), "a ballot ends with its configuration");
         out.push(Action::RestartTimer);
     }
 
@@ -207,6 +213,11 @@ impl<P: Payload> Replica<P> {
             return false;
         }
         self.acceptor.skip_to(slot);
+        assert_eq!(
+            (self.log().floor(), self.log().chosen()),
+            (slot, slot),
+            "a snapshot replaces the log up to its slot"
+        );
         self.persist(Record::Installed { slot }, out);
         self.activate_configuration(configuration, slot, out);
         if let Some(learning) = self.learning.take() {
