@@ -28,6 +28,7 @@ pub enum DiskOp {
         alone: bool,
     },
     /// Preallocate a future segment: full size, all blocks written, file and directory entry durable.
+    #[doc(alias = "Preallocate")]
     Prepare {
         /// The future segment.
         generation: u64,
@@ -69,6 +70,7 @@ impl WriteData {
 
 /// The completion of a [`DiskOp`].
 #[derive(Debug)]
+#[doc(alias = "DiskCompletion")]
 pub enum DiskDone {
     /// A write is durable, or has failed.
     Written {
@@ -95,6 +97,7 @@ pub enum DiskDone {
 
 /// A record's location on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[doc(alias = "RecordLocation")]
 pub struct RecordPlace {
     /// The segment.
     pub generation: u64,
