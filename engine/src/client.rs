@@ -165,7 +165,7 @@ fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {
 fn goes_on(node: NodeId, behind: GroupId, last: Option<GroupId>) -> Result<Option<GroupId>, ClientError> {
     match last {
         Some(last) if last <= behind => {
-            Err(ClientError::Failed(format!("node {node} was asked for the groups behind {behind} and told of others")))
+            Err(ClientError::Failed(format!("node {node} sent an invalid page for the groups after {behind}")))
         }
         last => Ok(last),
     }

@@ -234,7 +234,7 @@ impl Metrics {
     /// The reasons why the node fails its liveness check; empty if it passes.
     pub fn unhealthy(&self) -> Vec<String> {
         let stuck = |shard| {
-            format!("shard {shard} is stuck: its thread does not answer; look at the disk and the state machine")
+            format!("shard {shard} is stuck: its thread does not respond; check the disk and the state machine")
         };
         self.stuck_shards.iter().map(stuck).collect()
     }
@@ -258,7 +258,7 @@ impl Metrics {
             Stage::Running => {}
         }
         let full = self.shards.iter().filter(|shard| shard.log_stuck && shard.lacks_room.is_some());
-        why.extend(full.map(|shard| format!("the log of shard {} is stuck: it has no room", shard.shard)));
+        why.extend(full.map(|shard| format!("the log of shard {} is stuck: it is out of space", shard.shard)));
         for (state, words) in [(GroupState::NoLeader, "without a leader"), (GroupState::CatchingUp, "catching up")] {
             why.extend(
                 Some(self.groups_in(state)).filter(|count| *count > 0).map(|count| format!("groups {words}: {count}")),
@@ -272,7 +272,7 @@ impl Metrics {
 
     fn write_obstacles(&self) -> Vec<String> {
         let of_shard = |shard: &ShardMetrics| {
-            let why = shard.lacks_room.map_or("their leader has no room".into(), |what| what.to_string());
+            let why = shard.lacks_room.map_or("their leader is out of space".into(), |what| what.to_string());
             format!("shard {} refuses proposals in {} of its groups: {why}", shard.shard, shard.groups_refusing_writes)
         };
         self.shards.iter().filter(|shard| shard.groups_refusing_writes > 0).map(of_shard).collect()
@@ -286,7 +286,7 @@ impl Metrics {
     pub(crate) fn stuck(&self) -> Vec<String> {
         let logs = self.shards.iter().filter(|shard| shard.log_stuck && shard.lacks_room.is_none());
         let logs =
-            logs.map(|shard| format!("the log of shard {} is stuck: its disk does not finish a write", shard.shard));
+            logs.map(|shard| format!("the log of shard {} is stuck: a disk write does not complete", shard.shard));
         self.unhealthy().into_iter().chain(logs).collect()
     }
 
@@ -314,7 +314,7 @@ impl Metrics {
         all.extend(
             self.peers
                 .iter()
-                .filter_map(|of| Some(format!("node {} is away: {}", of.node, of.round_trip.as_ref().err()?))),
+                .filter_map(|of| Some(format!("node {} is unreachable: {}", of.node, of.round_trip.as_ref().err()?))),
         );
         all.extend(self.certificate.iter().flat_map(|certificate| certificate.problems.clone()));
         all.extend_from_slice(&self.report.problems);

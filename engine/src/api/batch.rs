@@ -17,7 +17,7 @@ pub struct Entries {
 
 /// An entry or a batch exceeds its size limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("an entry is larger than 64 MiB, or a batch of several than 512 KiB or 65536 entries: split it")]
+#[error("an entry is larger than 64 MiB, or a batch exceeds 512 KiB or 65536 entries: split it")]
 pub struct TooLarge;
 
 impl Entries {

@@ -12,13 +12,13 @@ pub enum CallError {
     #[error("the node cannot be reached: {0}")]
     Unreachable(String),
     /// The request was not sent: the node's release does not support calls.
-    #[error("the node runs a release that takes no calls")]
+    #[error("the node's release does not support calls")]
     NeedsUpgrade,
     /// The request was not sent: it exceeds 512 MiB, or 64 MiB are already queued for the node.
-    #[error("the request is too long, or too much is waiting to be sent to the node")]
+    #[error("the request is too large, or the node's send queue is full")]
     Overloaded,
     /// The node received the request but has no [handler](crate::Handle::on_call).
-    #[error("the node's program takes no calls")]
+    #[error("the node has no call handler")]
     NoHandler,
     /// The request may have been handled: the call timed out, the connection broke, or the handler produced no response
     /// that could be sent.

@@ -98,8 +98,8 @@ pub enum GroupError {
     BadNumber(GroupId),
     /// There are fewer voters than the phase 2 quorum, or witnesses alone would form that quorum.
     #[error(
-        "{phase_2} of {voters} voters cannot choose an entry: take at most {voters}, but more than there are witnesses; 0 is a \
-         majority"
+        "{phase_2} of {voters} voters cannot choose an entry: the quorum must be at most {voters} and exceed the \
+         number of witnesses; 0 means a majority"
     )]
     Quorum {
         /// The requested phase 2 quorum.
@@ -130,7 +130,7 @@ pub enum GroupError {
     #[error("another change of this group is under way: try again when it is done")]
     Busy,
     /// The group is still being dropped, which requires a quorum of its voters.
-    #[error("the group is being dropped, which takes a quorum of its voters: bring them back")]
+    #[error("the group is being dropped, which requires a quorum of its voters: bring them back")]
     Ending,
     /// The command had no effect, because the leader changed first. Retry it.
     #[error("another leader took over first, so nothing has changed: try again")]

@@ -138,7 +138,7 @@ pub trait StateMachine: std::any::Any + Send {
     /// An error stops the node.
     fn restore(&mut self, index: u64, input: &mut dyn io::Read) -> Result<(), MachineError> {
         let _ = input;
-        Err(format!("this state machine takes no checkpoints, so not that of index {index} either").into())
+        Err(format!("this state machine takes no checkpoints, so it cannot restore the one at index {index}").into())
     }
 
     /// Like [`StateMachine::restore`], for a checkpoint that was taken as [`CheckpointFiles`](crate::CheckpointFiles).

@@ -57,22 +57,22 @@ pub enum MembershipError {
     #[error("{0}")]
     Rejected(#[from] Rejection),
     /// The membership has changed since the given version.
-    #[error("the group's voters have changed: they have version {version} now: look at them again")]
+    #[error("the group's voters have changed and have version {version} now: fetch the membership and retry")]
     VersionConflict {
         /// The current version.
         version: u64,
     },
     /// The node is already a voter.
-    #[error("node {0} votes already")]
+    #[error("node {0} is already a voter")]
     VotesAlready(NodeId),
     /// The node is a witness.
     #[error("node {0} is a witness, which keeps no entries: add it as one (`synod member add --witness`)")]
     IsWitness(NodeId),
     /// The node is not a witness.
-    #[error("node {0} is not a witness: neither the leader's config nor its introduction says so")]
+    #[error("node {0} is not a witness: neither the leader's config nor its registration says so")]
     NoWitness(NodeId),
     /// One of the two nodes is a witness and the other is not.
-    #[error("only one of nodes {0} and {1} is a witness: add the one and remove the other")]
+    #[error("only one of nodes {0} and {1} is a witness: add and remove them separately")]
     OtherKind(NodeId, NodeId),
     /// Witnesses alone would form a phase 2 quorum, so a chosen value might be stored nowhere.
     #[error(
@@ -97,7 +97,7 @@ pub enum MembershipError {
     #[error("node {0} is the last voter, and a group without voters would be lost: give another node a vote first")]
     LastVoter(NodeId),
     /// The group has reached its limit on current voters, or on voters over its lifetime.
-    #[error("the group has as many voters as it can have")]
+    #[error("the group has reached its limit of voters")]
     TooMany,
     /// Without the node, too few voters would be reachable to commit.
     #[error("without node {0}, too few voters can be reached: bring the others back first")]

@@ -124,13 +124,13 @@ impl std::fmt::Display for Overload {
             Self::Group => "the group's queue is full",
             Self::Memory => "the shard's memory for proposals is full",
             Self::Log => {
-                "the log has reached wal_mib_max: trim what nobody needs, bring back replicas that are away, unpin what \
-                 readers do not need, have checkpoints taken, close sessions, or raise it"
+                "the log has reached wal_mib_max: trim unneeded entries, bring back unreachable replicas, release \
+                 readers' pins, take checkpoints, close sessions, or raise the limit"
             }
             Self::Index => "the log's index has reached twice index_mib",
             Self::Disk => "the disk is full, here or at too many voters",
-            Self::Wait => "it has waited longer than queue_ms_max",
-            Self::Session => "the session has too many unsettled batches",
+            Self::Wait => "the proposal was queued for longer than queue_ms_max",
+            Self::Session => "the session has too many batches in flight",
             Self::Machine => "the state machine is far behind, or is being restored",
             Self::Large => "too many entries of more than 1 MiB wait to be proposed",
         })
@@ -161,13 +161,13 @@ pub enum Rejection {
     #[error("there is no such group on this node")]
     UnknownGroup,
     /// The [`Proposer`](crate::Proposer)'s epoch has ended, or one of its proposals was rejected: open a new one.
-    #[error("the handle's epoch has ended or a proposal of it was refused: open a new one")]
+    #[error("the proposer's epoch has ended, or one of its proposals was rejected: open a new one")]
     HandleClosed,
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
     /// The group is being dropped and accepts no more proposals.
-    #[error("the group is being dropped, and takes nothing more")]
+    #[error("the group is being dropped, and accepts no more proposals")]
     GroupDropped,
     /// The state machine rejected the entry: see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
     #[error("the group's state machine refuses the entry: the leader's log at level debug says why")]
@@ -181,15 +181,15 @@ pub enum ProposeError {
     #[error("rejected: {0}")]
     Rejected(#[from] Rejection),
     /// The entry never takes effect: another value was chosen for its slot, or a leader change voided its batch.
-    #[error("superseded by another leader: it never takes effect")]
+    #[error("superseded by another leader: the proposal never takes effect")]
     Superseded,
     /// The session already committed the entry, but no longer remembers its position. The entry is in the log exactly
     /// once: treat this as success. (Retrying a recently committed batch returns `Ok` with its position.)
-    #[error("already committed in this session, at a position that is no longer remembered: take it for done")]
+    #[error("already committed in this session, at a position that is no longer remembered: treat it as success")]
     Duplicate,
     /// The sequence number is not the next one in the session, so the entry has no effect. Retry the earlier entries
     /// first.
-    #[error("the sequence does not follow the session: repeat first what comes before it")]
+    #[error("the sequence number is not the session's next: retry the earlier entries first")]
     OutOfSession,
     /// The session was closed, timed out or was evicted. This attempt has no effect, but an earlier one may have. Check
     /// the log for the entry, and open a new session.
@@ -200,7 +200,7 @@ pub enum ProposeError {
     SessionExpired,
     /// The entry may or may not take effect: leadership was lost, or the timeout expired, while it was in flight. Check
     /// the log for the entry, or retry it in a session.
-    #[error("unknown: it may take effect or not; look for it in the log, or use a session")]
+    #[error("outcome unknown: the proposal may or may not take effect; check the log, or use a session")]
     Unknown,
 }
 
@@ -220,16 +220,16 @@ pub enum TransferError {
     #[error("there is no group {0} on this node")]
     UnknownGroup(GroupId),
     /// The target is a witness, which stores no entries and never leads.
-    #[error("node {0} is a witness, which never leads: hand the group to another")]
+    #[error("node {0} is a witness, which never leads: transfer leadership to another node")]
     Witness(NodeId),
     /// The target is not a voter of the group, or is not connected to this node.
     #[error("node {0} has no vote in the group now, or no connection to its leader: see `synod status`")]
     NotReady(NodeId),
     /// A leadership transfer is already in progress.
-    #[error("the group is being handed over already: wait for that")]
+    #[error("a leadership transfer is already in progress: wait for it to finish")]
     Busy,
     /// The target did not take over in time; this node is still the leader.
-    #[error("the other node did not take over in time: it lags or cannot be reached; this node leads on")]
+    #[error("the other node did not take over in time: it lags or cannot be reached; this node is still the leader")]
     TimedOut,
     /// The node is stopping, or its mailbox is full.
     #[error("the node is stopping or overloaded")]

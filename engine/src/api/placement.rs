@@ -216,7 +216,7 @@ impl NodeLayout {
         let obstacles = [
             (self.drained, "is drained"),
             (!self.up, "cannot be reached"),
-            (self.full, "has a full disk, or all the groups that its `segment_mib` allows"),
+            (self.full, "has a full disk, or the maximum number of groups for its `segment_mib`"),
         ];
         obstacles.into_iter().find_map(|(holds, text)| holds.then_some(text))
     }

@@ -62,22 +62,22 @@ pub enum ReadError {
     #[error("the node is stopping")]
     Stopping,
     /// This node knows no leader of the group.
-    #[error("no leader of the group is known here: enough of its voters must be up; an election takes a moment")]
+    #[error("no leader of the group is known here: an election may be in progress, or too few voters are up")]
     NotLeader {
         /// The leader, if one is known by now.
         leader: Option<crate::NodeId>,
     },
     /// The read timed out.
     #[error(
-        "the time is up: no quorum has answered, the index is not there yet, or the state machine is being restored from a \
-         checkpoint; read again, or with more time"
+        "the read timed out: no quorum responded, the index is not applied yet, or the state machine is being restored \
+         from a checkpoint; retry, possibly with a longer timeout"
     )]
     TimedOut,
     /// Too many reads are pending.
     #[error("too many reads wait: read again later")]
     Overloaded,
     /// The group is migrating to another shard of this node.
-    #[error("the group is being moved to another shard of this node, which takes a moment: read again")]
+    #[error("the group is migrating to another shard of this node: retry shortly")]
     Moving,
     /// This node is a witness and stores no entries.
     #[error("this node is a witness: it keeps no entries and answers no reads; ask another")]

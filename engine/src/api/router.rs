@@ -93,7 +93,7 @@ impl Router {
             tracing::error!(
                 index,
                 bytes = entry.len(),
-                "an entry is too short to begin with the number of a machine: it is passed over"
+                "skipping an entry that is too short for a state machine number"
             );
             return None;
         };
@@ -109,8 +109,8 @@ impl Router {
     ) -> Result<(), MachineError> {
         let routed = self.machines.get_mut(&number).ok_or_else(|| {
             format!(
-                "index {first} is for machine {number}, and this node has none of that number: start it with that machine, as \
-                 the others have it, or, if none is to have it, start all with `Router::without([{number}])`"
+                "index {first} is for state machine {number}, which this node lacks: restart the node with that state \
+                 machine or, if it was removed, restart all nodes with `Router::without([{number}])`"
             )
         })?;
         let skipped = (routed.held + 1).saturating_sub(first) as usize;
@@ -175,9 +175,9 @@ impl StateMachine for Router {
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         let (number, rest) = entry
             .split_first_chunk::<NUMBER_BYTES>()
-            .ok_or("the entry is too short to begin with the number of a machine: see `Router::entry`")?;
+            .ok_or("the entry is too short for a state machine number: see `Router::entry`")?;
         let number = u32::from_le_bytes(*number);
-        let routed = self.machines.get_mut(&number).ok_or_else(|| format!("there is no machine {number}"))?;
+        let routed = self.machines.get_mut(&number).ok_or_else(|| format!("there is no state machine {number}"))?;
         if !routed.machine.prepares_proposals() {
             return Ok(None);
         }
@@ -211,8 +211,8 @@ impl StateMachine for Router {
             if !u32::try_from(of).is_ok_and(|of| self.without.contains(&of)) {
                 let Some((_, routed)) = own.next().filter(|(number, _)| u64::from(**number) == of) else {
                     return Err(format!(
-                        "the checkpoint has machine {of} where this node has another or none: start it with the machines \
-                         that the others have, or, if none is to have that one, all with `Router::without([{of}])`"
+                        "the checkpoint has state machine {of}, which does not match this node's: restart it with the \
+                         other nodes' state machines or, if that one was removed, all with `Router::without([{of}])`"
                     )
                     .into());
                 };
@@ -223,7 +223,7 @@ impl StateMachine for Router {
             io::copy(&mut section, &mut io::sink())?;
         }
         if let Some((number, _)) = own.next() {
-            return Err(format!("the checkpoint has no machine {number}, and this node has one").into());
+            return Err(format!("the checkpoint has no state machine {number}, but this node does").into());
         }
         self.applied = index;
         self.ends = [index].into();
@@ -398,9 +398,11 @@ mod tests {
         let stamped = router.before_propose(&Router::entry(2, b"stamp")).unwrap();
         assert_eq!(stamped, Some(Router::entry(2, b"stamped")));
         assert_eq!(router.before_propose(&Router::entry(1, b"as it is")).unwrap(), None);
-        for (entry, reason) in
-            [(Router::entry(1, b"refuse"), "as asked"), (Router::entry(3, b""), "no machine 3"), (vec![1], "too short")]
-        {
+        for (entry, reason) in [
+            (Router::entry(1, b"refuse"), "as asked"),
+            (Router::entry(3, b""), "no state machine 3"),
+            (vec![1], "too short"),
+        ] {
             assert!(router.before_propose(&entry).unwrap_err().to_string().contains(reason));
         }
     }
@@ -506,6 +508,6 @@ mod tests {
         let mut bytes = Vec::new();
         router.checkpoint().unwrap().write(&mut bytes).unwrap();
         let (mut router, _) = self::router([0, 0]);
-        assert!(router.restore(0, &mut &bytes[..]).unwrap_err().to_string().contains("no machine 2"));
+        assert!(router.restore(0, &mut &bytes[..]).unwrap_err().to_string().contains("no state machine 2"));
     }
 }

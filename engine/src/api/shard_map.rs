@@ -63,7 +63,7 @@ impl ShardMap {
             return Ok(());
         }
         Err(format!(
-            "group {group} of the config is placed on nodes, and must stay on the shard of its directory: choose a \
+            "static group {group} is placed on nodes, and must stay on the shard of its catalog: choose a \
              number of shards that divides {}",
             self.first_shards
         ))

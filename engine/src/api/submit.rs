@@ -23,11 +23,13 @@ pub enum SubmitError {
     Rejected(#[from] Rejection),
     /// The entry never takes effect: the leader's release does not accept forwarded entries. With a request id: some
     /// replica's release does not support it, or this is the group's first request id and a replica is unreachable.
-    #[error("node {0} is not known to run a release that takes this submission: upgrade it, or start it if it is down")]
+    #[error(
+        "node {0} is not known to run a release that supports this submission: upgrade it, or start it if it is down"
+    )]
     NeedsUpgrade(NodeId),
     /// The entry may take effect, at most once. The call timed out, this node is stopping, the group is gone, or the
     /// submission's session was evicted (`sessions_max`) during a leader failure.
-    #[error("unknown: it may take effect or not, and at most once")]
+    #[error("outcome unknown: the entry may or may not take effect, at most once")]
     Unknown,
     /// The entry took effect once, at this position if still known, but the state machine's answer is unavailable:
     /// - this node skipped the entry by restoring a checkpoint, or did not apply it within the timeout;

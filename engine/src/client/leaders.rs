@@ -117,7 +117,7 @@ pub(super) struct Search {
 
 impl Search {
     pub(super) fn new(leader: Option<NodeId>) -> Self {
-        Self { leader, turn: 0, without: BTreeSet::new(), last: "no node was asked".into() }
+        Self { leader, turn: 0, without: BTreeSet::new(), last: "no node was contacted".into() }
     }
 
     pub(super) fn node(&mut self, cluster: &Cluster) -> NodeId {

@@ -73,7 +73,7 @@ impl Client {
     pub fn keep_log(&mut self, group: GroupId, keep: Keep) -> Result<(), ClientError> {
         if directory_number(group).is_some() {
             let name = name_of(group);
-            return Err(ClientError::Failed(format!("{name} has no entries: only a group can be told to keep them")));
+            return Err(ClientError::Failed(format!("{name} has no entries: only a group has a retention policy")));
         }
         // Find the leader first: a follower of an older release would not redirect this request.
         let (leader, _) = self.leader(group)?;
@@ -153,7 +153,7 @@ impl Client {
             None => self.all_of(node, timeout, ask, take)?,
             Some(group) => {
                 let reply = self.ask_of_log(node, &ask(group, 0), timeout)?;
-                take(reply).ok_or_else(|| ClientError::Failed(format!("node {node} answered something else")))?.1
+                take(reply).ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?.1
             }
         };
         all.sort_by(|a, b| (a.group, &a.name).cmp(&(b.group, &b.name)));
@@ -235,8 +235,8 @@ impl Client {
             let mut next = Some(0);
             while let Some(after) = next {
                 let reply = self.ask_of_log(node, &ask(SHARDS + shard, after), timeout)?;
-                let (last, part) =
-                    take(reply).ok_or_else(|| ClientError::Failed(format!("node {node} answered something else")))?;
+                let (last, part) = take(reply)
+                    .ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?;
                 next = goes_on(node, after, last)?;
                 all.extend(part);
             }

@@ -109,7 +109,7 @@ impl NodeClient {
             let frame = self.decoder.next().map(|frame| frame.map(|f| (f.header.kind, f.header.tag, decode(f.body))));
             match frame {
                 Ok(Some((CLIENT_REPLY, id, Some(reply)))) => return Ok(Some((id, reply))),
-                Ok(Some(_)) => return Err(self.failed("sent what is no reply")),
+                Ok(Some(_)) => return Err(self.failed("sent an invalid response")),
                 Err(error) => return Err(self.failed(error)),
                 Ok(None) => {}
             }

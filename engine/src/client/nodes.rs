@@ -145,7 +145,7 @@ impl Client {
     ) -> Result<Introduction, ClientError> {
         let member = hosts::looked_up(member, CONNECT_TIME).map_err(|error| ClientError::Failed(error.to_string()))?;
         let introduced = self.introduced(node, &Request::Introduce { group: 0, member, witness }, timeout)?;
-        introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} has answered nothing")))
+        introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} sent an empty response")))
     }
 
     /// Lists the nodes registered at run time that `node` knows, sorted by id.
@@ -165,7 +165,7 @@ impl Client {
         match self.call(node, request, timeout)? {
             ReplyV1::Introduced { nodes } => {
                 let list = nodes.iter().map(IntroductionV1::decode).collect::<Option<_>>();
-                list.ok_or_else(|| ClientError::Failed(format!("node {node} sent what is no address")))
+                list.ok_or_else(|| ClientError::Failed(format!("node {node} sent an invalid address")))
             }
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
             reply => Err(unexpected(node, &reply)),

@@ -78,7 +78,7 @@ impl Client {
                 ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {leader}: {text}")).into()),
                 ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } => {
                     Err(Failure::transient(ClientError::Failed(format!(
-                        "node {leader} led group {group} until now: another election came between; try again"
+                        "node {leader} lost the leadership of group {group} to a concurrent election; try again"
                     ))))
                 }
                 reply => Err(unexpected(leader, &reply).into()),
@@ -112,10 +112,10 @@ impl Client {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
                 Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
-                    "group {group} is placed on nodes, so it stays on the shard of its directory"
+                    "group {group} is placed on nodes, so it stays on the shard of its catalog"
                 )),
                 _ if is_busy && self.has_mixed_shards() => ClientError::Failed(
-                    "groups move between shards only while all nodes have the same number of them".into(),
+                    "groups migrate between shards only while all nodes have the same number of shards".into(),
                 ),
                 _ => error,
             }
@@ -158,7 +158,7 @@ impl Client {
         deadline: Deadline,
         mut ask: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
     ) -> Result<MadeGroupV1, ClientError> {
-        let mut last = String::from("no node leads the directory");
+        let mut last = String::from("the catalog has no leader");
         let mut lost = false;
         deadline.retry(|_| {
             for member in self.cluster.members.clone() {
@@ -240,7 +240,9 @@ fn has(now: &Membership, change: MembershipChange) -> bool {
 }
 
 fn after_lost_answer(refusal: String) -> ClientError {
-    ClientError::Failed(format!("{refusal} (an earlier answer to this order was lost: it may have been carried out)"))
+    ClientError::Failed(format!(
+        "{refusal} (the response to an earlier attempt was lost: it may have been carried out)"
+    ))
 }
 
 #[cfg(test)]
@@ -333,7 +335,7 @@ mod tests {
             assert!(error.contains("version 1 now") && error.contains("may have been carried out"), "{error}");
         }
         let error = change(vec![conflict(), Some(done.into())]).unwrap_err();
-        assert!(error.ends_with("look at them again"), "it was somebody else's change: {error}");
+        assert!(error.ends_with("fetch the membership and retry"), "it was somebody else's change: {error}");
     }
 
     #[test]

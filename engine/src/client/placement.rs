@@ -59,7 +59,7 @@ impl Client {
                     response => return Err(unexpected(node, &response).into()),
                 }
             };
-            let error = ClientError::Failed(format!("the directory {NO_LEADER}: {}", search.last));
+            let error = ClientError::Failed(format!("the catalog {NO_LEADER}: {}", search.last));
             Err(Failure::Transient(error, pause))
         })
     }

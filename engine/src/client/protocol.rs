@@ -361,7 +361,7 @@ impl Request {
                 let offset = u32::from_le_bytes(place[4..].try_into().expect("four bytes"));
                 let end = (offset as usize).saturating_add(bytes.len());
                 if bytes.is_empty() || bytes.len() > APPEND_PART_BYTES_MAX || end > total as usize {
-                    return Err(MalformedRequest("the place of a part"));
+                    return Err(MalformedRequest("the offset of a part"));
                 }
                 Ok(Self::AppendPart { group, session, total, offset, bytes: bytes.to_vec() })
             }
@@ -384,33 +384,33 @@ impl Request {
                 })
             }
             operation @ (INFO | GROUPS) => {
-                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of a question about groups"))?;
+                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of a group listing request"))?;
                 let behind = u64::from_le_bytes(rest);
                 if behind > 0 && group < SHARDS {
-                    return Err(MalformedRequest("a place in a list that is none"));
+                    return Err(MalformedRequest("a page cursor for a single group"));
                 }
                 Ok(if operation == INFO { Self::Info { group, behind } } else { Self::Groups { group, behind } })
             }
             INTRODUCTIONS if rest.is_empty() => Ok(Self::Introductions { group }),
             INTRODUCE => {
                 let place: &[u8; PLACE_BYTES] =
-                    rest.try_into().map_err(|_| MalformedRequest("the length of an introduction"))?;
+                    rest.try_into().map_err(|_| MalformedRequest("the length of a registration"))?;
                 let (member, witness) = decode_place(place).map_err(|of| MalformedRequest(of.0))?;
                 Ok(Self::Introduce { group, member, witness })
             }
             CREATE_GROUP => {
-                let rest: &[u8; 6] = rest.try_into().map_err(|_| MalformedRequest("the length of an order"))?;
+                let rest: &[u8; 6] = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
                 let wait_ms = u32::from_le_bytes(rest[..4].try_into().expect("four bytes"));
                 Ok(Self::CreateGroup { group, phase_2: u16::from_le_bytes([rest[4], rest[5]]), wait_ms })
             }
             PLACE_GROUP => {
-                let rest: &[u8; 8] = rest.try_into().map_err(|_| MalformedRequest("the length of an order"))?;
+                let rest: &[u8; 8] = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
                 let [wait_ms, shard] =
                     [&rest[..4], &rest[4..]].map(|number| u32::from_le_bytes(number.try_into().expect("four bytes")));
                 Ok(Self::PlaceGroup { group, shard, wait_ms })
             }
             DROP_GROUP => {
-                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of an order"))?;
+                let rest = rest.try_into().map_err(|_| MalformedRequest("the length of a group command"))?;
                 Ok(Self::DropGroup { group, wait_ms: u32::from_le_bytes(rest) })
             }
             MEMBERSHIP if rest.is_empty() => Ok(Self::Membership { group }),
@@ -449,12 +449,11 @@ impl Request {
                 Ok(Self::Transfer {
                     group,
                     to: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
-                    timeout_ms: u32::try_from(timeout).map_err(|_| MalformedRequest("the time for a transfer"))?,
+                    timeout_ms: u32::try_from(timeout).map_err(|_| MalformedRequest("the timeout of a transfer"))?,
                 })
             }
             TRIM => {
-                let rest: &[u8; 12] =
-                    rest.try_into().map_err(|_| MalformedRequest("the length of an order to trim"))?;
+                let rest: &[u8; 12] = rest.try_into().map_err(|_| MalformedRequest("the length of a trim command"))?;
                 Ok(Self::Trim {
                     group,
                     before: u64::from_le_bytes(rest[..8].try_into().expect("eight bytes")),
@@ -488,7 +487,7 @@ fn take_session(rest: &[u8]) -> Result<(Option<InSession>, &[u8]), MalformedRequ
     let client = u64::from_le_bytes(head[..8].try_into().expect("eight bytes"));
     let sequence = u64::from_le_bytes(head[8..].try_into().expect("eight bytes"));
     if (client == 0) != (sequence == 0) {
-        return Err(MalformedRequest("half a session"));
+        return Err(MalformedRequest("an incomplete session"));
     }
     if client != 0 && !is_session(client) {
         return Err(MalformedRequest("the session's id"));

@@ -13,7 +13,7 @@ impl Client {
     pub fn open_session(&mut self, group: GroupId) -> Result<u64, ClientError> {
         match self.ask_leader(group, &Request::OpenSession { group })?.0 {
             ReplyV1::Committed { slot, .. } => Ok(slot),
-            reply => Err(ClientError::Failed(format!("opening a session in group {group} was answered {reply:?}"))),
+            reply => Err(ClientError::Failed(format!("opening a session in group {group} failed: {reply:?}"))),
         }
     }
 
@@ -60,14 +60,13 @@ impl Client {
 
 /// The error for entries that the state machine rejected.
 pub(super) fn refused(perhaps_committed: bool) -> ClientError {
-    let before = if perhaps_committed { "; an earlier try of this append may have been committed" } else { "" };
+    let before = if perhaps_committed { "; an earlier attempt of this append may have been committed" } else { "" };
     ClientError::Failed(format!("{}{before}", Rejection::Refused))
 }
 
 /// The error for an out-of-order sequence number.
 pub(super) fn not_next(group: GroupId, session: u64, sequence: u64, reply: &ReplyV1) -> ClientError {
     ClientError::Failed(format!(
-        "sequence {sequence} of session {session} in group {group} was answered {reply:?}: repeat first what comes before \
-         it"
+        "sequence {sequence} of session {session} in group {group} failed with {reply:?}: retry the earlier entries first"
     ))
 }

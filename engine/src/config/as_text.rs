@@ -11,7 +11,7 @@ use crate::config::hosts;
 pub(super) fn serialize<S: Serializer>(address: &SocketAddr, to: S) -> Result<S::Ok, S::Error> {
     match (to.is_human_readable(), hosts::is_name(*address)) {
         (true, _) => to.serialize_str(&hosts::show(*address)),
-        (false, true) => Err(S::Error::custom("the name of a host has a place in text only")),
+        (false, true) => Err(S::Error::custom("a host name can only be serialized in a text format")),
         (false, false) => address.serialize(to),
     }
 }

@@ -74,7 +74,7 @@ fn node_of(host: &str, members: &[Member]) -> Result<NodeId, String> {
             Err(format!("the host name {host:?} stands for node {node}: add that to SYNOD_MEMBERS, or set SYNOD_NODE"))
         }
         None => {
-            Err(format!("the host name {host:?} is no member's, and has no ordinal as `synod-0` has: set SYNOD_NODE"))
+            Err(format!("the host name {host:?} matches no member, and has no ordinal as in `synod-0`: set SYNOD_NODE"))
         }
     }
 }

@@ -51,7 +51,7 @@ pub fn parse(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
-    let wrong = |why: &str| Err(format!("{text:?} is no address: {why}"));
+    let wrong = |why: &str| Err(format!("{text:?} is not a valid address: {why}"));
     let Some((host, port)) = text.rsplit_once(':') else {
         return wrong("it has no port. Write HOST:PORT");
     };
@@ -162,7 +162,7 @@ pub(crate) fn dial_each<T>(
 
 /// The error for a name that resolves to a remote host while plaintext is not allowed.
 pub(crate) fn plaintext(address: SocketAddr) -> io::Error {
-    let text = format!("{} is another machine, and nothing is encrypted: set `allow_plaintext = true`", show(address));
+    let text = format!("{} is a remote host, and TLS is not enforced: set `allow_plaintext = true`", show(address));
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 

@@ -45,10 +45,10 @@ pub enum IntroduceError {
     #[error("{0}")]
     Rejected(#[from] Rejection),
     /// 0 is not a valid node id.
-    #[error("no node has the number 0: they count from 1")]
+    #[error("no node has the number 0: node ids start at 1")]
     NoNumber,
     /// A node cannot be registered with itself.
-    #[error("a node cannot be introduced to itself: ask a node other than {0}")]
+    #[error("a node cannot be registered with itself: send the request to a node other than {0}")]
     Itself(NodeId),
     /// The address cannot be dialed.
     #[error("no node can be dialled at {}: give a host and a port", hosts::show(*.0))]
@@ -76,19 +76,19 @@ pub enum IntroduceError {
         node: NodeId,
     },
     /// The address is not loopback, and the config has neither TLS nor `allow_plaintext`.
-    #[error("nothing is encrypted: nodes at {0} need `allow_plaintext = true` in this node's configuration")]
+    #[error("TLS is not enforced: nodes at {0} need `allow_plaintext = true` in this node's configuration")]
     Plaintext(SocketAddr),
     /// The maximum number of nodes is registered.
     #[error(
-        "{INTRODUCED_MAX} nodes were introduced, which is the limit: add further ones to the `members` of all nodes' \
+        "{INTRODUCED_MAX} nodes are registered, which is the limit: add further ones to the `members` of all nodes' \
          configs"
     )]
     TooMany,
     /// The registration could not be persisted, so nothing has changed.
-    #[error("the introduction cannot be stored ({0}): nothing has changed")]
+    #[error("the registration cannot be stored ({0}): nothing has changed")]
     NotKept(String),
     /// No response arrived.
-    #[error("the outcome of the introduction is unknown: introduce the node again, which does no harm")]
+    #[error("the outcome of the registration is unknown: it is safe to retry")]
     Unknown,
 }
 
@@ -188,8 +188,8 @@ impl Introductions {
                 Err(at) if self.list.len() < INTRODUCED_MAX => self.list.insert(at, *introduction),
                 Err(_) => tracing::warn!(
                     node = introduction.node,
-                    "another node knows of this one, and {INTRODUCED_MAX} others were introduced here: add those that stay \
-                     to the `members` of all configurations"
+                    "ignoring a node's registration, because {INTRODUCED_MAX} nodes are already registered here: add the \
+                     permanent nodes to `members` in every config"
                 ),
             }
         }
@@ -216,7 +216,7 @@ impl Introductions {
     /// Logs the registrations that this node ignores but other nodes may use.
     pub(crate) fn warn_of_conflicts(&self, config: &Config) {
         if self.is_forgotten(config.node) {
-            tracing::warn!("the cluster has forgotten this node: stop it, and delete its directory");
+            tracing::warn!("the cluster has forgotten this node: stop it, and delete its data directory");
         }
         for introduction in self.list.iter().filter(|of| !of.is_tombstone()) {
             let Introduction { node, address, witness, .. } = *introduction;
@@ -224,11 +224,11 @@ impl Introductions {
             match configured.map(|member| (canonical(member.address), config.is_witness(node))) {
                 Some((at, is_witness)) if !agrees((at, is_witness), (address, witness)) => tracing::warn!(
                     node, %address, witness, configured = hosts::show(at), configured_witness = is_witness,
-                    "a node was introduced as something else than what the configuration says, which counts here"
+                    "ignoring a node's registration: it conflicts with this node's config"
                 ),
                 None if !config.allows(address) => tracing::warn!(
                     node, %address,
-                    "a node was introduced at an address that needs `allow_plaintext = true`: it is not let in here"
+                    "ignoring a node's registration: its address needs `allow_plaintext = true`"
                 ),
                 _ => {}
             }

@@ -30,7 +30,9 @@ fn decode(bytes: &[u8]) -> Result<String, Error> {
         let (pairs, rest) = bytes.as_chunks();
         let text = char::decode_utf16(pairs.iter().map(|pair| number(*pair))).collect::<Result<String, _>>();
         let whole = text.ok().filter(|_| rest.is_empty());
-        whole.ok_or_else(|| Error::new(ErrorKind::InvalidData, "it looks like UTF-16, and is none: save it as UTF-8"))
+        whole.ok_or_else(|| {
+            Error::new(ErrorKind::InvalidData, "the file looks like UTF-16, but is invalid: save it as UTF-8")
+        })
     };
     match bytes {
         [0xff, 0xfe, rest @ ..] => return of_pairs(rest, u16::from_le_bytes),
@@ -147,7 +149,8 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     });
     let (Some((name, one, units)), None) = (unit, whole(&words)) else { return Ok(whole(&words)) };
     let example = if name == "MiB" { "64, or \"64 MiB\"" } else { "30, or a time such as \"5 s\" or \"2 min\"" };
-    let no_measure = || format!("`{key}` is in {name}, and {text:?} says none: write a number such as {example}");
+    let no_measure =
+        || format!("`{key}` is in {name}, and {text:?} is not a valid amount: write a number such as {example}");
     let (digits, of) = words.split_at(words.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(words.len()));
     let of = of.trim().trim_end_matches("/s").trim_end_matches("per second").trim();
     let is_unit = |(unit, _): &&(&str, u128)| of == *unit || (unit.len() > 2 && of.strip_suffix('s') == Some(unit));
@@ -162,7 +165,7 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
     if !number.is_multiple_of(one) {
         let near = ((number + one / 2) / one).max(1);
         let why = if name == "MiB" { ", of 1048576 bytes each" } else { "" };
-        return Err(format!("`{key}` is in whole {name}{why}, and {text:?} is no such number: write {near}, say"));
+        return Err(format!("`{key}` is in whole {name}{why}, and {text:?} is not a whole number of them: try {near}"));
     }
     whole(&(number / one).to_string()).map(Some).ok_or_else(no_measure)
 }
@@ -288,10 +291,10 @@ mod tests {
             assert!(text.contains(line) && text.contains(words), "{text} should say {line} and {words}");
         };
         // A million bytes or 1024 times 1024?
-        typed("2048", "64MB", "line 5", "`retain_mib` is in whole MiB, of 1048576 bytes each, and \"64MB\" is no such");
+        typed("2048", "64MB", "line 5", "`retain_mib` is in whole MiB, of 1048576 bytes each, and \"64MB\" is not a");
         typed("2048", "\"64 parsecs\"", "line 5", "write a number such as 64, or \"64 MiB\"");
-        typed("5000", "\"soon\"", "line 6", "`queue_ms_max` is in milliseconds, and \"soon\" says none");
-        typed("queue_ms_max = 5000", "session_idle_seconds = 1500ms", "line 6", "write 2, say");
+        typed("5000", "\"soon\"", "line 6", "`queue_ms_max` is in milliseconds, and \"soon\" is not a valid amount");
+        typed("queue_ms_max = 5000", "session_idle_seconds = 1500ms", "line 6", "try 2");
         typed("retain_mib", "retain_mb", "line 5", "unknown key `retain_mb`: did you mean `retain_mib`?");
         typed("retain_mib", "Retain-MiB", "line 5", "did you mean `retain_mib`?");
         typed("address", "adress", "line 9", "unknown key `adress`: did you mean `address`?");

@@ -63,7 +63,7 @@ impl Config {
         )?;
         check(
             self.members.iter().any(|member| !self.is_witness(member.node)),
-            "all `members` are `witnesses`: somebody must keep the entries",
+            "all `members` are `witnesses`: at least one member must store the entries",
         )?;
         check(
             self.first_shards.is_none_or(|first| (1..=SHARDS_MAX).contains(&first)),
@@ -75,7 +75,7 @@ impl Config {
         check(self.retain_mib >= self.segment_mib, "`retain_mib` must be at least `segment_mib`")?;
         check(
             self.wal_mib_max >= self.retain_mib + 4 * self.segment_mib,
-            "`wal_mib_max` must be at least `retain_mib` and four segments, or the log could never be trimmed in time",
+            "`wal_mib_max` must be at least `retain_mib` plus four segments, or the log could never be trimmed in time",
         )?;
         let groups = self.groups.div_ceil(self.shards as u64);
         let needed_mib = (groups * SUMMARY_BYTES * SUMMARIES_PART).div_ceil(MIB);
@@ -106,7 +106,7 @@ impl Config {
             "`catch_up_mib_per_second` must be between 1 and 1048576",
         )?;
         check(self.learn_mib_per_second <= 1 << 20, "`learn_mib_per_second` must be at most 1048576; 0: no limit")?;
-        check(self.capacity > 0, "`capacity` is at least 1: to empty a node, drain it")?;
+        check(self.capacity > 0, "`capacity` must be at least 1: to empty a node, drain it")?;
         self.zone.as_deref().map_or(Ok(()), check_zone).map_err(ConfigError::Invalid)?;
         check(self.balance_seconds <= 86_400, "`balance_seconds` must be at most 86400, a day; 0: never")?;
         check(self.spin_us <= 100_000, "`spin_us` must be at most 100000, a tenth of a second")?;
@@ -140,7 +140,7 @@ impl Config {
         }
         Err(ConfigError::Invalid(format!(
             "{chosen_by} of the {} voters choose a value, and {witnesses} of them are `witnesses`, which keep no entries: \
-             what they alone have chosen would be nowhere. Take fewer of them, or a larger `phase_2`",
+             a value that only they chose would be lost. Use fewer witnesses, or a larger `phase_2`",
             founding.len()
         )))
     }

@@ -84,14 +84,14 @@ impl CheckedDisk {
         for answer in std::mem::take(&mut self.raw) {
             match answer {
                 DiskDone::Written { ticket, .. } if !self.writes.remove(&ticket) => {
-                    self.wrong = Some(format!("it answers write {ticket}, which is not under way"));
+                    self.wrong = Some(format!("it completed write {ticket}, which is not in flight"));
                 }
                 DiskDone::Prepared { generation, .. } if !self.prepared.remove(&generation) => {
-                    self.wrong = Some(format!("it answers for segment {generation}, which is not being prepared"));
+                    self.wrong = Some(format!("it completed segment {generation}, which is not being prepared"));
                 }
                 DiskDone::Read { request, result } => match self.reads.remove(&request) {
                     Some(places) => done.push(DiskDone::Read { request, result: check_records(&places, result) }),
-                    None => self.wrong = Some(format!("it answers read {request}, which is not under way")),
+                    None => self.wrong = Some(format!("it completed read {request}, which is not in flight")),
                 },
                 answer => done.push(answer),
             }
@@ -127,7 +127,7 @@ fn check_records(places: &[RecordPlace], result: Vec<Result<Vec<u8>, DiskError>>
     let mut records = result.into_iter();
     let check = |place: &RecordPlace| {
         let file = || format!("segment {} of the log store", place.generation);
-        let missing = || Err(DiskError::invalid("read", file(), "the answer has too few records"));
+        let missing = || Err(DiskError::invalid("read", file(), "the completion has too few records"));
         let record = records.next().unwrap_or_else(missing)?;
         place.check(file, &record).map(|()| record)
     };

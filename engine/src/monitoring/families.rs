@@ -136,7 +136,7 @@ impl Metrics {
             .chain(self.stuck_shards.iter().map(|shard| (*shard, true)));
         let (peers, certificate) = (|| self.peers.iter(), self.certificate.as_ref());
         let mut all = vec![
-            family("synod_build_info", "Which release and node this is.", [(info, gauge(true))]),
+            family("synod_build_info", "The release, cluster and node id.", [(info, gauge(true))]),
             family(
                 "synod_io_driver_info",
                 "The I/O driver in use.",
@@ -159,59 +159,59 @@ impl Metrics {
             ),
             family(
                 "synod_groups_refusing_writes",
-                "Groups for whose proposals this node or their leader has no room.",
+                "Groups that reject proposals because this node or their leader is out of space.",
                 [plain(gauge(self.shards.iter().map(|shard| shard.groups_refusing_writes).sum::<u64>()))],
             ),
             family(
                 "synod_groups_at_risk",
-                "Groups and directories that have stopped, or would stop with one more voter.",
+                "Groups and catalogs that have lost their quorum, or would with one more failure.",
                 [plain(gauge(self.groups_at_risk()))],
             ),
             family(
                 "synod_shard_stuck",
-                "Whether a shard's thread or log stands still.",
+                "Whether a shard's thread or WAL is stalled.",
                 stuck.map(|(shard, is)| by("shard", shard, gauge(is))),
             ),
             family(
                 "synod_groups_without_leader",
-                "Groups of which this node knows no leader.",
+                "Groups for which this node knows no leader.",
                 [plain(gauge(self.groups_in(GroupState::NoLeader)))],
             ),
             family(
                 "synod_peer_connected",
-                "Whether all shards hear from a peer.",
+                "Whether all shards receive a peer's heartbeats.",
                 peers().map(|of| by("peer", of.node, gauge(of.round_trip.is_ok()))),
             ),
             family(
                 "synod_peer_round_trip_seconds",
-                "The last heartbeat of the slowest shard.",
+                "The latest heartbeat round-trip time of the slowest shard.",
                 peers().filter_map(|of| {
                     Some(by("peer", of.node, Value::Gauge(of.round_trip.as_ref().ok()?.as_secs_f64())))
                 }),
             ),
             family(
                 "synod_disk_free_bytes",
-                "Free room where the node's directory is.",
+                "Free space on the data directory's file system.",
                 self.disk.map(|(free, _)| plain(gauge(free))),
             ),
             family(
                 "synod_disk_size_bytes",
-                "The size of the file system there.",
+                "The size of the data directory's file system.",
                 self.disk.map(|(_, size)| plain(gauge(size))),
             ),
             family(
                 "synod_connections_refused_total",
-                "Connections refused for who or what they are.",
+                "Connections rejected because of the peer's identity or type.",
                 [plain(counter(self.refused_connections))],
             ),
             family(
                 "synod_certificate_expiry_seconds",
-                "Time until the certificate in use ends.",
+                "Time until the certificate in use expires.",
                 certificate.map(|of| by("file", &of.file, Value::Gauge(of.seconds_left as f64))),
             ),
             family(
                 "synod_tls_file_error",
-                "Whether a file of [tls] cannot be used as it is now.",
+                "Whether a file of [tls] is currently unusable.",
                 certificate.into_iter().flat_map(|of| &of.files).map(|(file, is)| by("file", file, gauge(*is))),
             ),
         ];
@@ -234,28 +234,28 @@ impl Metrics {
             family(name, help, self.shards.iter().map(|of| by("shard", of.shard, value(of))))
         };
         [
-            several("synod_commit_phase_seconds", "Where entries spend their time at the leader.", |of| {
+            several("synod_commit_phase_seconds", "Commit latency at the leader, by phase.", |of| {
                 PHASES.map(|phase| by("phase", phase, Value::Histogram(Buckets::of(of.phase(phase))))).into()
             }),
             several("synod_proposals_failed_total", "Proposed entries that were not acknowledged.", |of| {
                 of.failed.iter().map(|(reason, count)| by("reason", reason, counter(*count))).collect()
             }),
-            several("synod_groups", "Groups by what this node is to them.", |of| {
+            several("synod_groups", "Groups by this node's state in them.", |of| {
                 of.states.iter().map(|(state, count)| by("state", state.name(), gauge(*count))).collect()
             }),
-            one("synod_log_sync_seconds", "Time until a frame of the log is durable.", |of| {
+            one("synod_log_sync_seconds", "Time until a WAL frame is durable.", |of| {
                 Value::Histogram(Buckets::of([&of.log_sync]))
             }),
-            one("synod_proposals_total", "Proposed entries that have their outcome.", |of| counter(of.proposals)),
+            one("synod_proposals_total", "Proposed entries that have completed.", |of| counter(of.proposals)),
             one("synod_leader_changes_total", "How often a group got a leader.", |of| counter(of.leader_changes)),
-            one("synod_slow_applies_total", "How often a state machine held up the shard.", |of| {
+            one("synod_slow_applies_total", "How often a state machine blocked the shard.", |of| {
                 counter(of.slow_applies)
             }),
             one("synod_disk_slow", "Whether the disk is far slower than those of the peers.", |of| {
                 gauge(of.slow_disk.is_some())
             }),
-            one("synod_log_bytes", "The size of the log.", |of| gauge(of.log_bytes)),
-            one("synod_log_limit_bytes", "The size at which proposals are refused.", |of| gauge(of.log_bytes_max)),
+            one("synod_log_bytes", "The size of the WAL.", |of| gauge(of.log_bytes)),
+            one("synod_log_limit_bytes", "The WAL size at which proposals are rejected.", |of| gauge(of.log_bytes_max)),
             one("synod_checkpoint_age_seconds", "The age of the oldest outdated checkpoint.", |of| {
                 Value::Gauge(of.checkpoint_age.as_secs_f64())
             }),
@@ -269,11 +269,11 @@ impl Metrics {
             family(name, help, groups.map(|of| by("group", of.group, gauge(value(of)))))
         };
         vec![
-            each("synod_group_leader", "The node that leads, or 0.", |of| of.leader.unwrap_or(0)),
+            each("synod_group_leader", "The leader's node id, or 0.", |of| of.leader.unwrap_or(0)),
             each("synod_group_first_index", "The first index in the log.", |of| of.first_index),
             each("synod_group_next_index", "The index that the next entry gets.", |of| of.next_index),
-            each("synod_group_lag_slots", "Slots that this node knows it lacks.", |of| of.lag),
-            each("synod_group_log_bytes", "The group's share of the log.", |of| of.log_bytes),
+            each("synod_group_lag_slots", "Slots that this node knows it is behind.", |of| of.lag),
+            each("synod_group_log_bytes", "The group's share of the WAL.", |of| of.log_bytes),
         ]
     }
 }

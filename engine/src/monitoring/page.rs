@@ -52,8 +52,10 @@ fn problems(metrics: &Metrics) -> String {
 fn nodes(metrics: &Metrics) -> String {
     let leads = |node| metrics.shards.iter().filter_map(|shard| shard.leaders.get(&node)).sum::<u64>().to_string();
     let peer = |peer: &PeerMetrics| {
-        let (state, time) =
-            peer.round_trip.as_ref().map_or(("away", "-".into()), |time| ("connected", seconds(time.as_secs_f64())));
+        let (state, time) = peer
+            .round_trip
+            .as_ref()
+            .map_or(("unreachable", "-".into()), |time| ("connected", seconds(time.as_secs_f64())));
         [peer.node.to_string(), state.into(), leads(peer.node), time, peer.address.clone()]
     };
     let own = [metrics.node.to_string(), "this node".into(), leads(metrics.node), "-".into(), "-".into()];
@@ -117,7 +119,7 @@ fn storage(metrics: &Metrics) -> String {
     let table = table("Log and disk", ["Shard", "Groups", "Log", "Limit", "Sync p99"], metrics.shards.iter().map(row));
     let room = metrics
         .disk
-        .map_or("free room unknown".into(), |(free, size)| format!("{} of {} free", bytes(free), bytes(size)));
+        .map_or("free space unknown".into(), |(free, size)| format!("{} of {} free", bytes(free), bytes(size)));
     format!("{table}<p>{}: {room}</p>", escape(&metrics.dir.to_string_lossy()))
 }
 
@@ -126,7 +128,7 @@ pub(super) fn render(metrics: &Metrics, history: &History) -> String {
     let tls = metrics
         .certificate
         .as_ref()
-        .map_or("no TLS".into(), |of| format!("certificate good for {} more days", of.seconds_left.max(0) / 86_400));
+        .map_or("no TLS".into(), |of| format!("certificate valid for {} more days", of.seconds_left.max(0) / 86_400));
     let main = [problems(metrics), nodes(metrics), troubled(metrics), commits(history), storage(metrics)].join("\n");
     let style = include_str!("page.css");
     format!(

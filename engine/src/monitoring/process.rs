@@ -18,12 +18,12 @@ pub(super) fn families() -> [Family; 7] {
     [
         one(
             "process_cpu_seconds_total",
-            "Processor time.",
+            "User and system CPU time.",
             seconds(14).zip(seconds(15)).map(|(user, kernel)| Value::Counter(user + kernel)),
         ),
         one(
             "process_start_time_seconds",
-            "When it started, since 1970.",
+            "The start time of the process, as a Unix timestamp.",
             boot.zip(seconds(22)).map(|(boot, after)| Value::Gauge(boot + after)),
         ),
         one("process_threads", "Threads.", field(20).map(gauge)),

@@ -77,7 +77,7 @@ async fn bind(address: SocketAddr) -> TcpListener {
         match TcpListener::bind(&address).await {
             Ok(listener) => return listener,
             Err(error) if !std::mem::replace(&mut is_told, true) => {
-                tracing::warn!(address, %error, "no metrics for now: free the port, or set another `listen` in [metrics]");
+                tracing::warn!(address, %error, "cannot bind the metrics server, retrying: free the port, or set another `listen` in [metrics]");
             }
             Err(_) => {}
         }

@@ -80,7 +80,7 @@ fn a_node_is_ready_only_with_leaders_and_says_when_a_shard_is_stuck() {
     wait_page(address, "/readyz", 200, "ok");
 
     cluster.stop_node(2);
-    wait_page(address, "/", 200, "node 2 is away");
+    wait_page(address, "/", 200, "node 2 is unreachable");
     std::thread::scope(|scope| {
         scope.spawn(|| while http_get(address, "/metrics", "*/*").is_some() {});
         cluster.stop_node(1);

@@ -72,7 +72,7 @@ fn the_status_page_fits_a_phone_has_names_for_all_and_keeps_text_as_text() {
     wait_for("commits on the page", || {
         cluster.append_all(1, b"one\n").success();
         http_get(address, "/", "*/*")
-            .filter(|(_, page)| page.contains("Latency by phase") && page.contains("node 3 is away"))
+            .filter(|(_, page)| page.contains("Latency by phase") && page.contains("node 3 is unreachable"))
     });
     let profile = temporary();
     let mut browser = Browser::start(profile.path());

@@ -31,10 +31,10 @@ fn votes_are_taken_away_and_given_back() {
         check(&args, words);
     };
     wrong(&["remove", "--node", "3", "--group", "1"], &["node 3 does not vote"]);
-    wrong(&["add", "--node", "2", "--group", "1"], &["node 2 votes already"]);
+    wrong(&["add", "--node", "2", "--group", "1"], &["node 2 is already a voter"]);
     wrong(&["add", "--node", "4", "--group", "1"], &["no node 4", "nodes are 1, 2, 3"]);
     wrong(&["remove", "--node", "1", "--group", "2"], &["no group 2"]);
-    wrong(&["add", "--node", "3", "--group", "1", "--version", "0"], &["version 1", "look at them again"]);
+    wrong(&["add", "--node", "3", "--group", "1", "--version", "0"], &["version 1", "fetch the membership and retry"]);
 
     // Two voters go on without the third, which learns what it missed when it comes back.
     cluster.kill(3);
@@ -72,8 +72,8 @@ fn a_vote_is_given_to_another_node_in_one_step() {
         check(&[&of[..], &["--node", old, "--with", new]].concat(), words);
     };
     wrong("3", "4", &["node 3 does not vote"]);
-    wrong("1", "4", &["node 4 votes already"]);
-    wrong("1", "1", &["node 1 votes already"]);
+    wrong("1", "4", &["node 4 is already a voter"]);
+    wrong("1", "1", &["node 1 is already a voter"]);
     wrong("1", "9", &["no node 9"]);
     // A node that is away gets no vote, but a lost node can lose its own.
     cluster.kill(3);

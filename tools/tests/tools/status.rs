@@ -237,7 +237,7 @@ fn a_full_log_serves_only_readers_and_no_node_can_be_stopped() {
 
     // Node 2 has room, but its clients would be sent on to a leader that has none.
     lead(1);
-    wait_page(&cluster, 2, "/readyz", 503, "their leader has no room");
+    wait_page(&cluster, 2, "/readyz", 503, "their leader is out of space");
     wait_page(&cluster, 2, "/readyz?read", 200, "ok");
 
     cluster.run(&format!("trim --node 1 --group 1 --before {}", cluster.leader(1).1 - 1)).success();

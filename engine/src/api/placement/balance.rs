@@ -174,12 +174,12 @@ impl<'a> Planner<'a> {
             // During a move, the voters may differ from these nodes.
             if 2 * up <= on.len() && !was.moving {
                 return Err(format!(
-                    "only {up} of its {} nodes are up, which is no quorum: bring others back",
+                    "only {up} of its {} nodes are up, which is not a quorum: bring others back",
                     on.len()
                 ));
             }
             if let Some(NodeLayout { node, .. }) = down {
-                return Err(format!("its node {node} is down: bring that back, or drain it too"));
+                return Err(format!("its node {node} is down: restart that node, or drain it too"));
             }
         }
         self.resize(at, copies)?;

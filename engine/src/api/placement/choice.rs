@@ -110,7 +110,10 @@ fn check_named(nodes: &[NodeLayout], (now, phase_2): (&[NodeId], u16), named: &[
         witnesses += usize::from(found.witness);
     }
     if witnesses >= Quorums::of(named.len(), phase_2).phase_2 {
-        return Err("witnesses alone could choose an entry, and they keep none: name more other nodes".into());
+        return Err(
+            "witnesses alone could choose an entry, but they store no entries: add more nodes that are not witnesses"
+                .into(),
+        );
     }
     Ok(())
 }
@@ -121,7 +124,7 @@ fn possible(nodes: &[NodeLayout]) -> String {
     let numbers: Vec<String> = free().map(|of| of.node.to_string()).collect();
     let zones: BTreeSet<String> = free().filter_map(|of| Some(format!("{:?}", of.zone.as_ref()?))).collect();
     match (numbers.join(", "), Vec::from_iter(zones).join(", ")) {
-        (numbers, _) if numbers.is_empty() => "no node takes replicas now".into(),
+        (numbers, _) if numbers.is_empty() => "no node can accept replicas now".into(),
         (numbers, zones) if zones.is_empty() => format!("replicas can go to nodes {numbers}"),
         (numbers, zones) => format!("replicas can go to nodes {numbers}, in zones {zones}"),
     }

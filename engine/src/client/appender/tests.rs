@@ -248,7 +248,7 @@ fn a_session_goes_on_where_an_earlier_life_has_stopped() {
     drop(appender);
     let mut gap = client.appender(1, SESSION, 7);
     gap.append(&calls[1]).unwrap();
-    assert!(gap.flush().unwrap_err().to_string().contains("repeat first what comes before it"));
+    assert!(gap.flush().unwrap_err().to_string().contains("retry the earlier entries first"));
 }
 
 #[test]

@@ -108,10 +108,7 @@ impl Batcher {
     ) -> Result<Answered, CallError> {
         let memory = Arc::clone(&self.memory).acquire_many_owned((entries.body_bytes() + OVERHEAD_BYTES) as u32);
         let Ok(Ok(memory)) = timeout(deadline.left(), memory).await else {
-            return Err(CallError::new(
-                ErrorKind::Overloaded,
-                "64 MiB of this client's submissions wait for their outcome",
-            ));
+            return Err(CallError::new(ErrorKind::Overloaded, "this client already has 64 MiB of pending submissions"));
         };
         let (respond, mut outcome) = oneshot::channel();
         let queued = self.enqueue(group, Call { entries, deadline, respond: Some(respond), _memory: memory });

@@ -331,7 +331,7 @@ impl<'a> Task<'a> {
             }
             response => response,
         };
-        let response = response.ok_or_else(|| self.failed("sent a frame that is no response"))?;
+        let response = response.ok_or_else(|| self.failed("sent an invalid response"))?;
         if tag == PING {
             return self.on_pong(&response);
         }

@@ -57,15 +57,18 @@ impl CallError {
     }
 
     pub(super) fn timed_out(group: GroupId) -> Self {
-        Self::new(ErrorKind::Unavailable, format_args!("no node has served group {group} in time"))
+        Self::new(ErrorKind::Unavailable, format_args!("no node served group {group} within the timeout"))
     }
 
     pub(super) fn too_large() -> Self {
-        Self::new(ErrorKind::TooLarge, "a submission needs at least one entry, and has room for 1 MiB")
+        Self::new(ErrorKind::TooLarge, "a submission must have at least one entry, and at most 1 MiB")
     }
 
     pub(super) fn outcome_unknown(cause: &Self) -> Self {
-        Self::new(ErrorKind::OutcomeUnknown, format_args!("the entries may take effect or not, at most once: {cause}"))
+        Self::new(
+            ErrorKind::OutcomeUnknown,
+            format_args!("the entries may or may not take effect, at most once: {cause}"),
+        )
     }
 
     pub(super) fn answer_lost(committed: Option<Committed>) -> Self {

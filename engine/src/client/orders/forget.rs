@@ -106,9 +106,9 @@ impl Client {
         match refusal {
             _ if !stored.is_empty() => Ok(stored),
             Some(other) => Err(ClientError::Failed(format!(
-                "to forget node {node} {OUTCOME_UNKNOWN}: see the log of node {other}, and try again"
+                "the removal of node {node} {OUTCOME_UNKNOWN}: see the log of node {other}, and try again"
             ))),
-            None => Err(ClientError::Failed(format!("no node but node {node} answers"))),
+            None => Err(ClientError::Failed(format!("no node other than node {node} responds"))),
         }
     }
 

@@ -77,7 +77,7 @@ fn heavy_groups_are_spread() {
 #[test]
 fn what_stands_against_a_drain_is_named() {
     for (nodes, down, words) in
-        [(3, &[][..], "add a node in zone"), (6, &[0, 1], "no quorum"), (6, &[1], "node 2 is down")]
+        [(3, &[][..], "add a node in zone"), (6, &[0, 1], "not a quorum"), (6, &[1], "node 2 is down")]
     {
         let mut layout = layout(nodes, 3, 1);
         layout.nodes[0].drained = true;
