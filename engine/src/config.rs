@@ -56,11 +56,13 @@ pub struct Config {
     pub shards: usize,
     /// The cluster's initial shard count, if it differs from `shards`. The data directory stores it, so it is needed
     /// only for a new data directory in an existing cluster.
+    #[doc(alias = "initial_shards")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_shards: Option<usize>,
     /// The phase 2 quorum of the static groups; 0 means a majority. If q of n voters choose a value, electing a leader
     /// takes n + 1 - q. Must be the same on all nodes, and cannot change once the data directory is initialized: for an
     /// existing group, use [`MembershipChange::Quorum`](crate::MembershipChange::Quorum).
+    #[doc(alias = "write_quorum")]
     #[serde(default)]
     pub phase_2: u16,
     /// The members that are *witnesses*: they vote, but store no entries, never lead and serve no reads. Must be the
@@ -89,6 +91,7 @@ pub struct Config {
     pub preferred_leader: Option<NodeId>,
     /// The retention policy of groups that have none of their own: `"window"` or `"until_trimmed"`. See [`Keep`]. It
     /// may differ between nodes, and change at a restart.
+    #[doc(alias = "retention")]
     #[serde(default)]
     pub keep: Keep,
     /// WAL retained per shard for readers and lagging replicas, in MiB. Each group retains its newest entries, up to an
@@ -187,6 +190,7 @@ pub struct Config {
     /// Send heartbeats and their responses over UDP, so that they do not queue behind data on TCP. Used between nodes
     /// that both enable it. Each shard binds an ephemeral port at this node's address. If datagrams do not get through,
     /// heartbeats fall back to TCP. Cannot be combined with TLS or a custom transport.
+    #[doc(alias = "udp_heartbeats")]
     #[serde(default)]
     pub udp_lane: bool,
     /// All nodes of the cluster, including this one. The initial members vote in its groups. A node that is added here

@@ -72,6 +72,7 @@ use crate::config::{DiskBackend, IoDriver, LoneWrite, Sync};
 use crate::platform::uring;
 
 /// A WAL's identity, location and storage settings.
+#[doc(alias = "WalLocation")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct LogPlace {
@@ -108,6 +109,7 @@ impl From<Sync> for SyncMode {
 }
 
 /// A storage backend for WALs. The [module documentation](self) has its contract.
+#[doc(alias = "WalStorage")]
 pub trait LogStore: Send + std::marker::Sync {
     /// Returns a WAL's segments for recovery; none if the WAL does not exist. No writes happen meanwhile. May be called
     /// several times, even without an `open` in between.

@@ -122,6 +122,7 @@ pub struct ShardMetrics {
     /// A description of the first group at risk.
     pub first_risk: Option<String>,
     /// Whether a catalog is catching up, so that groups may be missing on this node.
+    #[doc(alias = "catalog_catching_up")]
     pub directory_catching_up: bool,
     /// The age of the oldest outdated checkpoint: the longest time since a checkpoint, or since startup, among groups
     /// that have applied entries since.

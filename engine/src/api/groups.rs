@@ -21,6 +21,7 @@ const DIRECTORY_NUMBERS_END: GroupId = DIRECTORY_NUMBERS + (1 << 16);
 ///
 /// # Panics
 /// If `number` is 65536 or more.
+#[doc(alias("catalog_group", "catalog", "meta_group"))]
 pub const fn directory_group(number: u64) -> GroupId {
     assert!(number < DIRECTORY_NUMBERS_END - DIRECTORY_NUMBERS, "a node has fewer shards");
     DIRECTORY_NUMBERS + number
@@ -40,6 +41,7 @@ pub(crate) fn name_of(group: GroupId) -> String {
 }
 
 /// A dynamic group: one that was created at run time.
+#[doc(alias = "DynamicGroup")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MadeGroup {
     /// The group id, which can be reused once the group is dropped.

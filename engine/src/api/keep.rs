@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// The policy matters when the log is the only copy of the data: the group has no state machine, or one that takes no
 /// checkpoints. Entries covered by a durable checkpoint may always be trimmed.
+#[doc(alias = "RetentionPolicy")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -23,6 +23,7 @@ pub const LARGE_ENTRIES_MAX: usize = 16;
 /// Maximum bytes per node of large entries that are not yet fully proposed.
 pub const LARGE_BYTES_MAX: usize = 256 << 20;
 /// Maximum large entries that a shard reassembles concurrently, for state machines and readers.
+#[doc(alias = "REASSEMBLIES_MAX")]
 pub const GATHERS_MAX: usize = 2;
 /// Maximum parts reassembled per event loop turn, to bound the latency of other groups.
 pub const GATHER_PARTS_PER_TURN: usize = 16;
@@ -90,10 +91,13 @@ pub(crate) const SUMMARY_SPACING: u64 = 8;
 pub(crate) const SUMMARIES_PART: u64 = 5;
 /// Maximum dynamic groups with a replica on every node, per [catalog](crate::directory_group). There is one catalog for
 /// each shard that the cluster began with.
+#[doc(alias = "DYNAMIC_GROUPS_MAX")]
 pub const GROUPS_MADE_MAX: usize = 1024;
 /// Maximum static groups migrated away from their home shard, per catalog.
+#[doc(alias = "MIGRATED_GROUPS_MAX")]
 pub const GROUPS_PLACED_MAX: usize = 1024;
 /// A catalog of this size [places](crate::placement) no more groups. A group with three replicas takes about 35 bytes.
+#[doc(alias = "CATALOG_BYTES_MAX")]
 pub const DIRECTORY_BYTES_MAX: usize = 768 << 10;
 /// Maximum length of a zone name.
 pub const ZONE_BYTES_MAX: usize = 64;
@@ -101,6 +105,7 @@ pub const ZONE_BYTES_MAX: usize = 64;
 /// no more groups.
 pub const GROUPS_DROPPED_MAX: usize = 1 << 16;
 /// Maximum create and drop commands in progress per shard.
+#[doc(alias = "GROUP_COMMANDS_MAX")]
 pub const GROUP_ORDERS_MAX: usize = 256;
 /// Maximum messages in a shard's mailbox.
 pub const MAILBOX_MAX: usize = 64 << 10;
@@ -109,12 +114,15 @@ pub const MAILBOX_BYTES_MAX: usize = 64 << 20;
 /// Proposals up to this size are not counted: even a mailbox full of them stays within [`MAILBOX_BYTES_MAX`].
 pub const MAIL_BYTES_UNCOUNTED: usize = MAILBOX_BYTES_MAX / MAILBOX_MAX;
 /// Maximum reads per shard that wait for a read index from the leader, or for an index to be applied.
+#[doc(alias = "READ_INDEX_REQUESTS_MAX")]
 pub const POINT_READS_MAX: usize = 64 << 10;
 /// Maximum reads per shard that wait for entries.
 pub const LOG_READS_MAX: usize = 64 << 10;
 /// Page size of group listings: the client requests the next page after the last group returned.
+#[doc(alias = "GROUPS_PER_PAGE_MAX")]
 pub const GROUPS_TOLD_MAX: usize = 4096;
 /// Maximum nodes registered at run time.
+#[doc(alias = "REGISTERED_NODES_MAX")]
 pub const INTRODUCED_MAX: usize = 1024;
 /// Maximum client connections per shard.
 pub const CLIENTS_MAX: usize = 1024;

@@ -11,6 +11,7 @@ use crate::api::formats::{Format, Formats};
 use crate::api::outcome::GroupId;
 
 /// An error from a state machine.
+#[doc(alias = "StateMachineError")]
 pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Entries that were committed together, in order.
@@ -50,6 +51,7 @@ impl<'a> CommittedBatch<'a> {
     /// Returns a result to the caller that proposed the entry at `index` with
     /// [`Handle::execute`](crate::Handle::execute). The closure runs only on nodes where a caller awaits the answer or
     /// [may retry](crate::Handle::submit_once), so replicated state must not depend on it.
+    #[doc(alias = "respond")]
     pub fn answer(&self, index: u64, answer: impl FnOnce() -> Vec<u8>) {
         if let Some(answers) = self.answers {
             answers.give(index, answer);
@@ -154,6 +156,7 @@ pub trait StateMachine: std::any::Any + Send {
     /// Reports that the entries since the last applied one, up to `index`, went to other state machines in a
     /// [`Router`](crate::Router). An on-disk state machine should persist `index` with its next write, so that the log
     /// can be trimmed.
+    #[doc(alias = "skipped")]
     fn passed(&mut self, index: u64) {
         let _ = index;
     }
@@ -164,6 +167,7 @@ pub trait StateMachine: std::any::Any + Send {
     fn dropped(&mut self) {}
 
     /// Whether this state machine can skip the already applied entries at the start of a replayed batch.
+    #[doc(alias = "skips_applied_entries")]
     fn skips_what_it_holds(&self) -> bool {
         false
     }
@@ -187,6 +191,7 @@ pub trait StateMachine: std::any::Any + Send {
 }
 
 /// An immutable snapshot of a state machine's state.
+#[doc(alias = "Snapshot")]
 pub trait Checkpoint: Send {
     /// Serializes the state. Runs on a helper thread, so it may block.
     ///
@@ -211,5 +216,6 @@ impl Checkpoint for Vec<u8> {
 /// Creates a group's state machine, on its shard's thread. `None` means that the group has none and its log is only
 /// read. An error prevents the node from starting, or stops it if the group is created at run time: without the state
 /// machine, the node would trim entries that were never applied.
+#[doc(alias = "StateMachineFactory")]
 pub type MachineFactory =
     Arc<dyn Fn(GroupId) -> Result<Option<Box<dyn StateMachine>>, MachineError> + Send + std::marker::Sync>;

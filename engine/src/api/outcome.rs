@@ -12,6 +12,7 @@ pub type GroupId = u64;
 pub type NodeId = u64;
 
 /// A leader's ballot, like a Raft term: it increases with every leader change.
+#[doc(alias("Term", "Ballot"))]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Epoch(pub(crate) Ballot);
 
@@ -46,6 +47,7 @@ pub struct Executed {
     pub committed: Committed,
     /// The local state machine's result ([`CommittedBatch::answer`](crate::CommittedBatch::answer)); `None` if it gave
     /// none, or was being restored from a checkpoint that covers the entry.
+    #[doc(alias("response", "result"))]
     pub answer: Option<Vec<u8>>,
 }
 
@@ -59,6 +61,7 @@ pub struct ExecutedBatch {
 }
 
 /// The exhausted resource that caused backpressure on a proposal.
+#[doc(alias = "Backpressure")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Overload {
@@ -161,6 +164,7 @@ pub enum Rejection {
     #[error("there is no such group on this node")]
     UnknownGroup,
     /// The [`Proposer`](crate::Proposer)'s epoch has ended, or one of its proposals was rejected: open a new one.
+    #[doc(alias = "ProposerClosed")]
     #[error("the proposer's epoch has ended, or one of its proposals was rejected: open a new one")]
     HandleClosed,
     /// The node is stopping.

@@ -69,6 +69,7 @@ pub enum Policy {
 }
 
 /// A placement command.
+#[doc(alias = "PlacementCommand")]
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Order {
@@ -158,6 +159,7 @@ pub type PlacementOutcome = Result<u64, PlacementError>;
 #[non_exhaustive]
 pub struct Layout {
     /// The number of [catalogs](crate::directory_group).
+    #[doc(alias = "catalogs")]
     pub directories: u64,
     /// All nodes, sorted by id.
     pub nodes: Vec<NodeLayout>,

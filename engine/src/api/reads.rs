@@ -22,6 +22,7 @@ pub enum Consistency {
 }
 
 /// A read index: this node has applied all entries up to `index`.
+#[doc(alias = "ReadIndex")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadPoint {
     /// The last applied index.

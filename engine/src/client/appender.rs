@@ -225,6 +225,7 @@ impl Appender {
     }
 
     /// The sequence number of the first unacknowledged entry; all earlier entries are committed.
+    #[doc(alias = "unacknowledged_sequence")]
     pub fn unsettled_sequence(&self) -> u64 {
         self.batches.front().map_or(self.next, |first| first.sequence)
     }
@@ -237,6 +238,7 @@ impl Appender {
     /// Gives up and returns the unacknowledged entries, in order. If the last error was [`ClientError::SessionExpired`]
     /// with `perhaps_committed` false, none of them is committed. Otherwise they may be, or may still commit: before
     /// you append them in another session, wait until this one has ended and check the log.
+    #[doc(alias = "into_unacknowledged")]
     pub fn into_unsettled(self) -> Vec<Entries> {
         self.batches.into_iter().map(|batch| batch.entries).collect()
     }

@@ -93,6 +93,7 @@ pub enum LogRequest {
     },
     /// Store a reader's cursor, and retain the node's log from there on. The response is [`LogReply::Done`] once the
     /// cursor is durable, which takes up to half a second if cursors change frequently.
+    #[doc(alias = "SetCursor")]
     PlaceReader {
         /// The group.
         group: GroupId,
@@ -297,6 +298,7 @@ impl LogInfo {
 }
 
 /// A reader's cursor in a group's log, as stored on one node.
+#[doc(alias = "ReaderCursor")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ReaderPlace {

@@ -70,6 +70,7 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the leader runs an older release.
+    #[doc(alias = "set_retention")]
     pub fn keep_log(&mut self, group: GroupId, keep: Keep) -> Result<(), ClientError> {
         if directory_number(group).is_some() {
             let name = name_of(group);
@@ -165,6 +166,7 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond, runs an older release, or rejects the request: the text says why.
+    #[doc(alias("set_cursor", "commit_offset"))]
     pub fn place_reader(
         &mut self,
         node: NodeId,

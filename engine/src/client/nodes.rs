@@ -82,6 +82,7 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
+    #[doc(alias = "dynamic_groups")]
     pub fn made_groups(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<MadeGroupV1>, ClientError> {
         let mut made = Vec::new();
         for shard in 0..self.shards(node, timeout)? {
@@ -136,6 +137,7 @@ impl Client {
     ///
     /// # Errors
     /// If `node` does not respond, or rejects the registration: the text says why.
+    #[doc(alias("register_node", "add_node"))]
     pub fn introduce(
         &mut self,
         node: NodeId,
@@ -152,6 +154,7 @@ impl Client {
     ///
     /// # Errors
     /// If the node does not respond.
+    #[doc(alias = "registered_nodes")]
     pub fn introductions(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<Introduction>, ClientError> {
         self.introduced(node, &Request::Introductions { group: 0 }, timeout)
     }

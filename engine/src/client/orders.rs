@@ -66,6 +66,7 @@ impl Client {
     ///
     /// # Errors
     /// If there is no leader, or the target does not take over in time.
+    #[doc(alias = "transfer_leadership")]
     pub fn transfer(&mut self, group: GroupId, to: NodeId, timeout: Duration) -> Result<(), ClientError> {
         let mut first_leader = Some(self.leader(group)?);
         let deadline = Deadline::after(timeout);
@@ -107,6 +108,7 @@ impl Client {
     ///
     /// # Errors
     /// If no leader responds in time, or the command is rejected: the text says why.
+    #[doc(alias("migrate_group", "move_to_shard"))]
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
         self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;

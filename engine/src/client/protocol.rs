@@ -672,6 +672,7 @@ pub enum ReplyV1 {
 }
 
 /// An [`Introduction`] on the wire.
+#[doc(alias = "NodeRegistrationV1")]
 #[derive(Archive, Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 pub struct IntroductionV1 {
     /// The node.
@@ -719,6 +720,7 @@ impl From<IntroduceOutcome> for ReplyV1 {
 }
 
 /// A dynamic group ([`MadeGroup`]) on the wire.
+#[doc(alias = "DynamicGroupV1")]
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MadeGroupV1 {
     /// The group id.

@@ -25,6 +25,7 @@ const FORGOTTEN: u64 = u64::MAX;
 const NOWHERE: SocketAddr = SocketAddr::V6(SocketAddrV6::new(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1), 9, 0, 0));
 
 /// A node's registration in a running cluster.
+#[doc(alias = "NodeRegistration")]
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Introduction {
     /// The node id.
@@ -39,6 +40,7 @@ pub struct Introduction {
 }
 
 /// Why registering a node failed. Only after [`IntroduceError::Unknown`] may it have taken effect.
+#[doc(alias = "RegisterNodeError")]
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IntroduceError {
     /// The responding node rejected the request: see [`Rejection`].

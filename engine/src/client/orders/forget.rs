@@ -38,6 +38,7 @@ impl Client {
     /// # Errors
     /// If the node still has a vote or a replica, a group has no leader to confirm that it has none, or a node runs an
     /// older release. Nothing has changed then, unless the [outcome is unknown](ClientError::is_outcome_unknown).
+    #[doc(alias("remove_node", "decommission"))]
     pub fn forget(&mut self, node: NodeId) -> Result<Vec<NodeId>, ClientError> {
         let deadline = Deadline::after(self.timeout);
         let layout = self.current_layout()?;
