@@ -25,15 +25,15 @@ use crate::data_dir::bootstrap::Origin;
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::introductions::IntroductionsFile;
 use crate::data_dir::meta::{self, Directory, DirectoryLock, MetaV8};
-use crate::data_dir::peers::{Me, Met, Owner, Peers};
+use crate::data_dir::peers::{Contact, LocalIdentity, Owner, Peers};
 use crate::data_dir::pins::Pins;
 use crate::data_dir::seen::Seen;
 use crate::log_store::{CheckedStore, LogStore};
 use crate::monitoring::server::Server;
-use crate::node::dialers::{Dialers, News};
+use crate::node::dialers::{DialerEvent, Dialers};
 use crate::node::handle::Handle;
-use crate::node::mailbox::{Mail, Mailbox, Post, mailbox};
-use crate::node::registration::Introducer;
+use crate::node::mailbox::{Mail, MailSender, Mailbox, mailbox};
+use crate::node::registration::Registrar;
 use crate::node::runtime::{Built, Setup};
 use crate::random::random_u128;
 use crate::shard::events::OnEvent;
@@ -70,20 +70,20 @@ mod yielding;
 
 use apply_threads::{APPLY_THREADS_MAX, ApplyThreads};
 use calls::Calls;
-use event_log::{Refusals, Teller};
+use event_log::{EventLogger, LogDedup};
 use fatal::Fatal;
 use handle::Pending;
 use registration::members;
 use shard_pairs::Pair;
-use thread_start::Handover;
+use thread_start::Startup;
 
 /// How often the watchdog checks the shard threads and the host's clock.
-const WATCH: Duration = Duration::from_millis(100);
+const WATCHDOG_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node keeps redirecting clients after transferring leadership. A request that hits a closing connection
 /// has an unknown outcome.
 const REDIRECT_TIME: Duration = Duration::from_millis(50);
 /// The DNS timeout for this node's own address, or that of a node being registered.
-const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(20);
+const DNS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why a node cannot be initialized or started.
 #[derive(Debug, thiserror::Error)]
@@ -154,16 +154,16 @@ pub struct Options {
 pub struct Node {
     handle: Handle,
     shared: Arc<Shared>,
-    posts: Vec<Post>,
+    senders: Vec<MailSender>,
     listener: Option<ServingListener>,
     threads: Vec<JoinHandle<()>>,
     shards: Vec<JoinHandle<()>>,
     apply_threads: Option<ApplyThreads>,
     dialers: Arc<Dialers>,
-    introducer: Introducer,
+    registrar: Registrar,
     /// Dropping this stops the data directory watcher.
     watch: Option<mpsc::Sender<()>>,
-    teller: Teller,
+    event_logger: EventLogger,
     server: Option<Server>,
     /// Released last, since another process may then use the data directory.
     _lock: DirectoryLock,
@@ -193,7 +193,7 @@ struct Shared {
     /// The disconnected peers: since when, and why.
     away: Mutex<BTreeMap<NodeId, (u64, String)>>,
     /// The recently logged reasons for rejecting connections.
-    refusals: Refusals,
+    refusals: LogDedup,
     /// The number of rejected connections.
     refused: AtomicU64,
     overdue: Mutex<monitor::Overdue>,
@@ -212,7 +212,7 @@ impl Node {
     /// # Errors
     /// When the config is invalid or the data directory is not new.
     pub fn init(config: &Config) -> Result<(), StartError> {
-        Self::make_directory(config, Origin::Founder)
+        Self::create_data_dir(config, Origin::Founder)
     }
 
     /// Creates the data directory of a node that joins an existing cluster, with a node id that the cluster has never
@@ -232,7 +232,7 @@ impl Node {
             )
             .into());
         }
-        Self::make_directory(config, Origin::Joiner)
+        Self::create_data_dir(config, Origin::Joiner)
     }
 
     /// Creates a data directory to replace one that a node has lost permanently. From the first contact on, the other
@@ -250,10 +250,10 @@ impl Node {
             )
             .into());
         }
-        Self::make_directory(config, Origin::Replacement)
+        Self::create_data_dir(config, Origin::Replacement)
     }
 
-    fn make_directory(config: &Config, origin: Origin) -> Result<(), StartError> {
+    fn create_data_dir(config: &Config, origin: Origin) -> Result<(), StartError> {
         config.validate()?;
         let cluster = config.cluster_id().expect("validated");
         let (shards, groups) = ((config.shards, config.first_shards()), (config.groups, config.phase_2));
@@ -350,7 +350,7 @@ impl Node {
             placement: Arc::new(placement),
             pins: Arc::new(Pins::open(&config.dir)),
             away: Mutex::default(),
-            refusals: Refusals::default(),
+            refusals: LogDedup::default(),
             refused: AtomicU64::new(0),
             overdue: Mutex::default(),
             metrics_address: Arc::default(),
@@ -361,7 +361,7 @@ impl Node {
             mailbox()
                 .map_err(|error| StartError::Shard { shard, reason: format!("cannot create its mailbox: {error}") })
         });
-        let (posts, mailboxes): (Vec<Post>, Vec<Mailbox>) =
+        let (senders, mailboxes): (Vec<MailSender>, Vec<Mailbox>) =
             mailboxes.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
 
         let address = config.listens();
@@ -369,51 +369,51 @@ impl Node {
         let listener = listen(config, shared.transport.as_deref()).map_err(failed)?;
 
         let large = LargeBudget::default();
-        let (introducer, introducing) = Introducer::new();
+        let (registrar, registrar_queue) = Registrar::new();
         let mut node = Self {
             handle: Handle::new(
-                posts.clone(),
+                senders.clone(),
                 config.node,
                 Arc::clone(&shared.placement),
                 large.clone(),
                 Arc::clone(&shared.pins),
             ),
-            apply_threads: (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &posts)),
-            posts,
+            apply_threads: (options.apply_threads > 0).then(|| ApplyThreads::start(options.apply_threads, &senders)),
+            senders,
             listener: None,
             threads: Vec::new(),
             shards: Vec::new(),
             dialers: Arc::default(),
-            introducer,
+            registrar,
             watch: None,
-            teller: Teller::start(),
+            event_logger: EventLogger::start(),
             server: None,
             _lock: lock,
             shared: Arc::clone(&shared),
         };
-        // A shard may need the watchdog before its WAL is open: see `Post::rescue`.
-        node.start_watch();
+        // A shard may need the watchdog before its WAL is open: see `MailSender::rescue`.
+        node.start_watchdog();
         node.serve_metrics();
         node.watch_certificates();
-        node.start_introducer(introducing);
+        node.start_registrar(registrar_queue);
         node.start_shards(mailboxes, &options, &large, listener.local_addr())?;
         node.watch =
-            Some(data_dir_watch::start(shared.directory.watched(), node.posts.clone(), options.on_fatal.clone()));
+            Some(data_dir_watch::start(shared.directory.watched(), node.senders.clone(), options.on_fatal.clone()));
         let handle = node.handle();
-        node.threads.push(spawn("synod-places", move || handle.set_places()));
-        shared.start_dialers(&node.dialers, &node.posts);
+        node.threads.push(spawn("synod-places", move || handle.run_cursor_writer()));
+        shared.start_dialers(&node.dialers, &node.senders);
         // No connection is accepted before the shards have recovered.
-        let (posts, dialers) = (node.posts.clone(), Arc::clone(&node.dialers));
+        let (senders, dialers) = (node.senders.clone(), Arc::clone(&node.dialers));
         let (guard, calls) = (Arc::clone(&shared), Arc::clone(&node.handle.calls));
         calls.start(Arc::<Shared>::downgrade(&shared));
         let listener = listener.guarded(shared.tls.clone(), move |from, reason| {
-            if guard.note_refusal(reason) {
+            if guard.count_rejection(reason) {
                 tracing::warn!(from, reason, "a connection is refused");
             }
         });
         let welcome = move |hello: Hello, Extension { address: from, target }: Extension<'_>, stream| {
-            if shared.welcome(&hello, target, stream, &posts, &calls) && !from.is_empty() {
-                dialers.tell(hello.node, News::Says(from.to_owned()));
+            if shared.welcome(&hello, target, stream, &senders, &calls) && !from.is_empty() {
+                dialers.notify(hello.node, DialerEvent::Advertised(from.to_owned()));
             }
         };
         let serving = listener.serve_told(HandshakeLimits::default(), welcome).map_err(failed)?;
@@ -433,11 +433,11 @@ impl Node {
         let (io, cpus) = (self.shared.config.io, self.cpus());
         let mut ready = Vec::new();
         for (shard, mailbox) in mailboxes.into_iter().enumerate() {
-            let (tell, told) = mpsc::channel();
+            let (tx, rx) = mpsc::channel();
             let (shared, options, dialers) = (Arc::clone(&self.shared), options.clone(), Arc::clone(&self.dialers));
             let on_fatal = options.on_fatal.clone();
             let large = large.clone();
-            let events = self.teller.listener(options.events.clone());
+            let events = self.event_logger.listener(options.events.clone());
             let setup = Setup {
                 build: Box::new(move || {
                     let (mut built, disk, spares, store) = build_shard(&shared, shard, options.machines.as_ref())?;
@@ -458,22 +458,22 @@ impl Node {
                 },
                 mailbox,
                 spin: Duration::from_micros(self.shared.config.spin_us),
-                posts: self.posts.clone(),
-                lane: self.shared.config.udp_lane.then_some(listening),
+                senders: self.senders.clone(),
+                udp: self.shared.config.udp_lane.then_some(listening),
                 tls: self.shared.tls.clone(),
-                peers: Box::new(move |node, news| dialers.tell(node, news)),
-                introducer: self.introducer.clone(),
+                peers: Box::new(move |node, news| dialers.notify(node, news)),
+                registrar: self.registrar.clone(),
                 pins: Arc::clone(&self.shared.pins),
                 jobs: self.apply_threads.as_ref().map(ApplyThreads::sender),
-                ready: tell,
+                ready: tx,
             };
             let (name, cpu) = (format!("synod-shard-{shard}"), cpus.get(shard).copied());
             let run = move |setup| run_shard(shard, io, cpu, setup, on_fatal.as_ref());
-            self.shards.push(thread_start::start(&name, setup, thread_start::BEGIN_MAX, run));
-            ready.push(told);
+            self.shards.push(thread_start::start(&name, setup, thread_start::STARTUP_TIMEOUT, run));
+            ready.push(rx);
         }
-        for (shard, told) in ready.into_iter().enumerate() {
-            let reason = match told.recv() {
+        for (shard, rx) in ready.into_iter().enumerate() {
+            let reason = match rx.recv() {
                 Ok(Ok(())) => continue,
                 Ok(Err(reason)) => reason,
                 Err(_) => "its thread ended before it was ready".into(),
@@ -484,25 +484,25 @@ impl Node {
     }
 
     /// Starts the watchdog, which wakes stuck shard threads and detects jumps of the host's clock.
-    fn start_watch(&mut self) {
-        let (shared, posts) = (Arc::clone(&self.shared), self.posts.clone());
+    fn start_watchdog(&mut self) {
+        let (shared, senders) = (Arc::clone(&self.shared), self.senders.clone());
         self.threads.push(spawn("synod-watch", move || {
-            let mut turns = vec![0; posts.len()];
+            let mut turns = vec![0; senders.len()];
             let mut standstill = Standstill::new();
             while !shared.ended.load(Ordering::Relaxed) {
-                std::thread::park_timeout(WATCH);
+                std::thread::park_timeout(WATCHDOG_INTERVAL);
                 if let Some(time) = standstill.look() {
-                    posts
+                    senders
                         .iter()
-                        .for_each(|post| drop(post.send(Mail::Run(Box::new(|local| local.shard.doubt_leases())))));
+                        .for_each(|sender| drop(sender.send(Mail::Run(Box::new(|local| local.shard.doubt_leases())))));
                     tracing::warn!(
                         "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
                          linearizable reads on this node may have been stale (see `quorum_reads`)",
                         time_text(time)
                     );
                 }
-                for (post, turn) in posts.iter().zip(&mut turns) {
-                    *turn = post.rescue(*turn);
+                for (sender, turn) in senders.iter().zip(&mut turns) {
+                    *turn = sender.rescue(*turn);
                 }
             }
         }));
@@ -542,17 +542,17 @@ impl Node {
         if self.shared.leaving.swap(true, Ordering::Relaxed) || !self.shared.started.load(Ordering::Relaxed) {
             return;
         }
-        let (sender, results) = mpsc::channel();
-        for post in &self.posts {
-            let sender = sender.clone();
-            let on_left = Box::new(move |groups| sender.send(groups).unwrap_or_default());
-            post.send_wait(Mail::Run(Box::new(move |local| local.shard.begin_leaving(on_left))));
+        let (done, results) = mpsc::channel();
+        for sender in &self.senders {
+            let done = done.clone();
+            let on_left = Box::new(move |groups| done.send(groups).unwrap_or_default());
+            sender.send_wait(Mail::Run(Box::new(move |local| local.shard.begin_leaving(on_left))));
         }
-        drop(sender);
+        drop(done);
         // A shard whose thread is stuck does not notice its own timeout.
         let deadline = Instant::now() + LEAVE_TIME_MAX;
         let next = || results.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
-        if std::iter::from_fn(next).take(self.posts.len()).sum::<usize>() > 0 {
+        if std::iter::from_fn(next).take(self.senders.len()).sum::<usize>() > 0 {
             std::thread::sleep(REDIRECT_TIME);
         }
     }
@@ -578,7 +578,7 @@ impl Node {
     #[cfg(feature = "testing")]
     pub(crate) fn kill(self) {
         self.shared.leaving.store(true, Ordering::Relaxed);
-        self.posts.iter().for_each(|post| post.send_wait(Mail::Failed("the node was killed".into())));
+        self.senders.iter().for_each(|sender| sender.send_wait(Mail::Failed("the node was killed".into())));
     }
 
     fn stop(&mut self) {
@@ -591,13 +591,13 @@ impl Node {
         self.dialers.stop();
         self.handle.calls.stop();
         self.shared.pins.stop();
-        self.posts.iter().for_each(|post| post.send_wait(Mail::Stop));
+        self.senders.iter().for_each(|sender| sender.send_wait(Mail::Stop));
         self.shards.drain(..).for_each(|thread| drop(thread.join()));
         self.apply_threads.take().into_iter().for_each(ApplyThreads::stop);
         // The watchdog runs until the shards have exited.
         self.shared.ended.store(true, Ordering::Relaxed);
-        self.introducer.stop();
-        self.teller.stop();
+        self.registrar.stop();
+        self.event_logger.stop();
         self.threads.iter().for_each(|thread| thread.thread().unpark());
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
         self.dialers.join();
@@ -628,14 +628,14 @@ impl Shared {
     }
 
     /// This node's identity in a handshake for `shard`.
-    fn me(&self, shard: usize) -> Me {
+    fn me(&self, shard: usize) -> LocalIdentity {
         let founder = self.directory.is_founder(shard) && self.peers.founds();
-        Me { shard, replica: self.directory.log_id(shard), founder }
+        LocalIdentity { shard, replica: self.directory.log_id(shard), founder }
     }
 
     /// Converts a peer's handshake for the shard, including how far the peer has seen this node's WAL.
-    fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerSaid<'_>) -> PeerHello {
-        let PeerSaid { boot, log, rules, seen_log, seen } = said;
+    fn peer_hello(&self, Pair { own: shard, peer }: Pair, said: PeerHandshake<'_>) -> PeerHello {
+        let PeerHandshake { boot, log, rules, seen_log, seen } = said;
         let names = Names::of_shard((peer.shard, peer.shards), log, rules);
         let copied = self.directory.past_end(seen_log).filter(|_| !self.directory.is_anew(shard));
         let lost = copied.filter(|end| seen > *end).map(|end| (end, seen));
@@ -654,17 +654,17 @@ impl Shared {
         hello: &Hello,
         target: Option<(u32, u32)>,
         stream: Socket,
-        posts: &[Post],
+        senders: &[MailSender],
         calls: &Arc<Calls>,
     ) -> bool {
-        let pair = Pair::asked(hello, target, posts.len());
+        let pair = Pair::requested(hello, target, senders.len());
         let shard = pair.own;
         let met = match self.judge(hello, target, pair) {
             Ok(met) => met,
             Err(refusal) => {
                 // Not worth logging: this is how a dialer discovers the shard count.
                 let is_question = refusal.status == HelloStatus::ShardCountDiffers && target.is_some();
-                if !is_question && !hello.is_inquiry() && self.note_refusal(&refusal.text) {
+                if !is_question && !hello.is_inquiry() && self.count_rejection(&refusal.text) {
                     tracing::warn!(node = hello.node, reason = refusal.text, "a connection is refused");
                 }
                 // Best effort: the connection is closed in any case.
@@ -681,9 +681,9 @@ impl Shared {
         match met {
             Some(met) => {
                 // The contact is already persisted, even if the reply failed.
-                self.found(shard, met, posts);
+                self.found(shard, met, senders);
                 if answered.is_ok() && !greet {
-                    let said = PeerSaid {
+                    let said = PeerHandshake {
                         boot: hello.boot,
                         log: hello.replica,
                         rules: &hello.rules,
@@ -691,24 +691,24 @@ impl Shared {
                         seen: hello.wal_sequence_seen,
                     };
                     let peer = self.peer_hello(pair, said);
-                    return posts[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
+                    return senders[shard].send(Mail::Peer { node: hello.node, stream, peer: Box::new(peer) }).is_ok();
                 }
             }
             None if answered.is_err() => {}
             None if hello.role == Role::Caller => calls.accept(hello.node, stream),
-            None => drop(posts[shard].send(Mail::Client { stream })),
+            None => drop(senders[shard].send(Mail::Client { stream })),
         }
         false
     }
 
     /// Counts a rejected connection, and returns whether to log it.
-    fn note_refusal(&self, reason: &str) -> bool {
+    fn count_rejection(&self, reason: &str) -> bool {
         self.refused.fetch_add(1, Ordering::Relaxed);
-        self.refusals.is_news(reason, now_ns())
+        self.refusals.should_log(reason, now_ns())
     }
 
     /// Validates a hello. Persists the identity of an accepted peer, but not of a client or caller.
-    fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Met>, Refusal> {
+    fn judge(&self, hello: &Hello, target: Option<(u32, u32)>, pair: Pair) -> Result<Option<Contact>, Refusal> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err(Refusal { status: HelloStatus::Busy, text: "the node is stopping".into() });
         }
@@ -721,7 +721,7 @@ impl Shared {
             let text = format!("the cluster has forgotten node {}: stop it, and delete its directory", hello.node);
             return Err(Refusal { status: HelloStatus::UnknownNode, text });
         }
-        self.refuse_copy(hello)?;
+        self.reject_clone(hello)?;
         // `Pair::check` validates the shard counts.
         let identity = Identity { shard_count: hello.shard_count, ..identity };
         let judge =
@@ -758,10 +758,10 @@ impl Shared {
     }
 
     /// Sends a shard its initial members, if this contact was with the last of them.
-    fn found(&self, shard: usize, met: Met, posts: &[Post]) {
+    fn found(&self, shard: usize, met: Contact, senders: &[MailSender]) {
         if let Some(genesis) = met.genesis {
             tracing::info!(shard, "all members have met: the shard's groups begin");
-            posts[shard].send_wait(Mail::Genesis(shard, genesis));
+            senders[shard].send_wait(Mail::Genesis(shard, genesis));
         }
     }
 }
@@ -773,7 +773,7 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
         None => Listener::bind(at),
     };
     let address = config.listens();
-    let taken = hosts::resolve(address, LOOK_UP_TIMEOUT).and_then(|found| {
+    let taken = hosts::resolve(address, DNS_TIMEOUT).and_then(|found| {
         let mut failure = None;
         for at in found.into_iter().filter(|at| config.allows(*at)) {
             match take(at) {
@@ -807,7 +807,7 @@ fn listen(config: &Config, transport: Option<&dyn Transport>) -> io::Result<List
 }
 
 /// The fields of a peer's hello or reply that describe its shard.
-struct PeerSaid<'a> {
+struct PeerHandshake<'a> {
     boot: u64,
     log: u128,
     rules: &'a [ReplicaRule],
@@ -817,7 +817,7 @@ struct PeerSaid<'a> {
 }
 
 /// Runs a shard on this thread until it stops.
-fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>, on_fatal: Option<&OnFatal>) {
+fn run_shard(shard: usize, io: IoDriver, cpu: Option<usize>, setup: Startup<Setup>, on_fatal: Option<&OnFatal>) {
     let ended = |reason: String| format!("shard {shard} cannot go on: {reason}");
     let fatal = match catch_unwind(AssertUnwindSafe(|| runtime::run(io, cpu, setup))) {
         Ok(Ok(())) => return,

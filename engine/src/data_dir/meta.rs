@@ -47,7 +47,7 @@ const LOCK: &str = "lock";
 const REPAIRED: &str = "repaired";
 const ERA: &str = "era-";
 /// How long to wait for the data directory's lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How many WALs of earlier eras are remembered; the oldest are evicted first.
 const PAST_LOGS_MAX: usize = 1 << 14;
@@ -232,8 +232,9 @@ impl MetaV8 {
         (groups, phase_2): (u64, u16),
         (witness, replacement): (bool, bool),
     ) -> Self {
-        let first: Vec<u128> = (0..first).map(|_| draw_replica(witness)).collect();
-        let log = |shard: usize| LogIds::new(if shards == first.len() { first[shard] } else { draw_replica(witness) });
+        let first: Vec<u128> = (0..first).map(|_| random_replica_id(witness)).collect();
+        let log =
+            |shard: usize| LogIds::new(if shards == first.len() { first[shard] } else { random_replica_id(witness) });
         Self {
             cluster,
             node,
@@ -287,7 +288,7 @@ impl MetaV8 {
         let now = now.map(|((shard, ids), end)| PastLog { log: ids.log, shards: of, shard, end: *end });
         let mut past: Vec<PastLog> = self.past.iter().copied().chain(now).collect();
         past.drain(..past.len().saturating_sub(PAST_LOGS_MAX));
-        let logs = (0..shards).map(|_| LogIds::new(draw_replica(self.witness))).collect();
+        let logs = (0..shards).map(|_| LogIds::new(random_replica_id(self.witness))).collect();
         // Resharding returns all groups to their default shards.
         let home = |moved: &MovedGroup| MovedGroup { shard: self.home_shard(moved, shards), ..moved.clone() };
         let moved = self.moved.iter().map(home).collect();
@@ -383,7 +384,7 @@ pub(crate) fn groups_on(moved: &[MovedGroup], groups: u64, (shard, shards): (usi
 }
 
 /// A random replica id.
-fn draw_replica(witness: bool) -> u128 {
+fn random_replica_id(witness: bool) -> u128 {
     ReplicaId(random_u128()).of_kind(witness).0
 }
 
@@ -609,7 +610,7 @@ pub(crate) fn is_of_volume(name: &OsStr) -> bool {
 
 /// Takes the lock, with retries: a process that was just killed holds it until its last write completes.
 fn take_lock(path: &Path, file: File) -> Result<DirectoryLock, DirectoryError> {
-    let end = Instant::now() + LOCK_PATIENCE;
+    let end = Instant::now() + LOCK_TIMEOUT;
     while flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
         if end <= Instant::now() {
             return Err(DirectoryError::InUse(path.to_owned()));
@@ -686,7 +687,7 @@ type RenewalStep = fn(&Path, &mut MetaV8, usize) -> Result<(), DirectoryError>;
 const RENEWAL: [RenewalStep; 4] = [
     |path, meta, shard| {
         let mut next = meta.clone();
-        let replica = draw_replica(next.witness);
+        let replica = random_replica_id(next.witness);
         next.logs[shard] = LogIds { log: replica, aside: next.logs[shard].log };
         let new = Renewed { shards: next.logs.len() as u32, shard: shard as u32, replica };
         next.renewed.retain(|old| (old.shards, old.shard) != (new.shards, new.shard));

@@ -70,7 +70,7 @@ struct FounderV1 {
 
 /// The local end of a handshake.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Me {
+pub(crate) struct LocalIdentity {
     pub(crate) shard: usize,
     pub(crate) replica: u128,
     /// Whether this replica can be an initial member.
@@ -79,7 +79,7 @@ pub(crate) struct Me {
 
 /// The identity that a peer claims in its hello or reply.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Said {
+pub(crate) struct PeerIdentity {
     pub(crate) node: NodeId,
     pub(crate) incarnation: u128,
     pub(crate) boot: u64,
@@ -89,7 +89,7 @@ pub(crate) struct Said {
     pub(crate) knows: u128,
 }
 
-impl From<&Hello> for Said {
+impl From<&Hello> for PeerIdentity {
     fn from(hello: &Hello) -> Self {
         Self {
             node: hello.node,
@@ -104,7 +104,7 @@ impl From<&Hello> for Said {
 
 /// The result of a handshake with a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Met {
+pub(crate) struct Contact {
     /// The peer's initial replica as now recorded, or 0.
     pub(crate) founder: u128,
     /// Whether another handshake round is needed: the peer is an initial member, and has not yet confirmed this node's
@@ -128,7 +128,7 @@ impl PeersV2 {
     }
 
     /// Records an accepted peer, and returns the state of its initial replica.
-    fn meet(&mut self, me: &Me, said: &Said, shards: usize) -> FounderV1 {
+    fn meet(&mut self, me: &LocalIdentity, said: &PeerIdentity, shards: usize) -> FounderV1 {
         let at = self.peers.iter().position(|peer| peer.node == said.node).unwrap_or_else(|| {
             self.peers.push(PeerV1 {
                 node: said.node,
@@ -164,17 +164,17 @@ impl PeersV2 {
     fn contact(
         &self,
         owner: &Owner,
-        me: &Me,
-        said: &Said,
+        me: &LocalIdentity,
+        said: &PeerIdentity,
         judge: impl FnOnce(Option<&KnownPeer>) -> Result<(), Refusal>,
-    ) -> Result<(Self, Met), Refusal> {
+    ) -> Result<(Self, Contact), Refusal> {
         judge(self.known(said.node).as_ref())?;
         let mut next = self.clone();
         let known = next.meet(me, said, owner.shards);
         let founders = me.founder && said.founder && known.replica == said.replica;
         let new = self.genesis(owner, me.shard).is_none();
         let genesis = if new { next.genesis(owner, me.shard) } else { None };
-        Ok((next, Met { founder: known.replica, greet: founders && said.knows == 0, genesis }))
+        Ok((next, Contact { founder: known.replica, greet: founders && said.knows == 0, genesis }))
     }
 
     /// A shard's initial members, once contact with all of them is mutual.
@@ -210,7 +210,7 @@ pub(crate) struct Owner {
 pub(crate) struct Peers {
     dir: PathBuf,
     owner: Owner,
-    book: Mutex<PeersV2>,
+    table: Mutex<PeersV2>,
 }
 
 /// Creates the file for a new data directory. `founding` lists the initial members, sorted; it is empty if the cluster
@@ -233,52 +233,52 @@ impl Peers {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(DirectoryError::Damaged(file)),
             read => read.map_err(io_error(&file))?,
         };
-        let book = decode(&bytes).map_err(|broken| DirectoryError::broken(file.clone(), broken))?;
-        if book.owner != owner.incarnation {
+        let table = decode(&bytes).map_err(|broken| DirectoryError::broken(file.clone(), broken))?;
+        if table.owner != owner.incarnation {
             return Err(DirectoryError::MixedUp(file));
         }
-        if book.peers.iter().any(|peer| peer.founders.len() != owner.shards) {
+        if table.peers.iter().any(|peer| peer.founders.len() != owner.shards) {
             return Err(DirectoryError::Damaged(file));
         }
-        Ok(Self { dir: dir.to_owned(), owner, book: Mutex::new(book) })
+        Ok(Self { dir: dir.to_owned(), owner, table: Mutex::new(table) })
     }
 
     /// Whether this node is an initial member.
     pub(crate) fn founds(&self) -> bool {
-        !self.book().founding.is_empty()
+        !self.table().founding.is_empty()
     }
 
     /// The initial members; empty if this node is not one of them.
     pub(crate) fn founding_members(&self) -> Vec<NodeId> {
-        self.book().founding.clone()
+        self.table().founding.clone()
     }
 
     /// The hash of the initial members for the handshake; 0 if this node is not one of them.
     pub(crate) fn founding(&self) -> u32 {
-        digest(&self.book().founding)
+        digest(&self.table().founding)
     }
 
     /// A peer's recorded identity.
     pub(crate) fn known(&self, node: NodeId) -> Option<KnownPeer> {
-        self.book().known(node)
+        self.table().known(node)
     }
 
     /// The initial replica id of a peer's shard, or 0 if it is unknown.
     pub(crate) fn founder(&self, node: NodeId, shard: usize) -> u128 {
-        self.book().peer(node).and_then(|peer| peer.founders.get(shard)).map_or(0, |founder| founder.replica)
+        self.table().peer(node).and_then(|peer| peer.founders.get(shard)).map_or(0, |founder| founder.replica)
     }
 
     /// A shard's initial members, once all are known. Always `None` for a replacement.
     pub(crate) fn genesis(&self, shard: usize) -> Option<Genesis> {
-        self.book().genesis(&self.owner, shard)
+        self.table().genesis(&self.owner, shard)
     }
 
     /// The initial members with which a shard has had no mutual contact yet.
     pub(crate) fn missing(&self, shard: usize) -> Vec<NodeId> {
-        let book = self.book();
+        let table = self.table();
         let met =
-            |node: &NodeId| book.peer(*node).and_then(|peer| peer.founders.get(shard)).is_some_and(|of| of.mutual);
-        book.founding.iter().copied().filter(|node| *node != self.owner.node && !met(node)).collect()
+            |node: &NodeId| table.peer(*node).and_then(|peer| peer.founders.get(shard)).is_some_and(|of| of.mutual);
+        table.founding.iter().copied().filter(|node| *node != self.owner.node && !met(node)).collect()
     }
 
     /// Validates a peer against its recorded identity and, if it is accepted, persists its claims before returning.
@@ -287,13 +287,13 @@ impl Peers {
     /// When `judge` rejects the peer, or the file cannot be written.
     pub(crate) fn meet(
         &self,
-        me: &Me,
-        said: &Said,
+        me: &LocalIdentity,
+        said: &PeerIdentity,
         judge: impl FnOnce(Option<&KnownPeer>) -> Result<(), Refusal>,
-    ) -> Result<Met, Refusal> {
-        let mut book = self.book();
-        let (next, met) = book.contact(&self.owner, me, said, judge)?;
-        if next != *book {
+    ) -> Result<Contact, Refusal> {
+        let mut table = self.table();
+        let (next, met) = table.contact(&self.owner, me, said, judge)?;
+        if next != *table {
             write(&self.dir, &next).map_err(|error| {
                 let file = self.dir.join(PEERS);
                 tracing::error!(file = %file.display(), %error, "cannot persist a peer's identity");
@@ -303,17 +303,17 @@ impl Peers {
                 }
             })?;
         }
-        let before = book.known(said.node).filter(|known| known.incarnation != said.incarnation);
+        let before = table.known(said.node).filter(|known| known.incarnation != said.incarnation);
         if let Some(before) = before {
             let (old, new) = (format!("{:032x}", before.incarnation), format!("{:032x}", said.incarnation));
             tracing::warn!(node = said.node, old, new, "a peer's directory was replaced by a new one");
         }
-        *book = next;
+        *table = next;
         Ok(met)
     }
 
-    fn book(&self) -> MutexGuard<'_, PeersV2> {
-        self.book.lock().expect("no holder panics")
+    fn table(&self) -> MutexGuard<'_, PeersV2> {
+        self.table.lock().expect("no holder panics")
     }
 }
 
@@ -322,13 +322,13 @@ fn decode(bytes: &[u8]) -> Result<PeersV2, Broken> {
     rkyv::from_bytes::<PeersV2, Failure>(&archive).map_err(|_| Broken::Damaged)
 }
 
-fn encode(book: &PeersV2) -> Vec<u8> {
-    let archive = rkyv::to_bytes::<Failure>(book).expect("plain numbers always have an archive");
+fn encode(table: &PeersV2) -> Vec<u8> {
+    let archive = rkyv::to_bytes::<Failure>(table).expect("plain numbers always have an archive");
     sealed::seal(MAGIC, FORMAT, &archive)
 }
 
-fn write(dir: &Path, book: &PeersV2) -> std::io::Result<()> {
-    sealed::replace(dir, PEERS, &encode(book))
+fn write(dir: &Path, table: &PeersV2) -> std::io::Result<()> {
+    sealed::replace(dir, PEERS, &encode(table))
 }
 
 #[cfg(test)]

@@ -23,12 +23,12 @@ const PINS: &str = "pins";
 const FILE_BYTES_MAX: usize = 8 << 20;
 /// An age with these upper bits (584 years) marks a cursor; the lower bits identify its group. The format has no other
 /// field for this, and a release without cursors still treats it as a pin and retains the log.
-const PLACE: u64 = 0xfffe << 48;
-const PLACE_BITS: u64 = 0xffff << 48;
+const CURSOR: u64 = 0xfffe << 48;
+const CURSOR_MASK: u64 = 0xffff << 48;
 /// The minimum interval between two writes of cursors.
-const PLACES_PAUSE: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 /// The most cursor updates that may be queued.
-const PLACES_MAX: usize = 4096;
+const QUEUE_MAX: usize = 4096;
 
 /// A stored pin or cursor: retains a group's log from `index` on.
 #[derive(Clone, PartialEq, Eq, Debug, Archive, Serialize, Deserialize)]
@@ -43,22 +43,22 @@ pub(crate) struct NotedPin {
 impl NotedPin {
     /// A cursor in the group with this uid.
     fn place(group: GroupId, uid: u128, name: &str, index: u64) -> Self {
-        Self { group, name: name.to_owned(), index, age_ns: place_age(uid) }
+        Self { group, name: name.to_owned(), index, age_ns: cursor_age(uid) }
     }
 
     pub(crate) fn is_place(&self) -> bool {
-        self.age_ns & PLACE_BITS == PLACE
+        self.age_ns & CURSOR_MASK == CURSOR
     }
 
     /// Whether this is a cursor in the group with this uid, and not in an earlier group with the same id.
     pub(crate) fn is_of(&self, uid: u128) -> bool {
-        self.age_ns == place_age(uid)
+        self.age_ns == cursor_age(uid)
     }
 }
 
 /// The age that marks a group's cursors. Successive groups with the same id differ in the upper half of their uids.
-fn place_age(uid: u128) -> u64 {
-    PLACE | (uid >> 64) as u64 & !PLACE_BITS
+fn cursor_age(uid: u128) -> u64 {
+    CURSOR | (uid >> 64) as u64 & !CURSOR_MASK
 }
 
 /// A request to set or delete a reader's cursor.
@@ -74,11 +74,11 @@ pub(crate) struct Placing {
 /// The queue of the cursor writer thread.
 #[derive(Default)]
 struct Waiting {
-    placings: Vec<Placing>,
+    updates: Vec<Placing>,
     /// When the thread last took a batch.
     taken: Option<Instant>,
     /// The node is stopping.
-    over: bool,
+    stopping: bool,
 }
 
 #[derive(Archive, Serialize, Deserialize)]
@@ -173,10 +173,10 @@ impl Pins {
         placing.index = placing.index.map(|index| index.max(1));
         let mut waiting = self.waiting();
         let refusal = match &*waiting {
-            Waiting { over: true, .. } => "the node is stopping",
-            Waiting { placings, .. } if placings.len() == PLACES_MAX => "too many cursor updates are queued",
+            Waiting { stopping: true, .. } => "the node is stopping",
+            Waiting { updates, .. } if updates.len() == QUEUE_MAX => "too many cursor updates are queued",
             _ => {
-                waiting.placings.push(placing);
+                waiting.updates.push(placing);
                 return self.woken.notify_all();
             }
         };
@@ -186,19 +186,19 @@ impl Pins {
 
     /// Blocks until the next batch of cursor updates is due; `None` when the thread should exit.
     pub(crate) fn next_placings(&self) -> Option<Vec<Placing>> {
-        let idle = |waiting: &mut Waiting| waiting.placings.is_empty() && !waiting.over;
+        let idle = |waiting: &mut Waiting| waiting.updates.is_empty() && !waiting.stopping;
         let waiting = self.woken.wait_while(self.waiting(), idle).unwrap_or_else(PoisonError::into_inner);
-        let rest = waiting.taken.map_or(Duration::ZERO, |taken| PLACES_PAUSE.saturating_sub(taken.elapsed()));
-        let rested = self.woken.wait_timeout_while(waiting, rest, |waiting| !waiting.over);
+        let rest = waiting.taken.map_or(Duration::ZERO, |taken| WRITE_INTERVAL.saturating_sub(taken.elapsed()));
+        let rested = self.woken.wait_timeout_while(waiting, rest, |waiting| !waiting.stopping);
         let (mut waiting, _) = rested.unwrap_or_else(PoisonError::into_inner);
         waiting.taken = Some(Instant::now());
-        let placings = std::mem::take(&mut waiting.placings);
-        (!placings.is_empty()).then_some(placings)
+        let updates = std::mem::take(&mut waiting.updates);
+        (!updates.is_empty()).then_some(updates)
     }
 
     /// Stops the writer thread once it has drained the queue.
     pub(crate) fn stop(&self) {
-        self.waiting().over = true;
+        self.waiting().stopping = true;
         self.woken.notify_all();
     }
 
@@ -314,15 +314,15 @@ mod tests {
         set(0);
         let begin = Instant::now();
         assert_eq!(pins.next_placings().unwrap()[0].index, Some(1), "indexes count from 1");
-        assert!(begin.elapsed() < PLACES_PAUSE);
+        assert!(begin.elapsed() < WRITE_INTERVAL);
         (1..=3).for_each(set);
         assert_eq!(pins.next_placings().unwrap().len(), 3);
-        assert!(begin.elapsed() >= PLACES_PAUSE);
+        assert!(begin.elapsed() >= WRITE_INTERVAL);
         // At the end, waiting work is still done, without a pause.
         set(4);
         pins.stop();
         assert_eq!(pins.next_placings().unwrap().len(), 1);
-        assert!(pins.next_placings().is_none() && begin.elapsed() < 2 * PLACES_PAUSE);
+        assert!(pins.next_placings().is_none() && begin.elapsed() < 2 * WRITE_INTERVAL);
         set(5);
         assert_eq!(told.recv(), Ok(Err("the node is stopping".into())));
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use super::mailbox::{Mail, Post};
+use super::mailbox::{Mail, MailSender};
 use super::panic_text;
 use crate::shard::feeding::job::ApplyJob;
 
@@ -26,12 +26,12 @@ pub(super) struct ApplyThreads {
 }
 
 impl ApplyThreads {
-    pub(super) fn start(count: usize, posts: &[Post]) -> Self {
+    pub(super) fn start(count: usize, senders: &[MailSender]) -> Self {
         let (jobs, receiver) = unbounded();
         let thread = |number| {
-            let (receiver, posts, group) = (receiver.clone(), posts.to_vec(), Arc::new(AtomicU64::new(0)));
+            let (receiver, senders, group) = (receiver.clone(), senders.to_vec(), Arc::new(AtomicU64::new(0)));
             let shown = Arc::clone(&group);
-            (super::spawn(&format!("synod-apply-{number}"), move || work(&receiver, &posts, &shown)), group)
+            (super::spawn(&format!("synod-apply-{number}"), move || work(&receiver, &senders, &shown)), group)
         };
         Self { jobs, threads: (0..count).map(thread).collect() }
     }
@@ -59,12 +59,12 @@ impl ApplyThreads {
     }
 }
 
-fn work(jobs: &Receiver<(usize, ApplyJob)>, posts: &[Post], shown: &AtomicU64) {
-    for (shard, job) in jobs.iter().filter(|(shard, _)| !posts[*shard].is_closed()) {
+fn work(jobs: &Receiver<(usize, ApplyJob)>, senders: &[MailSender], shown: &AtomicU64) {
+    for (shard, job) in jobs.iter().filter(|(shard, _)| !senders[*shard].is_closed()) {
         let group = job.group();
         shown.store(group, Ordering::Relaxed);
         // After a panic the state machine is dropped, and the shard stops.
-        posts[shard].send_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
+        senders[shard].send_wait(match catch_unwind(AssertUnwindSafe(|| job.run())) {
             Ok(done) => Mail::Applied(Box::new(done)),
             Err(panic) => Mail::Failed(format!("the state machine of group {group} panicked: {}", panic_text(&*panic))),
         });

@@ -15,7 +15,7 @@ use crate::api::placement::{Order, PlacementError, plan};
 
 /// The most concurrent replica moves.
 const MOVES_MAX: usize = 4;
-const ORDER_TIME: Duration = Duration::from_secs(5);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Node {
     pub(super) fn start_balancer(&mut self) {
@@ -49,7 +49,7 @@ fn balance(handle: &Handle, directories: u64) -> Result<(), Rejection> {
     let moving = layout.groups.iter().filter(|of| of.moving && of.nodes.iter().all(is_up)).count();
     let moves = plan(&layout, &BTreeMap::new(), None).moves.into_iter();
     for step in moves.filter(|of| led[(of.group % directories) as usize]).take(MOVES_MAX.saturating_sub(moving)) {
-        match handle.place(Order::Move(step.clone()), ORDER_TIME).wait() {
+        match handle.place(Order::Move(step.clone()), COMMAND_TIMEOUT).wait() {
             Ok(_) => tracing::info!(group = step.group, nodes = ?step.nodes, "the balancer moves a group"),
             Err(PlacementError::Rejected(rejection)) => return Err(rejection),
             Err(error) => tracing::warn!(group = step.group, %error, "the balancer cannot move a group"),

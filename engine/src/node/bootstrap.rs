@@ -79,7 +79,10 @@ impl Bootstrap {
             let text = format!("the cluster began with {theirs} shards: leave `first_shards` out");
             return Err(ConfigError::Invalid(text).into());
         }
-        Node::make_directory(&Config { first_shards: first_shards.or(config.first_shards), ..config.clone() }, origin)?;
+        Node::create_data_dir(
+            &Config { first_shards: first_shards.or(config.first_shards), ..config.clone() },
+            origin,
+        )?;
         Ok(Some(origin))
     }
 }

@@ -161,7 +161,7 @@ impl Calls {
         let dialled = self.network().ok_or_else(stopping).and_then(|network| network.dial_for_calls(node));
         let (of_calls, of_link) = match dialled {
             Ok(socket) => {
-                self.converse(node, socket, outbox, |Message { kind, tag, body }| match kind {
+                self.run_connection(node, socket, outbox, |Message { kind, tag, body }| match kind {
                     KIND_RESPONSE => self.in_flight.end(tag, Ok(body)),
                     KIND_NO_RESPONSE => self.in_flight.end(tag, Err(CallError::NoResponse)),
                     KIND_NO_HANDLER => self.in_flight.end(tag, Err(CallError::NoHandler)),
@@ -188,7 +188,7 @@ impl Calls {
         }
         links.incoming.insert(node, Arc::clone(&outbox)).into_iter().for_each(|previous| previous.close());
         let calls = Arc::clone(self);
-        let serve = move || calls.converse(node, socket, &outbox, |message| calls.handle(node, message, &outbox));
+        let serve = move || calls.run_connection(node, socket, &outbox, |message| calls.handle(node, message, &outbox));
         // If the thread cannot start, the caller sees the connection close and redials.
         let _ = spawn(serve);
     }
@@ -212,7 +212,7 @@ impl Calls {
     }
 
     /// Sends and receives messages until the connection closes.
-    fn converse(&self, node: NodeId, socket: Socket, outbox: &Outbox, on_message: impl Fn(Message) + Send) {
+    fn run_connection(&self, node: NodeId, socket: Socket, outbox: &Outbox, on_message: impl Fn(Message) + Send) {
         let (stream, reader) = MessageStream::new(socket, SILENCE_MAX);
         let is_admitted = || self.network().is_some_and(|network| network.admits(node, stream.proof()));
         let receive = move |mut reader: MessageReader| {

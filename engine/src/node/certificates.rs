@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use synod_transport::tls::Tls;
 
-use super::event_log::Refusals;
+use super::event_log::LogDedup;
 use super::{Node, spawn};
 use crate::clock::now_ns;
 use crate::monitoring::CertificateMetrics;
 use crate::node::mailbox::Mail;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
     pub(super) fn watch_certificates(&mut self) {
@@ -22,29 +22,29 @@ impl Node {
                 "`accept_plaintext` admits unauthenticated connections: remove it once all nodes and clients have TLS"
             );
         }
-        let (shared, posts, told) = (Arc::clone(&self.shared), self.posts.clone(), Refusals::default());
+        let (shared, senders, logged) = (Arc::clone(&self.shared), self.senders.clone(), LogDedup::default());
         self.threads.push(spawn("synod-certs", move || {
             while !shared.ended.load(Ordering::Relaxed) {
                 if tls.reload() {
                     tracing::info!("the files of [tls] have changed and are in use: the certificate {}", tls.expiry());
-                    posts.iter().for_each(|post| post.send_wait(Mail::Revoked));
+                    senders.iter().for_each(|sender| sender.send_wait(Mail::Revoked));
                 }
-                for problem in problems(&tls).iter().filter(|problem| told.is_news(problem, now_ns())) {
+                for problem in problems(&tls).iter().filter(|problem| logged.should_log(problem, now_ns())) {
                     tracing::warn!("{problem}");
                 }
-                std::thread::park_timeout(LOOK);
+                std::thread::park_timeout(POLL_INTERVAL);
             }
         }));
     }
 }
 
 fn problems(tls: &Tls) -> Vec<String> {
-    let told = |error| {
+    let describe = |error| {
         format!(
             "{error}. The node is still using the TLS files it loaded earlier, but would fail to restart. Fix the file"
         )
     };
-    tls.errors().into_iter().map(told).chain(tls.warning()).collect()
+    tls.errors().into_iter().map(describe).chain(tls.warning()).collect()
 }
 
 pub(super) fn metrics(tls: &Tls) -> CertificateMetrics {

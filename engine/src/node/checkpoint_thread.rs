@@ -13,7 +13,7 @@ use std::thread::{Builder, JoinHandle};
 
 use crate::checkpoint::store::Store;
 use crate::checkpoint::{StoreOp, WRITES_MAX};
-use crate::node::mailbox::{Mail, Post};
+use crate::node::mailbox::{Mail, MailSender};
 use crate::node::panic_text;
 
 /// `None` ends the thread.
@@ -21,19 +21,19 @@ type Sender = mpsc::Sender<Option<StoreOp>>;
 
 /// A handle to a shard's checkpoint thread.
 #[derive(Debug)]
-pub(crate) struct Helper {
+pub(crate) struct CheckpointThread {
     running: RefCell<Option<(Sender, JoinHandle<()>)>>,
     stopping: Arc<AtomicBool>,
 }
 
-impl Helper {
+impl CheckpointThread {
     /// Starts the thread. Completions go to the shard's mailbox.
-    pub(crate) fn start(shard: usize, mut store: Store, post: Post) -> Self {
+    pub(crate) fn start(shard: usize, mut store: Store, sender: MailSender) -> Self {
         let (send, receive) = mpsc::channel();
         let (stopping, results, name) = (store.stopping(), send.clone(), format!("synod-ckpt-{shard}"));
         let thread = super::spawn(&name.clone(), move || {
             // The store is not used after a panic.
-            report_panic(&post, || serve(&mut store, &receive, &results, &post, &name));
+            report_panic(&sender, || serve(&mut store, &receive, &results, &sender, &name));
         });
         Self { running: RefCell::new(Some((send, thread))), stopping }
     }
@@ -56,7 +56,7 @@ impl Helper {
     }
 }
 
-impl Drop for Helper {
+impl Drop for CheckpointThread {
     fn drop(&mut self) {
         if let Some((send, _)) = self.running.get_mut() {
             let _ = send.send(None);
@@ -64,15 +64,15 @@ impl Drop for Helper {
     }
 }
 
-fn report_panic(post: &Post, work: impl FnOnce()) {
+fn report_panic(sender: &MailSender, work: impl FnOnce()) {
     synod_wal::disk::yield_to_shards();
     if let Err(panic) = catch_unwind(AssertUnwindSafe(work)) {
         let text = panic_text(&*panic);
-        post.send_wait(Mail::Failed(format!("a panic while a checkpoint was written, fetched or restored: {text}")));
+        sender.send_wait(Mail::Failed(format!("a panic while a checkpoint was written, fetched or restored: {text}")));
     }
 }
 
-fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sender, post: &Post, name: &str) {
+fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sender, sender: &MailSender, name: &str) {
     std::thread::scope(|scope| {
         let mut is_last = false;
         while !is_last {
@@ -81,13 +81,13 @@ fn serve(store: &mut Store, ops: &mpsc::Receiver<Option<StoreOp>>, results: &Sen
                 match op.map(|op| store.detach(op)) {
                     Some(ControlFlow::Continue(op)) => short.push(op),
                     Some(ControlFlow::Break(work)) => {
-                        let run = move || report_panic(post, || drop(results.send(Some(work()))));
+                        let run = move || report_panic(sender, || drop(results.send(Some(work()))));
                         Builder::new().name(name.into()).spawn_scoped(scope, run).expect("the system starts a thread");
                     }
                     None => is_last = true,
                 }
             }
-            store.carry_out(short, |done| post.send_wait(Mail::Store(Box::new(done))));
+            store.carry_out(short, |done| sender.send_wait(Mail::Store(Box::new(done))));
         }
     });
 }
@@ -138,9 +138,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let mut store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();
             store.carry_out([write(Box::new(b"state".to_vec()))], drop);
-            let (post, mailbox) = mailbox().unwrap();
-            let helper = Helper::start(0, store, post);
-            helper.submit(op);
+            let (sender, mailbox) = mailbox().unwrap();
+            let checkpoint_thread = CheckpointThread::start(0, store, sender);
+            checkpoint_thread.submit(op);
             let end = Instant::now() + Duration::from_secs(60);
             let told = loop {
                 match mailbox.take() {
@@ -150,7 +150,7 @@ mod tests {
                 std::thread::sleep(Duration::from_millis(1));
             };
             assert!(told.ends_with(said), "{told}");
-            helper.stop();
+            checkpoint_thread.stop();
         }
     }
 }

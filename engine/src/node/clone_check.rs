@@ -20,7 +20,7 @@ impl Shared {
     /// address.
     ///
     /// A restarted node responds there itself, and after an address change nothing responds there.
-    pub(super) fn refuse_copy(&self, hello: &Hello) -> Result<(), Refusal> {
+    pub(super) fn reject_clone(&self, hello: &Hello) -> Result<(), Refusal> {
         let node = hello.node;
         let is_newer = |incarnation, boot| incarnation == hello.incarnation && boot < hello.boot;
         let member = self.members().into_iter().find(|member| member.node == node);

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use super::fatal::{self, Fatal};
 use super::{OnFatal, spawn};
-use crate::node::mailbox::{Mail, Post};
+use crate::node::mailbox::{Mail, MailSender};
 use crate::platform::vm_restore;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the shards get to stop before the process exits.
 const STOP: Duration = Duration::from_secs(3);
 
@@ -20,12 +20,12 @@ const RESTORED: &str = "this host was restored from a snapshot, or cloned, while
      Start it again: its peers know how far it has voted. Never run both a clone and its original";
 
 /// A watched file or directory, and its inode at startup.
-struct Place {
+struct WatchedPath {
     path: PathBuf,
     inode: (u64, u64),
 }
 
-impl Place {
+impl WatchedPath {
     fn now(path: PathBuf) -> Option<Self> {
         let found = std::fs::metadata(&path).ok()?;
         Some(Self { path, inode: (found.dev(), found.ino()) })
@@ -41,20 +41,20 @@ impl Place {
 }
 
 /// Watches those of these paths that exist, until the sender is dropped.
-pub(super) fn start(paths: Vec<PathBuf>, posts: Vec<Post>, on_fatal: Option<OnFatal>) -> Sender<()> {
+pub(super) fn start(paths: Vec<PathBuf>, senders: Vec<MailSender>, on_fatal: Option<OnFatal>) -> Sender<()> {
     let (stop, stopped) = channel();
-    let places: Vec<_> = paths.into_iter().filter_map(Place::now).collect();
+    let watched: Vec<_> = paths.into_iter().filter_map(WatchedPath::now).collect();
     // The thread is never joined, because it blocks if the disk hangs.
-    drop(spawn("synod-directory", move || watch(&places, &posts, on_fatal.as_ref(), &stopped)));
+    drop(spawn("synod-directory", move || watch(&watched, &senders, on_fatal.as_ref(), &stopped)));
     stop
 }
 
-fn watch(places: &[Place], posts: &[Post], on_fatal: Option<&OnFatal>, stopped: &Receiver<()>) {
+fn watch(watched: &[WatchedPath], senders: &[MailSender], on_fatal: Option<&OnFatal>, stopped: &Receiver<()>) {
     let events = vm_restore::listen();
-    while stopped.recv_timeout(LOOK) == Err(RecvTimeoutError::Timeout) {
-        let reason = if events.as_ref().is_some_and(vm_restore::is_told) {
+    while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        let reason = if events.as_ref().is_some_and(vm_restore::is_announced) {
             RESTORED.into()
-        } else if let Some(gone) = places.iter().find(|place| place.is_gone()) {
+        } else if let Some(gone) = watched.iter().find(|path| path.is_gone()) {
             format!(
                 "{} was removed or replaced while the node ran, along with the node's data: put the directory back as \
                  it was and start again; if it is lost, see `synod init --replace`",
@@ -63,9 +63,9 @@ fn watch(places: &[Place], posts: &[Post], on_fatal: Option<&OnFatal>, stopped: 
         } else {
             continue;
         };
-        posts.iter().for_each(|post| post.send_wait(Mail::Stop));
+        senders.iter().for_each(|sender| sender.send_wait(Mail::Stop));
         let end = Instant::now() + STOP;
-        while !posts.iter().all(Post::is_closed) && Instant::now() < end {
+        while !senders.iter().all(MailSender::is_closed) && Instant::now() < end {
             std::thread::sleep(Duration::from_millis(10));
         }
         return fatal::end(Fatal::Reason(reason), on_fatal);

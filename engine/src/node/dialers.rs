@@ -9,7 +9,7 @@ use crate::api::outcome::NodeId;
 use crate::node::shard_pairs::Pair;
 
 /// An event for a peer's dialer.
-pub(crate) enum News {
+pub(crate) enum DialerEvent {
     /// This pair of shards is connected, whichever side dialed.
     Connected(Pair),
     /// This pair lost its connection, for this reason.
@@ -17,7 +17,7 @@ pub(crate) enum News {
     /// Whether this shard needs a connection. Initially every shard does.
     Needed(usize, bool),
     /// The peer has dialed in, and advertised this address.
-    Says(String),
+    Advertised(String),
     /// The node is stopping, or the peer is unregistered.
     Stop,
 }
@@ -34,30 +34,30 @@ struct Running {
     stopped: bool,
     /// The `Needed` events for nodes that have no dialer yet, by shard.
     early: HashMap<NodeId, HashMap<usize, bool>>,
-    by_node: HashMap<NodeId, (Sender<News>, JoinHandle<()>)>,
+    by_node: HashMap<NodeId, (Sender<DialerEvent>, JoinHandle<()>)>,
 }
 
 impl Dialers {
     /// Starts a peer's dialer, unless it has one or the node is stopping. `spawn` gets the dialer's event channel.
-    pub(crate) fn start(&self, node: NodeId, spawn: impl FnOnce(Receiver<News>) -> JoinHandle<()>) {
+    pub(crate) fn start(&self, node: NodeId, spawn: impl FnOnce(Receiver<DialerEvent>) -> JoinHandle<()>) {
         let mut running = self.running();
         if running.stopped || running.by_node.contains_key(&node) {
             return;
         }
         let (send, receive) = mpsc::channel();
         for (shard, needed) in running.early.remove(&node).unwrap_or_default() {
-            let _ = send.send(News::Needed(shard, needed));
+            let _ = send.send(DialerEvent::Needed(shard, needed));
         }
         let thread = spawn(receive);
         running.by_node.insert(node, (send, thread));
     }
 
     /// Sends an event to a peer's dialer, if there is one.
-    pub(crate) fn tell(&self, node: NodeId, news: News) {
+    pub(crate) fn notify(&self, node: NodeId, event: DialerEvent) {
         let mut running = self.running();
         if let Some((dialer, _)) = running.by_node.get(&node) {
-            let _ = dialer.send(news);
-        } else if let News::Needed(shard, needed) = news {
+            let _ = dialer.send(event);
+        } else if let DialerEvent::Needed(shard, needed) = event {
             running.early.entry(node).or_default().insert(shard, needed);
         }
     }
@@ -66,7 +66,7 @@ impl Dialers {
     pub(crate) fn stop(&self) {
         let mut running = self.running();
         running.stopped = true;
-        running.by_node.values().for_each(|(dialer, _)| drop(dialer.send(News::Stop)));
+        running.by_node.values().for_each(|(dialer, _)| drop(dialer.send(DialerEvent::Stop)));
     }
 
     /// Waits for all dialers to exit.

@@ -17,7 +17,7 @@ use synod_transport::net::socket::Socket;
 use synod_transport::peer::Backoff;
 use synod_transport::tls::Proof;
 
-use super::{PeerSaid, Shared};
+use super::{PeerHandshake, Shared};
 use crate::api::calls::CallError;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
@@ -27,16 +27,16 @@ use crate::clock::{now_ns, time_text};
 use crate::config::Member;
 use crate::config::hosts;
 use crate::config::introductions::canonical;
-use crate::data_dir::peers::Said;
+use crate::data_dir::peers::PeerIdentity;
 use crate::node::calls::Network;
-use crate::node::dialers::News;
-use crate::node::mailbox::{Mail, Post};
+use crate::node::dialers::DialerEvent;
+use crate::node::mailbox::{Mail, MailSender};
 use crate::node::peer_watch::{Line, Watch};
 use crate::node::shard_pairs::Pair;
 use crate::shard::links::PeerHello;
 
 /// The first dial exchanges identities and the second confirms them. The third allows for a peer restart in between.
-const GREETINGS_MAX: usize = 3;
+const HANDSHAKES_MAX: usize = 3;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node waits for a peer with a higher id to dial before it dials itself.
 const YIELD_NS: u64 = 3_000_000_000;
@@ -85,13 +85,13 @@ impl Links {
 
 impl Shared {
     /// Keeps every shard connected to one peer, until the node stops or the peer is unregistered.
-    pub(super) fn keep_connected(&self, node: NodeId, news: &Receiver<News>, posts: &[Post]) {
+    pub(super) fn keep_connected(&self, node: NodeId, events: &Receiver<DialerEvent>, senders: &[MailSender]) {
         let mut watch = Watch::new(now_ns());
         let yields = self.config.node < node;
         let mut links = Links {
-            shards: posts.len(),
+            shards: senders.len(),
             up_ns: BTreeMap::new(),
-            needed: vec![true; posts.len()],
+            needed: vec![true; senders.len()],
             dial_ns: now_ns() + if yields { YIELD_NS } else { 0 },
             backoff: Backoff::new(self.config.node << 32 | node),
             yields,
@@ -100,45 +100,45 @@ impl Shared {
         loop {
             let dial_ns = links.down().map(|_| links.dial_ns);
             let due_ns = dial_ns.into_iter().chain(watch.due_ns()).min();
-            let heard = match due_ns {
-                Some(due_ns) => news.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
-                None => news.recv().map_err(RecvTimeoutError::from),
+            let event = match due_ns {
+                Some(due_ns) => events.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
+                None => events.recv().map_err(RecvTimeoutError::from),
             };
             // The peer's address may have changed.
             let Some(address) = self.address_of(node) else { return };
-            match heard {
-                Ok(News::Connected(pair)) => {
+            match event {
+                Ok(DialerEvent::Connected(pair)) => {
                     links.connected(pair, now_ns());
                     if self.config.udp_lane {
                         // Resolve the address now for UDP heartbeats: shards must not block on DNS.
                         let _ = hosts::resolve(address, DIAL_TIMEOUT);
                     }
                 }
-                Ok(News::Broken(pair, why)) => {
+                Ok(DialerEvent::Broken(pair, why)) => {
                     links.broken(pair, now_ns());
                     if links.needed[pair.own] {
                         watch.lost(now_ns(), why);
                     }
                 }
-                Ok(News::Needed(shard, needed)) => {
-                    let was_whole = links.down().is_none();
+                Ok(DialerEvent::Needed(shard, needed)) => {
+                    let was_complete = links.down().is_none();
                     links.needed[shard] = needed;
-                    if was_whole && links.down().is_some() {
+                    if was_complete && links.down().is_some() {
                         links.dial_ns = now_ns() + if yields { YIELD_NS } else { 0 };
                         watch.needed(now_ns());
                     }
                 }
-                Ok(News::Says(says)) if says != checked => {
-                    self.check_address(node, address, &says);
-                    checked = says;
+                Ok(DialerEvent::Advertised(advertised)) if advertised != checked => {
+                    self.check_address(node, address, &advertised);
+                    checked = advertised;
                 }
-                Ok(News::Says(_)) => {}
-                Ok(News::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+                Ok(DialerEvent::Advertised(_)) => {}
+                Ok(DialerEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
                     if let Some(pair) = links.down().filter(|_| links.dial_ns <= now_ns()) {
-                        match self.connect(node, address, pair, posts) {
+                        match self.connect(node, address, pair, senders) {
                             Ok(()) => links.connected(pair, now_ns()),
-                            Err(DialFailure::OtherShards(shards)) => {
+                            Err(DialFailure::ShardCountDiffers(shards)) => {
                                 // Avoid a tight loop if the peer reports a different count each time.
                                 links.backoff.reset();
                                 links.pause(now_ns());
@@ -155,15 +155,15 @@ impl Shared {
             if links.down().is_none() {
                 watch.found();
             }
-            self.note_away(node, &watch);
+            self.publish_state(node, &watch);
             if let Some(line) = watch.line(now_ns()) {
-                self.tell_of_peer(node, address, line);
+                self.log_peer_state(node, address, line);
             }
         }
     }
 
     /// Publishes a peer's connection state for status requests.
-    fn note_away(&self, node: NodeId, watch: &Watch) {
+    fn publish_state(&self, node: NodeId, watch: &Watch) {
         let mut away = self.away.lock().expect("no holder panics");
         match watch.away() {
             Some((since_ns, reason)) => drop(away.insert(node, (since_ns, reason.to_owned()))),
@@ -177,14 +177,14 @@ impl Shared {
             .filter(|shard| self.directory.is_founder(*shard))
             .flat_map(|shard| self.peers.missing(shard))
             .collect();
-        self.peers_away()
+        self.peer_states()
             .into_iter()
             .map(|info| PeerInfo { waited_for: missing.contains(&info.node), ..info })
             .collect()
     }
 
     /// Like `peer_infos`, but without `waited_for`, which may block on the disk.
-    pub(super) fn peers_away(&self) -> Vec<PeerInfo> {
+    pub(super) fn peer_states(&self) -> Vec<PeerInfo> {
         let away = self.away.lock().expect("no holder panics");
         let info = |Member { node, address }: Member| {
             let away = away.get(&node).map(|(since_ns, why)| ((now_ns() - since_ns) / 1_000_000_000, why.clone()));
@@ -197,8 +197,8 @@ impl Shared {
 
     /// Checks the address that a peer advertises. If this node has a different, unreachable address for the peer, its
     /// config is stale: the cluster still works, but only as long as the peer does the dialing.
-    fn check_address(&self, node: NodeId, address: SocketAddr, says: &str) {
-        let Ok(now) = hosts::parse(says) else { return };
+    fn check_address(&self, node: NodeId, address: SocketAddr, advertised: &str) {
+        let Ok(now) = hosts::parse(advertised) else { return };
         // The peer's loopback address is useless from another host.
         let is_elsewhere = hosts::is_loopback(now) && !hosts::is_loopback(address);
         if canonical(now) == canonical(address) || is_elsewhere {
@@ -236,7 +236,7 @@ impl Shared {
         if address.ip().is_unspecified() || address.port() == 0 { String::new() } else { hosts::show(address) }
     }
 
-    fn tell_of_peer(&self, node: NodeId, address: SocketAddr, line: Line) {
+    fn log_peer_state(&self, node: NodeId, address: SocketAddr, line: Line) {
         let address = hosts::show(address);
         match line {
             Line::Away { met: true, reason, for_ns } => {
@@ -248,17 +248,23 @@ impl Shared {
             Line::Back { after_ns } => {
                 tracing::info!(node, after = time_text(Duration::from_nanos(after_ns)), "a peer is connected again")
             }
-            Line::Unsteady { times, reason } => {
+            Line::Flapping { times, reason } => {
                 tracing::warn!(node, address, times, reason, "the connection to a peer breaks again and again");
             }
         }
     }
 
     /// Connects a local shard to a peer's shard.
-    fn connect(&self, node: NodeId, address: SocketAddr, pair: Pair, posts: &[Post]) -> Result<(), DialFailure> {
-        let (peer, stream) = self.dial_shard(node, address, pair, posts)?;
-        let full = |_| DialFailure::NotNow("this node is too busy to accept the connection".into());
-        posts[pair.own].send(Mail::Peer { node, stream, peer: Box::new(peer) }).map_err(full)
+    fn connect(
+        &self,
+        node: NodeId,
+        address: SocketAddr,
+        pair: Pair,
+        senders: &[MailSender],
+    ) -> Result<(), DialFailure> {
+        let (peer, stream) = self.dial_shard(node, address, pair, senders)?;
+        let full = |_| DialFailure::Transient("this node is too busy to accept the connection".into());
+        senders[pair.own].send(Mail::Peer { node, stream, peer: Box::new(peer) }).map_err(full)
     }
 
     /// Dials a node, or its `target` shard. The outer error means that the host name does not resolve to a usable
@@ -285,9 +291,9 @@ impl Shared {
         node: NodeId,
         address: SocketAddr,
         pair: Pair,
-        posts: &[Post],
+        senders: &[MailSender],
     ) -> Result<(PeerHello, Socket), DialFailure> {
-        for _ in 0..GREETINGS_MAX {
+        for _ in 0..HANDSHAKES_MAX {
             let hello = self.hello(node, pair);
             let (answer, stream) = match self.dial(address, &hello, Some(pair.peer), DIAL_TIMEOUT)? {
                 Ok((answer, stream)) => (answer, Some(stream)),
@@ -296,8 +302,8 @@ impl Shared {
                     if reply.status == HelloStatus::ShardCountDiffers
                         && reply.shard_count as usize != pair.peer.shards =>
                 {
-                    Pair::check_counts(posts.len(), reply.shard_count as usize)?;
-                    return Err(DialFailure::OtherShards(reply.shard_count as usize));
+                    Pair::check_counts(senders.len(), reply.shard_count as usize)?;
+                    return Err(DialFailure::ShardCountDiffers(reply.shard_count as usize));
                 }
                 Err(error) => {
                     // If the two data directories do not belong together, this node can tell which one is wrong.
@@ -311,9 +317,9 @@ impl Shared {
             };
             // The first release ignores the requested shard.
             if answer.shard_count as usize != pair.peer.shards {
-                return Err(DialFailure::OtherShards(posts.len()));
+                return Err(DialFailure::ShardCountDiffers(senders.len()));
             }
-            let said = Said {
+            let said = PeerIdentity {
                 node,
                 incarnation: answer.incarnation,
                 boot: answer.boot,
@@ -324,9 +330,9 @@ impl Shared {
             let founding = self.peers.founding();
             let met =
                 self.peers.meet(&self.me(pair.own), &said, |known| judge_answer(&answer, node, founding, known))?;
-            self.found(pair.own, met, posts);
+            self.found(pair.own, met, senders);
             if let Some(stream) = stream {
-                let said = PeerSaid {
+                let said = PeerHandshake {
                     boot: answer.boot,
                     log: answer.replica,
                     rules: &answer.rules,
@@ -336,7 +342,7 @@ impl Shared {
                 return Ok((self.peer_hello(pair, said), stream));
             }
         }
-        Err(DialFailure::NotNow(format!("node {node} keeps restarting the handshake")))
+        Err(DialFailure::Transient(format!("node {node} keeps restarting the handshake")))
     }
 
     fn hello(&self, node: NodeId, Pair { own: shard, peer }: Pair) -> Hello {
@@ -407,10 +413,10 @@ enum DialFailure {
     Refused(String),
     /// A transient failure.
     #[error("{0}")]
-    NotNow(String),
+    Transient(String),
     /// The peer has this many shards.
     #[error("it has {0} shards")]
-    OtherShards(usize),
+    ShardCountDiffers(usize),
 }
 
 impl From<DialError> for DialFailure {
@@ -418,21 +424,21 @@ impl From<DialError> for DialFailure {
         match &error {
             DialError::Refused { reply, .. } if reply.status != HelloStatus::Busy => Self::Refused(error.to_string()),
             DialError::Handshake { source, .. } if source.is_denial() => Self::Refused(error.to_string()),
-            _ => Self::NotNow(error.to_string()),
+            _ => Self::Transient(error.to_string()),
         }
     }
 }
 
 impl From<io::Error> for DialFailure {
     fn from(error: io::Error) -> Self {
-        Self::NotNow(error.to_string())
+        Self::Transient(error.to_string())
     }
 }
 
 impl From<Refusal> for DialFailure {
     fn from(refusal: Refusal) -> Self {
         match refusal.status {
-            HelloStatus::Busy => Self::NotNow(refusal.text),
+            HelloStatus::Busy => Self::Transient(refusal.text),
             _ => Self::Refused(refusal.text),
         }
     }

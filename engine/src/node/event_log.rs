@@ -9,39 +9,39 @@ use std::time::Duration;
 use super::spawn;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::now_ns;
-use crate::node::leader_changes::{Leads, Line, listed};
+use crate::node::leader_changes::{LeaderChanges, Line, format_counts};
 use crate::shard::events::{Event, OnEvent};
 
 /// A group event that a shard reports.
-enum Heard {
-    Leads(GroupId, Option<NodeId>),
+enum Message {
+    LeaderChanged(GroupId, Option<NodeId>),
     Dropped(GroupId),
     Stop,
 }
 
 /// The thread that logs leader changes, so that no shard blocks on log output.
-pub(super) struct Teller {
-    heard: Sender<Heard>,
+pub(super) struct EventLogger {
+    tx: Sender<Message>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Teller {
+impl EventLogger {
     pub(super) fn start() -> Self {
-        let (heard, hears) = mpsc::channel();
-        Self { heard, thread: Some(spawn("synod-teller", move || tell(&hears))) }
+        let (tx, rx) = mpsc::channel();
+        Self { tx, thread: Some(spawn("synod-teller", move || run(&rx))) }
     }
 
     /// An event listener for a shard. It also forwards every event to the embedder's listener.
     pub(super) fn listener(&self, owner: Option<OnEvent>) -> OnEvent {
-        let tell = self.heard.clone();
+        let tx = self.tx.clone();
         Arc::new(move |event| {
-            let heard = match event {
-                Event::LeaderChanged { group, leader, .. } => Some(Heard::Leads(*group, *leader)),
-                Event::GroupDropped { group } | Event::GroupLeft { group } => Some(Heard::Dropped(*group)),
+            let message = match event {
+                Event::LeaderChanged { group, leader, .. } => Some(Message::LeaderChanged(*group, *leader)),
+                Event::GroupDropped { group } | Event::GroupLeft { group } => Some(Message::Dropped(*group)),
                 _ => None,
             };
             // The send fails only while the node stops.
-            heard.into_iter().for_each(|heard| drop(tell.send(heard)));
+            message.into_iter().for_each(|message| drop(tx.send(message)));
             if let Some(owner) = &owner {
                 owner(event);
             }
@@ -49,25 +49,25 @@ impl Teller {
     }
 
     pub(super) fn stop(&mut self) {
-        let _ = self.heard.send(Heard::Stop);
+        let _ = self.tx.send(Message::Stop);
         self.thread.take().into_iter().for_each(|thread| drop(thread.join()));
     }
 }
 
-fn tell(hears: &Receiver<Heard>) {
-    let mut leads = Leads::default();
+fn run(rx: &Receiver<Message>) {
+    let mut changes = LeaderChanges::default();
     loop {
-        let heard = match leads.due_ns() {
-            Some(due_ns) => hears.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
-            None => hears.recv().map_err(RecvTimeoutError::from),
+        let message = match changes.due_ns() {
+            Some(due_ns) => rx.recv_timeout(Duration::from_nanos(due_ns.saturating_sub(now_ns()))),
+            None => rx.recv().map_err(RecvTimeoutError::from),
         };
-        match heard {
-            Ok(Heard::Leads(group, leader)) => leads.moved(now_ns(), group, leader),
-            Ok(Heard::Dropped(group)) => leads.forget(group),
-            Ok(Heard::Stop) | Err(RecvTimeoutError::Disconnected) => return,
+        match message {
+            Ok(Message::LeaderChanged(group, leader)) => changes.moved(now_ns(), group, leader),
+            Ok(Message::Dropped(group)) => changes.forget(group),
+            Ok(Message::Stop) | Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {}
         }
-        match leads.line(now_ns()) {
+        match changes.line(now_ns()) {
             Some(Line::One { group, before, leader: Some(leader) }) => {
                 tracing::info!(group, leader, before, "a group has another leader");
             }
@@ -75,7 +75,7 @@ fn tell(hears: &Receiver<Heard>) {
                 tracing::warn!(group, before, "a group has no leader, as far as this node knows");
             }
             Some(Line::Many { groups, leaders }) => {
-                tracing::info!(groups, leaders = listed(&leaders), "groups have other leaders");
+                tracing::info!(groups, leaders = format_counts(&leaders), "groups have other leaders");
             }
             None => {}
         }
@@ -89,18 +89,18 @@ const REFUSALS_MAX: usize = 64;
 
 /// Deduplicates log lines by reason, because a rejected peer keeps redialing.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<BTreeMap<String, u64>>);
+pub(super) struct LogDedup(Mutex<BTreeMap<String, u64>>);
 
-impl Refusals {
+impl LogDedup {
     /// Whether a rejected connection should be logged.
-    pub(super) fn is_news(&self, reason: &str, now_ns: u64) -> bool {
-        let mut told = self.0.lock().expect("no holder panics");
-        told.retain(|_, told_ns| now_ns < *told_ns + REFUSED_AGAIN_NS);
-        let news = told.len() < REFUSALS_MAX && !told.contains_key(reason);
-        if news {
-            told.insert(reason.to_owned(), now_ns);
+    pub(super) fn should_log(&self, reason: &str, now_ns: u64) -> bool {
+        let mut logged = self.0.lock().expect("no holder panics");
+        logged.retain(|_, logged_ns| now_ns < *logged_ns + REFUSED_AGAIN_NS);
+        let is_new = logged.len() < REFUSALS_MAX && !logged.contains_key(reason);
+        if is_new {
+            logged.insert(reason.to_owned(), now_ns);
         }
-        news
+        is_new
     }
 }
 
@@ -110,8 +110,12 @@ mod tests {
 
     #[test]
     fn a_refusal_is_told_once_an_hour_and_strangers_cannot_flood_the_log() {
-        let refusals = Refusals::default();
-        let told = |now_ns| (0..1000).filter(|n| refusals.is_news(&format!("cluster {}", n % 100), now_ns)).count();
-        assert_eq!([told(1), told(REFUSED_AGAIN_NS), told(REFUSED_AGAIN_NS + 1)], [REFUSALS_MAX, 0, REFUSALS_MAX]);
+        let refusals = LogDedup::default();
+        let logged =
+            |now_ns| (0..1000).filter(|n| refusals.should_log(&format!("cluster {}", n % 100), now_ns)).count();
+        assert_eq!(
+            [logged(1), logged(REFUSED_AGAIN_NS), logged(REFUSED_AGAIN_NS + 1)],
+            [REFUSALS_MAX, 0, REFUSALS_MAX]
+        );
     }
 }

@@ -26,14 +26,14 @@ pub(super) fn end(fatal: Fatal, on_fatal: Option<&OnFatal>) {
     let _ = catch_unwind(AssertUnwindSafe(|| tracing::error!("{reason}")));
     let _ = writeln!(std::io::stderr(), "synod: {reason}");
     match fatal {
-        Fatal::Reason(_) => leave(),
+        Fatal::Reason(_) => exit(),
         Fatal::Bug(_) => std::process::abort(),
     }
 }
 
 /// Exits at once, without exit handlers: they must not run while other threads do.
 #[allow(unsafe_code)]
-fn leave() -> ! {
+fn exit() -> ! {
     // SAFETY: `_exit` takes a plain integer and does not return.
     unsafe { libc::_exit(STATUS) }
 }

@@ -25,7 +25,7 @@ use crate::api::shard_map::{Placement, Target};
 use crate::data_dir::pins::Pins;
 use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
-use crate::node::mailbox::{Mail, Post};
+use crate::node::mailbox::{Mail, MailSender};
 use crate::node::shard_stream::{Serve, ShardStream};
 use crate::shard::producers::LocalShard;
 use crate::shard::request::{Callback, ShardRequest};
@@ -43,7 +43,7 @@ const POLL_PAUSE: Duration = Duration::from_millis(5);
 /// A handle to a running node, for use from any thread or async task. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
-    posts: Arc<[Post]>,
+    senders: Arc<[MailSender]>,
     node: NodeId,
     large: LargeBudget,
     placement: Arc<Placement>,
@@ -58,7 +58,7 @@ fn nanoseconds(of: Duration) -> u64 {
 }
 
 /// The read error for a rejected request.
-fn unread(rejection: Rejection) -> ReadError {
+fn read_error(rejection: Rejection) -> ReadError {
     match rejection {
         Rejection::Stopping => ReadError::Stopping,
         _ => ReadError::Overloaded,
@@ -67,13 +67,13 @@ fn unread(rejection: Rejection) -> ReadError {
 
 impl Handle {
     pub(crate) fn new(
-        posts: Vec<Post>,
+        senders: Vec<MailSender>,
         node: NodeId,
         placement: Arc<Placement>,
         large: LargeBudget,
         pins: Arc<Pins>,
     ) -> Self {
-        Self { posts: posts.into(), node, placement, large, pins, reports: Arc::default(), calls: Arc::default() }
+        Self { senders: senders.into(), node, placement, large, pins, reports: Arc::default(), calls: Arc::default() }
     }
 
     /// Publishes the embedding program's problems and gauges alongside the node's own, replacing the last report from
@@ -89,60 +89,60 @@ impl Handle {
 
     /// How many shards this node has.
     pub fn shards(&self) -> usize {
-        self.posts.len()
+        self.senders.len()
     }
 
-    fn post(&self, group: GroupId) -> &Post {
-        &self.posts[self.placement.shard(group)]
+    fn sender(&self, group: GroupId) -> &MailSender {
+        &self.senders[self.placement.shard(group)]
     }
 
     /// Posts a request to a shard. If the shard drops the request, as it does when it stops, the response is `lost`.
-    fn ask<T: Send + 'static>(
+    fn request<T: Send + 'static>(
         &self,
         target: Target,
         lost: T,
         request: impl FnOnce(Callback<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
-        self.ask_directly(target, lost, |completer| request(callback(completer)))
+        self.request_direct(target, lost, |completer| request(callback(completer)))
     }
 
-    /// Like [`Self::ask`], without the allocation for a callback.
-    fn ask_directly<T>(
+    /// Like [`Self::request`], without the allocation for a callback.
+    fn request_direct<T>(
         &self,
         target: Target,
         lost: T,
         request: impl FnOnce(Completer<T>) -> ShardRequest,
     ) -> Result<Pending<T>, Rejection> {
         let (completer, pending) = pending(lost);
-        let post = &self.posts[self.placement.shard_for(target)];
-        post.deliver(Mail::Ask(target, request(completer)))?;
-        Ok(pending.answered_by(post.shard()))
+        let sender = &self.senders[self.placement.shard_for(target)];
+        sender.deliver(Mail::Request(target, request(completer)))?;
+        Ok(pending.served_by(sender.shard()))
     }
 
-    /// Like [`Self::ask`], but returns a rejection as the response's error.
-    fn ask_told<T: Send + 'static, E: From<Rejection> + Send + 'static>(
+    /// Like [`Self::request`], but returns a rejection as the response's error.
+    fn request_or_reject<T: Send + 'static, E: From<Rejection> + Send + 'static>(
         &self,
         target: Target,
         lost: E,
         request: impl FnOnce(Callback<Result<T, E>>) -> ShardRequest,
     ) -> Pending<Result<T, E>> {
-        self.ask(target, Err(lost), request).unwrap_or_else(|rejection| answered(Err(rejection.into())))
+        self.request(target, Err(lost), request).unwrap_or_else(|rejection| answered(Err(rejection.into())))
     }
 
-    /// Like [`Self::ask`], but a rejected request also gets the response `lost`.
-    fn ask_or<T: Clone + Send + 'static>(
+    /// Like [`Self::request`], but a rejected request also gets the response `lost`.
+    fn request_or<T: Clone + Send + 'static>(
         &self,
         group: GroupId,
         lost: T,
         request: impl FnOnce(Callback<T>) -> ShardRequest,
     ) -> Pending<T> {
-        self.ask(Target::Group(group), lost.clone(), request).unwrap_or_else(|_| answered(lost))
+        self.request(Target::Group(group), lost.clone(), request).unwrap_or_else(|_| answered(lost))
     }
 
     /// Sleeps for one polling interval on the timer of a group's shard. Resolves to false if the shard rejects the
     /// request.
     fn pause(&self, group: GroupId) -> Pending<bool> {
-        self.ask_or(group, false, |reply| ShardRequest::Sleep { wait_ns: nanoseconds(POLL_PAUSE), reply })
+        self.request_or(group, false, |reply| ShardRequest::Sleep { wait_ns: nanoseconds(POLL_PAUSE), reply })
     }
 
     /// Runs a closure on the thread of a group's shard, for instance to attach a [`Producer`](crate::Producer). It must not
@@ -155,9 +155,9 @@ impl Handle {
         group: GroupId,
         run: impl FnOnce(&mut LocalShard<'_>) -> T + Send + 'static,
     ) -> Result<T, Rejection> {
-        let (post, (completer, pending)) = (self.post(group), pending(None));
-        post.deliver(Mail::Run(Box::new(move |shard| completer.complete(Some(run(shard))))))?;
-        pending.answered_by(post.shard()).wait().ok_or(Rejection::Stopping)
+        let (sender, (completer, pending)) = (self.sender(group), pending(None));
+        sender.deliver(Mail::Run(Box::new(move |shard| completer.complete(Some(run(shard))))))?;
+        pending.served_by(sender.shard()).wait().ok_or(Rejection::Stopping)
     }
 
     /// Serves your own connection on a shard's thread. `shard` is taken modulo [`Handle::shards`], so a counter spreads
@@ -175,12 +175,12 @@ impl Handle {
         serve: impl FnOnce(ShardStream) -> F + Send + 'static,
     ) -> Result<(), Rejection> {
         let serve: Serve = Box::new(|stream| Box::pin(serve(stream)));
-        self.posts[shard % self.shards()].deliver(Mail::Serve { stream, serve })
+        self.senders[shard % self.shards()].deliver(Mail::Serve { stream, serve })
     }
 
     /// Lets the producers of a group's shard propose now instead of at the next tick.
     pub fn wake(&self, group: GroupId) {
-        let _ = self.post(group).send(Mail::Wake);
+        let _ = self.sender(group).send(Mail::Wake);
     }
 }
 

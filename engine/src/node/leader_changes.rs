@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use crate::api::outcome::{GroupId, NodeId};
 
 /// How long to wait for other groups after the first one has changed its leader.
-const SETTLE_NS: u64 = 2_000_000_000;
+const COALESCE_NS: u64 = 2_000_000_000;
 /// The minimum interval between two lines.
 const LINE_EVERY_NS: u64 = 5_000_000_000;
 
@@ -25,25 +25,25 @@ pub(crate) enum Line {
 
 /// The leader of each group as last logged, and what has changed since.
 #[derive(Default, Debug)]
-pub(crate) struct Leads {
-    told: FxHashMap<GroupId, NodeId>,
+pub(crate) struct LeaderChanges {
+    logged: FxHashMap<GroupId, NodeId>,
     moved: BTreeMap<GroupId, Option<NodeId>>,
     due_ns: Option<u64>,
     last_ns: Option<u64>,
 }
 
-impl Leads {
+impl LeaderChanges {
     /// Records that a group has a new leader, or none.
     pub(crate) fn moved(&mut self, now_ns: u64, group: GroupId, leader: Option<NodeId>) {
         self.moved.insert(group, leader);
         let earliest_ns = self.last_ns.map_or(0, |last_ns| last_ns + LINE_EVERY_NS);
-        self.due_ns.get_or_insert((now_ns + SETTLE_NS).max(earliest_ns));
+        self.due_ns.get_or_insert((now_ns + COALESCE_NS).max(earliest_ns));
     }
 
     /// Forgets a group that is no longer on this node.
     pub(crate) fn forget(&mut self, group: GroupId) {
         self.moved.remove(&group);
-        self.told.remove(&group);
+        self.logged.remove(&group);
     }
 
     /// When the next line is due.
@@ -57,8 +57,8 @@ impl Leads {
         let (mut leaders, mut one) = (BTreeMap::new(), None);
         for (group, leader) in std::mem::take(&mut self.moved) {
             let before = match leader {
-                Some(leader) => self.told.insert(group, leader),
-                None => self.told.remove(&group),
+                Some(leader) => self.logged.insert(group, leader),
+                None => self.logged.remove(&group),
             };
             if before != leader {
                 *leaders.entry(leader).or_default() += 1;
@@ -74,7 +74,7 @@ impl Leads {
 }
 
 /// Formats how many groups each node leads.
-pub(crate) fn listed(leaders: &BTreeMap<Option<NodeId>, usize>) -> String {
+pub(crate) fn format_counts(leaders: &BTreeMap<Option<NodeId>, usize>) -> String {
     let of = |(leader, groups): (&Option<NodeId>, &usize)| match leader {
         Some(node) => format!("node {node} leads {groups}"),
         None => format!("nobody leads {groups}"),
@@ -88,33 +88,33 @@ mod tests {
 
     #[test]
     fn one_group_is_named_and_many_are_counted() {
-        let mut leads = Leads::default();
-        leads.moved(0, 7, None);
-        leads.moved(1, 7, Some(2));
-        assert_eq!(leads.line(SETTLE_NS - 1), None);
-        assert_eq!(leads.line(SETTLE_NS), Some(Line::One { group: 7, before: None, leader: Some(2) }));
-        assert_eq!(leads.due_ns(), None);
+        let mut changes = LeaderChanges::default();
+        changes.moved(0, 7, None);
+        changes.moved(1, 7, Some(2));
+        assert_eq!(changes.line(COALESCE_NS - 1), None);
+        assert_eq!(changes.line(COALESCE_NS), Some(Line::One { group: 7, before: None, leader: Some(2) }));
+        assert_eq!(changes.due_ns(), None);
         // The next line waits a few seconds, and covers everything that happened meanwhile.
         for group in 1..=300 {
-            leads.moved(SETTLE_NS + group, group, Some(if group <= 100 { 1 } else { 3 }));
+            changes.moved(COALESCE_NS + group, group, Some(if group <= 100 { 1 } else { 3 }));
         }
-        leads.moved(SETTLE_NS + 400, 300, None);
-        let due_ns = SETTLE_NS + LINE_EVERY_NS;
-        assert_eq!((leads.due_ns(), leads.line(due_ns - 1)), (Some(due_ns), None));
-        let Some(Line::Many { groups: 299, leaders }) = leads.line(due_ns) else { panic!("group 300 had no leader") };
-        assert_eq!(listed(&leaders), "node 1 leads 100, node 3 leads 199");
+        changes.moved(COALESCE_NS + 400, 300, None);
+        let due_ns = COALESCE_NS + LINE_EVERY_NS;
+        assert_eq!((changes.due_ns(), changes.line(due_ns - 1)), (Some(due_ns), None));
+        let Some(Line::Many { groups: 299, leaders }) = changes.line(due_ns) else { panic!("group 300 had no leader") };
+        assert_eq!(format_counts(&leaders), "node 1 leads 100, node 3 leads 199");
     }
 
     #[test]
     fn a_lead_that_is_back_where_it_was_is_no_news() {
-        let mut leads = Leads::default();
-        leads.moved(0, 1, Some(1));
-        assert!(leads.line(SETTLE_NS).is_some());
-        leads.moved(LINE_EVERY_NS, 1, None);
-        leads.moved(LINE_EVERY_NS, 1, Some(1));
-        assert_eq!(leads.line(u64::MAX), None);
-        leads.moved(2 * LINE_EVERY_NS, 1, None);
-        leads.forget(1);
-        assert_eq!(leads.line(u64::MAX), None);
+        let mut changes = LeaderChanges::default();
+        changes.moved(0, 1, Some(1));
+        assert!(changes.line(COALESCE_NS).is_some());
+        changes.moved(LINE_EVERY_NS, 1, None);
+        changes.moved(LINE_EVERY_NS, 1, Some(1));
+        assert_eq!(changes.line(u64::MAX), None);
+        changes.moved(2 * LINE_EVERY_NS, 1, None);
+        changes.forget(1);
+        assert_eq!(changes.line(u64::MAX), None);
     }
 }

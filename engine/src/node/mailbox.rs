@@ -4,7 +4,7 @@
 //! spins.
 //!
 //! Invariant: a sender raises the signal if the shard is asleep or about to be; no other send costs a system call. The
-//! executor's wakers are used only for a shard that seems stuck: see [`Post::rescue`].
+//! executor's wakers are used only for a shard that seems stuck: see [`MailSender::rescue`].
 
 use std::cell::Cell;
 use std::net::TcpStream;
@@ -38,9 +38,9 @@ use crate::shard::request::ShardRequest;
 
 /// A message to a shard.
 pub(crate) enum Mail {
-    Ask(Target, ShardRequest),
+    Request(Target, ShardRequest),
     /// The complete list of the node's durable registrations.
-    Introduced(Vec<Introduction>),
+    Registrations(Vec<Introduction>),
     /// A checkpoint store operation has completed.
     Store(Box<StoreDone>),
     /// An apply thread has finished a job.
@@ -73,7 +73,7 @@ pub(crate) enum Mail {
     /// All of the shard's initial members have been contacted.
     Genesis(usize, Genesis),
     /// A migration message from another shard of this node.
-    Pass(Box<Pass>),
+    Migration(Box<Pass>),
     /// Certificates may have been revoked: close their connections.
     Revoked,
     /// Let the producers propose.
@@ -126,7 +126,7 @@ impl Posted {
                 let entries = Entries::one(&bytes[..usize::from(len)]).expect("the entry is short");
                 let (session, handle, permit, reply) = (None, None, None, Reply::Awaited(reply));
                 let request = ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply };
-                Mail::Ask(Target::Group(group), request)
+                Mail::Request(Target::Group(group), request)
             }
         }
     }
@@ -135,16 +135,16 @@ impl Posted {
 impl Mail {
     /// The bytes that this message counts against the mailbox's limit.
     fn weight(&self) -> usize {
-        if let Self::Ask(_, request) = self { request.weight() } else { 0 }
+        if let Self::Request(_, request) = self { request.weight() } else { 0 }
     }
 
     /// The lowest sleep state from which this message wakes the shard.
     fn wakes_from(&self) -> u8 {
         match self {
-            Self::Ask(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
+            Self::Request(_, ShardRequest::Propose { .. }) | Self::Wake => ASLEEP,
             // It may have to be forwarded at once, for another node's round.
-            Self::Ask(_, ShardRequest::Submit(_)) => DELAYS,
-            _ => COUNTS,
+            Self::Request(_, ShardRequest::Submit(_)) => ASLEEP_BATCHING,
+            _ => ASLEEP_COUNTING,
         }
     }
 }
@@ -166,7 +166,7 @@ struct Shared {
     signal: Signal,
     /// The shard's sleep state, which decides which messages raise the signal.
     sleep: AtomicU8,
-    /// In the state [`COUNTS`]: how many more proposals wake the shard.
+    /// In the state [`ASLEEP_COUNTING`]: how many more proposals wake the shard.
     awaited: AtomicU32,
     /// Wakes the shard's task in the executor, without the signal.
     waker: Mutex<Option<Waker>>,
@@ -180,9 +180,9 @@ struct Shared {
 /// The shard is polling its mailbox.
 const AWAKE: u8 = 0;
 /// The shard is asleep, or about to be, until a given number of proposals and submissions has arrived.
-const COUNTS: u8 = 1;
+const ASLEEP_COUNTING: u8 = 1;
 /// The shard is asleep, or about to be, and proposals do not wake it.
-const DELAYS: u8 = 2;
+const ASLEEP_BATCHING: u8 = 2;
 /// The shard is asleep, or about to be, and any message wakes it.
 const ASLEEP: u8 = 3;
 
@@ -201,10 +201,10 @@ impl Shared {
     fn refuse_all(&self) {
         while let Some(mail) = self.take() {
             match mail {
-                Mail::Ask(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
+                Mail::Request(_, ShardRequest::Propose { reply, .. } | ShardRequest::Session { reply, .. }) => {
                     reply.refuse(Rejection::Stopping);
                 }
-                Mail::Ask(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
+                Mail::Request(_, ShardRequest::Submit(mut submission)) => submission.fail(Rejection::Stopping.into()),
                 _ => {}
             }
         }
@@ -215,7 +215,7 @@ impl Shared {
         // Pairs with the fence in `Mailbox::may_sleep`: at least one of the two sees what the other has written.
         fence(Ordering::SeqCst);
         let sleep = self.sleep.load(Ordering::Acquire);
-        let is_due = from <= sleep || sleep == COUNTS && self.awaited.fetch_sub(1, Ordering::Relaxed) == 1;
+        let is_due = from <= sleep || sleep == ASLEEP_COUNTING && self.awaited.fetch_sub(1, Ordering::Relaxed) == 1;
         if is_due && self.sleep.swap(AWAKE, Ordering::SeqCst) != AWAKE {
             self.signal.raise();
         }
@@ -238,7 +238,7 @@ impl ShardId {
 
     /// # Panics
     /// On the shard's own thread.
-    pub(crate) fn forbid_waiting(self) {
+    pub(crate) fn assert_not_own_thread(self) {
         assert!(
             RUNS.get() != Some(self),
             "a blocking call on a shard's thread waits for that same shard: await it, or call it from another thread"
@@ -248,12 +248,12 @@ impl ShardId {
 
 /// The sending end of a mailbox.
 #[derive(Clone)]
-pub(crate) struct Post {
+pub(crate) struct MailSender {
     mail: Sender<Posted>,
     shared: Arc<Shared>,
 }
 
-impl Post {
+impl MailSender {
     pub(crate) fn shard(&self) -> ShardId {
         ShardId(Arc::as_ptr(&self.shared).addr())
     }
@@ -270,7 +270,7 @@ impl Post {
         sent
     }
 
-    /// Like [`Post::deliver`], for a short entry.
+    /// Like [`MailSender::deliver`], for a short entry.
     pub(crate) fn propose(&self, proposal: InlineProposal) -> Result<(), Rejection> {
         const { assert!(INLINE_BYTES_MAX <= MAIL_BYTES_UNCOUNTED, "its mail must have no weight") };
         self.push(Posted::Inline(proposal), ASLEEP).map_err(|_| self.refusal())
@@ -289,10 +289,10 @@ impl Post {
         sent
     }
 
-    /// Like [`Post::send`], for callers that do not need the message back.
+    /// Like [`MailSender::send`], for callers that do not need the message back.
     ///
     /// # Errors
-    /// Those of [`Post::refusal`].
+    /// Those of [`MailSender::refusal`].
     pub(crate) fn deliver(&self, mail: Mail) -> Result<(), Rejection> {
         self.send(mail).map_err(|_| self.refusal())
     }
@@ -303,8 +303,8 @@ impl Post {
     }
 
     /// Wakes the shard's thread, if it sleeps, because one of its tasks is ready.
-    pub(crate) fn rouse(&self) {
-        self.shared.wake(COUNTS);
+    pub(crate) fn wake_thread(&self) {
+        self.shared.wake(ASLEEP_COUNTING);
     }
 
     /// Watchdog: wakes the shard's task if it has not resumed from a yield to the executor since the previous call.
@@ -371,8 +371,8 @@ impl Mailbox {
     pub(crate) fn may_sleep(&self, proposals: ProposalsWake) -> bool {
         let (sleep, awaited) = match proposals {
             ProposalsWake::AtOnce => (ASLEEP, 0),
-            ProposalsWake::After(count) => (COUNTS, count.get()),
-            ProposalsWake::Never => (DELAYS, 0),
+            ProposalsWake::After(count) => (ASLEEP_COUNTING, count.get()),
+            ProposalsWake::Never => (ASLEEP_BATCHING, 0),
         };
         self.shared.awaited.store(awaited, Ordering::Relaxed);
         self.shared.sleep.store(sleep, Ordering::SeqCst);
@@ -401,7 +401,7 @@ impl Mailbox {
         self.shared.signal.as_fd()
     }
 
-    /// Sets the waker that [`Post::rescue`] uses.
+    /// Sets the waker that [`MailSender::rescue`] uses.
     pub(crate) fn set_waker(&self, waker: Waker) {
         *self.shared.waker.lock().expect("no holder panics") = Some(waker);
     }
@@ -418,7 +418,7 @@ impl Drop for Mailbox {
 ///
 /// # Errors
 /// If the process has too many open files.
-pub(crate) fn mailbox() -> std::io::Result<(Post, Mailbox)> {
+pub(crate) fn mailbox() -> std::io::Result<(MailSender, Mailbox)> {
     let (sender, receiver) = bounded(MAILBOX_MAX);
     let shared = Arc::new(Shared {
         mail: receiver,
@@ -430,7 +430,7 @@ pub(crate) fn mailbox() -> std::io::Result<(Post, Mailbox)> {
         bytes: AtomicUsize::default(),
         lent: AtomicU64::default(),
     });
-    Ok((Post { mail: sender, shared: Arc::clone(&shared) }, Mailbox { shared }))
+    Ok((MailSender { mail: sender, shared: Arc::clone(&shared) }, Mailbox { shared }))
 }
 
 #[cfg(test)]
@@ -445,18 +445,18 @@ mod tests {
     use crate::data_dir::pins::Pins;
     use crate::state::large::LargeBudget;
 
-    fn handle(post: Post) -> Handle {
+    fn handle(sender: MailSender) -> Handle {
         let placement = Placement::new(ShardMap { groups: 1, first_shards: 1, shards: 1 }, []);
         let pins = Arc::new(Pins::open(std::path::Path::new("")));
-        Handle::new(vec![post], 1, Arc::new(placement), LargeBudget::default(), pins)
+        Handle::new(vec![sender], 1, Arc::new(placement), LargeBudget::default(), pins)
     }
 
     /// A post to a full mailbox is refused at once, and every accepted one gets an answer, even if the shard ends without
     /// giving one.
     #[test]
     fn mailbox_overflow_drops_completion() {
-        let (post, mailbox) = mailbox().unwrap();
-        let handle = handle(post);
+        let (sender, mailbox) = mailbox().unwrap();
+        let handle = handle(sender);
         let mut waiting: Vec<_> = (0..MAILBOX_MAX).map(|_| handle.propose(1, b"entry")).collect();
         for _ in 0..10 {
             assert_eq!(handle.propose(1, b"entry").wait(), Err(Overload::Shard.rejection().into()));
@@ -469,7 +469,7 @@ mod tests {
         let committed = Committed { slot: 2, first_index: 1, count: 1 };
         let rest = waiting.split_off(MAILBOX_MAX / 2);
         for at in 0..waiting.len() {
-            let Some(Mail::Ask(_, ShardRequest::Propose { reply, .. })) = mailbox.take() else {
+            let Some(Mail::Request(_, ShardRequest::Propose { reply, .. })) = mailbox.take() else {
                 panic!("it was posted")
             };
             if at % 2 == 0 {
@@ -496,20 +496,23 @@ mod tests {
 
     #[test]
     fn the_longest_time_is_for_ever() {
-        let (post, mailbox) = mailbox().unwrap();
-        let handle = handle(post);
+        let (sender, mailbox) = mailbox().unwrap();
+        let handle = handle(sender);
         let _read = handle.read(1, 1, Duration::MAX);
-        assert!(matches!(mailbox.take(), Some(Mail::Ask(_, ShardRequest::Read { wait_ns: u64::MAX, .. }))));
+        assert!(matches!(mailbox.take(), Some(Mail::Request(_, ShardRequest::Read { wait_ns: u64::MAX, .. }))));
         let _change = handle.change_membership(1, 0, MembershipChange::Add(2), Duration::MAX);
-        assert!(matches!(mailbox.take(), Some(Mail::Ask(_, ShardRequest::ChangeMembership { wait_ns: u64::MAX, .. }))));
+        assert!(matches!(
+            mailbox.take(),
+            Some(Mail::Request(_, ShardRequest::ChangeMembership { wait_ns: u64::MAX, .. }))
+        ));
         drop(mailbox);
         assert_eq!(handle.subscribe(1, 1).next(Duration::MAX).err(), Some(ReadError::Stopping));
     }
 
     #[test]
     fn the_bytes_of_what_waits_are_bounded() {
-        let (post, mailbox) = mailbox().unwrap();
-        let handle = handle(post);
+        let (sender, mailbox) = mailbox().unwrap();
+        let handle = handle(sender);
         let half = vec![0; BATCH_BYTES_MAX];
         let fits = MAILBOX_BYTES_MAX / half.len();
         let mut waiting: Vec<_> = (0..fits).map(|_| handle.propose(1, &half)).collect();
@@ -526,30 +529,30 @@ mod tests {
 
     #[test]
     fn only_a_shard_that_sleeps_is_signalled() {
-        let (post, mailbox) = mailbox().unwrap();
+        let (sender, mailbox) = mailbox().unwrap();
         let raised = || {
             let mut fds = [rustix::event::PollFd::new(&mailbox.shared.signal, rustix::event::PollFlags::IN)];
             rustix::event::poll(&mut fds, Some(&rustix::event::Timespec::default())).unwrap() == 1
         };
-        post.send(Mail::Wake).ok().unwrap();
+        sender.send(Mail::Wake).ok().unwrap();
         assert!(!raised() && !mailbox.may_sleep(ProposalsWake::AtOnce), "it looks for mail by itself");
-        post.send(Mail::Wake).ok().unwrap();
+        sender.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "it was told that there is some");
         while mailbox.take().is_some() {}
         assert!(mailbox.may_sleep(ProposalsWake::Never));
-        post.send(Mail::Wake).ok().unwrap();
+        sender.send(Mail::Wake).ok().unwrap();
         assert!(!raised(), "proposals would only wait");
-        post.send(Mail::Stop).ok().unwrap();
+        sender.send(Mail::Stop).ok().unwrap();
         assert!(raised());
         while mailbox.take().is_some() {}
         rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
         assert!(mailbox.may_sleep(ProposalsWake::AtOnce));
-        post.send(Mail::Wake).ok().unwrap();
+        sender.send(Mail::Wake).ok().unwrap();
         assert!(raised());
         while mailbox.take().is_some() {}
         rustix::io::read(&mailbox.shared.signal, &mut [0; 8]).unwrap();
         assert!(mailbox.may_sleep(ProposalsWake::After(3.try_into().unwrap())));
-        let handle = handle(post);
+        let handle = handle(sender);
         assert_eq!([(); 3].map(|()| (handle.propose(1, b"entry"), raised()).1), [false, false, true]);
     }
 
@@ -562,20 +565,20 @@ mod tests {
                 self.0.fetch_add(1, Ordering::Relaxed);
             }
         }
-        let (post, mailbox) = mailbox().unwrap();
+        let (sender, mailbox) = mailbox().unwrap();
         let woken = Arc::new(Count::default());
         mailbox.set_waker(Arc::clone(&woken).into());
         let woken = || woken.0.load(Ordering::Relaxed);
-        let turn = (0..3).fold(0, |turn, _| post.rescue(turn));
+        let turn = (0..3).fold(0, |turn, _| sender.rescue(turn));
         assert_eq!(woken(), 0, "it has its thread");
         mailbox.lend(true);
-        let turn = post.rescue(turn);
+        let turn = sender.rescue(turn);
         assert_eq!(woken(), 0, "the others have only begun");
-        let turn = post.rescue(turn);
+        let turn = sender.rescue(turn);
         assert_eq!(woken(), 1);
         mailbox.lend(false);
         mailbox.lend(true);
-        post.rescue(turn);
+        sender.rescue(turn);
         assert_eq!(woken(), 1, "it had its thread in between");
     }
 }

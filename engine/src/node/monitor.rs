@@ -10,11 +10,11 @@ use crate::api::shard_map::Target;
 use crate::client::log_requests::{NodeHealth, PeerInfo};
 use crate::monitoring::server::Server;
 use crate::monitoring::{Metrics, PeerMetrics, Report, ShardMetrics, Stage};
-use crate::node::mailbox::{Mail, Post};
+use crate::node::mailbox::{Mail, MailSender};
 use crate::shard::request::ShardRequest;
 
 /// Below the one-second default timeout of a Kubernetes probe.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The shards with an outstanding metrics request. They get no new request until they respond, or their mailboxes would
 /// fill.
@@ -23,22 +23,22 @@ pub(super) type Overdue = Vec<(usize, Receiver<ShardMetrics>)>;
 impl Node {
     /// The node's current metrics. Blocks for up to half a second on the shards: never call it on a shard's thread.
     pub fn metrics(&self) -> Metrics {
-        self.shared.metrics(&self.posts, false).with(&self.handle.reports)
+        self.shared.metrics(&self.senders, false).with(&self.handle.reports)
     }
 
     /// Like [`Node::metrics`], with per-group metrics.
     pub fn group_metrics(&self) -> Metrics {
-        self.shared.metrics(&self.posts, true).with(&self.handle.reports)
+        self.shared.metrics(&self.senders, true).with(&self.handle.reports)
     }
 
     /// Starts the metrics server. If that fails, the node runs without it.
     pub(super) fn serve_metrics(&mut self) {
         let Some(config) = self.shared.config.metrics.as_ref().filter(|config| config.enabled) else { return };
-        let (shared, posts, bound) =
-            (Arc::clone(&self.shared), self.posts.clone(), Arc::clone(&self.shared.metrics_address));
+        let (shared, senders, bound) =
+            (Arc::clone(&self.shared), self.senders.clone(), Arc::clone(&self.shared.metrics_address));
         let reports = Arc::clone(&self.handle.reports);
         let server =
-            Server::start(config.listen, bound, move |each_group| shared.metrics(&posts, each_group).with(&reports));
+            Server::start(config.listen, bound, move |each_group| shared.metrics(&senders, each_group).with(&reports));
         self.server = server.inspect_err(|error| tracing::warn!(%error, "the metrics server cannot start")).ok();
     }
 }
@@ -52,9 +52,9 @@ impl Shared {
         }
     }
 
-    fn metrics(&self, posts: &[Post], each_group: bool) -> Metrics {
-        let asked = if self.stage() == Stage::Running { posts } else { &[] };
-        let (shards, mut stuck_shards) = self.ask_shards(asked, each_group);
+    fn metrics(&self, senders: &[MailSender], each_group: bool) -> Metrics {
+        let queried = if self.stage() == Stage::Running { senders } else { &[] };
+        let (shards, mut stuck_shards) = self.query_shards(queried, each_group);
         let stage = self.stage();
         if stage == Stage::Stopping {
             // The shards have stopped in the meantime.
@@ -73,8 +73,8 @@ impl Shared {
             dir: self.config.dir.clone(),
             witness: self.config.is_witness(self.config.node),
             io: self.config.io,
-            stage: if asked.is_empty() && stage == Stage::Running { Stage::Starting } else { stage },
-            peers: self.peers_away().into_iter().map(peer).collect(),
+            stage: if queried.is_empty() && stage == Stage::Running { Stage::Starting } else { stage },
+            peers: self.peer_states().into_iter().map(peer).collect(),
             shards,
             stuck_shards,
             disk: disk
@@ -86,42 +86,43 @@ impl Shared {
     }
 
     /// Returns the shards' metrics, and the shards that did not respond.
-    fn ask_shards(&self, posts: &[Post], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
+    fn query_shards(&self, senders: &[MailSender], each_group: bool) -> (Vec<ShardMetrics>, Vec<usize>) {
         let (deadline, overdue) =
-            (Instant::now() + PATIENCE, || self.overdue.lock().unwrap_or_else(PoisonError::into_inner));
-        overdue().retain(|(_, told)| matches!(told.try_recv(), Err(TryRecvError::Empty)));
-        let (mut asked, mut unsent) = (Overdue::new(), Vec::new());
-        for (shard, post) in posts.iter().enumerate() {
-            let (tell, told) = mpsc::channel();
-            asked.push((shard, told));
+            (Instant::now() + TIMEOUT, || self.overdue.lock().unwrap_or_else(PoisonError::into_inner));
+        overdue().retain(|(_, rx)| matches!(rx.try_recv(), Err(TryRecvError::Empty)));
+        let (mut queried, mut unsent) = (Overdue::new(), Vec::new());
+        for (shard, sender) in senders.iter().enumerate() {
+            let (tx, rx) = mpsc::channel();
+            queried.push((shard, rx));
             if overdue().iter().all(|(of, _)| *of != shard) {
-                let reply = Box::new(move |metrics| drop(tell.send(metrics)));
-                unsent.push((post, Mail::Ask(Target::Shard(shard), ShardRequest::Metrics { each_group, reply })));
+                let reply = Box::new(move |metrics| drop(tx.send(metrics)));
+                unsent.push((sender, Mail::Request(Target::Shard(shard), ShardRequest::Metrics { each_group, reply })));
             }
         }
         // A shard with a full mailbox may just be busy.
         loop {
-            unsent = unsent.into_iter().filter_map(|(post, mail)| Some((post, *post.send(mail).err()?))).collect();
-            if unsent.iter().all(|(post, _)| post.is_closed()) || deadline <= Instant::now() {
+            unsent =
+                unsent.into_iter().filter_map(|(sender, mail)| Some((sender, *sender.send(mail).err()?))).collect();
+            if unsent.iter().all(|(sender, _)| sender.is_closed()) || deadline <= Instant::now() {
                 break;
             }
             std::thread::sleep(Duration::from_millis(1));
         }
         drop(unsent);
         let (mut answers, mut stuck) = (Vec::new(), Vec::new());
-        for (shard, told) in asked {
-            if let Ok(answer) = told.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+        for (shard, rx) in queried {
+            if let Ok(answer) = rx.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 answers.push(answer);
             } else {
                 stuck.push(shard);
-                overdue().push((shard, told));
+                overdue().push((shard, rx));
             }
         }
         (answers, stuck)
     }
 
-    pub(super) fn health(&self, posts: &[Post], lone_write: &str) -> NodeHealth {
-        let metrics = self.metrics(posts, false);
+    pub(super) fn health(&self, senders: &[MailSender], lone_write: &str) -> NodeHealth {
+        let metrics = self.metrics(senders, false);
         NodeHealth {
             version: env!("CARGO_PKG_VERSION").into(),
             lone_write: lone_write.into(),

@@ -26,7 +26,7 @@ pub(crate) enum Line {
     /// The peer has reconnected after this time.
     Back { after_ns: u64 },
     /// The peer is connected but flapping: the number of disconnections, and the last reason.
-    Unsteady { times: u32, reason: String },
+    Flapping { times: u32, reason: String },
 }
 
 /// One peer's connection state, and what was last logged about it.
@@ -39,22 +39,22 @@ pub(crate) struct Watch {
     /// The reason for the current or last disconnection.
     reason: String,
     /// How long the peer must be down before it is logged. Longer until a dial has failed.
-    patience_ns: u64,
+    delay_ns: u64,
     /// If the last line reported the peer as down: the reason, the time of the line, and the start of the outage.
-    told: Option<(String, u64, u64)>,
+    logged: Option<(String, u64, u64)>,
     /// The number of disconnections since the last line, and the time of the latest.
     breaks: (u32, u64),
     /// Rate limiter state: the lines so far have used up the budget until this time.
-    paid_ns: u64,
+    budget_used_ns: u64,
 }
 
 impl Watch {
     /// For a peer that is not connected yet.
     pub(crate) fn new(now_ns: u64) -> Self {
         let reason = "no contact yet".into();
-        let (told, breaks) = (None, (0, 0));
-        let patience_ns = AWAY_UNKNOWN_NS;
-        Self { away_ns: Some(now_ns), met: false, reason, patience_ns, told, breaks, paid_ns: 0 }
+        let (logged, breaks) = (None, (0, 0));
+        let delay_ns = AWAY_UNKNOWN_NS;
+        Self { away_ns: Some(now_ns), met: false, reason, delay_ns, logged, breaks, budget_used_ns: 0 }
     }
 
     /// Since when the peer is down, and why.
@@ -67,19 +67,19 @@ impl Watch {
         if self.away_ns.is_none() {
             let recent = now_ns < self.breaks.1 + LINE_EVERY_NS;
             self.breaks = (if recent { self.breaks.0 + 1 } else { 1 }, now_ns);
-            (self.away_ns, self.patience_ns) = (Some(now_ns), AWAY_UNKNOWN_NS);
+            (self.away_ns, self.delay_ns) = (Some(now_ns), AWAY_UNKNOWN_NS);
             self.reason = reason;
         }
     }
 
     /// A dial failed. `permanent`: retrying will not help.
-    pub(crate) fn failed(&mut self, reason: String, stays: bool) {
-        (self.reason, self.patience_ns) = (reason, if stays { 0 } else { AWAY_NS });
+    pub(crate) fn failed(&mut self, reason: String, permanent: bool) {
+        (self.reason, self.delay_ns) = (reason, if permanent { 0 } else { AWAY_NS });
     }
 
     /// The peer has no connection, and none was needed until now.
     pub(crate) fn needed(&mut self, now_ns: u64) {
-        *self = Self { paid_ns: self.paid_ns, ..Self::new(now_ns) };
+        *self = Self { budget_used_ns: self.budget_used_ns, ..Self::new(now_ns) };
     }
 
     /// All connections to the peer are up.
@@ -92,30 +92,30 @@ impl Watch {
         if self.due_ns()? > now_ns {
             return None;
         }
-        self.paid_ns = self.paid_ns.max(now_ns) + LINE_EVERY_NS;
+        self.budget_used_ns = self.budget_used_ns.max(now_ns) + LINE_EVERY_NS;
         let (times, _) = std::mem::take(&mut self.breaks);
-        Some(match (self.away_ns, self.told.take()) {
+        Some(match (self.away_ns, self.logged.take()) {
             (Some(since_ns), _) => {
-                self.told = Some((self.reason.clone(), now_ns, since_ns));
+                self.logged = Some((self.reason.clone(), now_ns, since_ns));
                 Line::Away { met: self.met, reason: self.reason.clone(), for_ns: now_ns - since_ns }
             }
             (None, Some((_, _, since_ns))) => Line::Back { after_ns: now_ns - since_ns },
-            (None, None) => Line::Unsteady { times, reason: self.reason.clone() },
+            (None, None) => Line::Flapping { times, reason: self.reason.clone() },
         })
     }
 
     /// When the next line is due if the state does not change.
     pub(crate) fn due_ns(&self) -> Option<u64> {
-        let due_ns = match (self.away_ns, &self.told) {
-            (Some(since_ns), None) => since_ns + self.patience_ns,
-            (Some(_), Some((reason, told_ns, _))) if self.patience_ns == AWAY_UNKNOWN_NS || *reason == self.reason => {
-                told_ns + AGAIN_NS
+        let due_ns = match (self.away_ns, &self.logged) {
+            (Some(since_ns), None) => since_ns + self.delay_ns,
+            (Some(_), Some((reason, logged_ns, _))) if self.delay_ns == AWAY_UNKNOWN_NS || *reason == self.reason => {
+                logged_ns + AGAIN_NS
             }
             (Some(_), Some(_)) | (None, Some(_)) => 0,
             (None, None) if self.breaks.0 >= BREAKS => 0,
             (None, None) => return None,
         };
-        Some(due_ns.max(self.paid_ns.saturating_sub((LINES_AT_ONCE - 1) * LINE_EVERY_NS)))
+        Some(due_ns.max(self.budget_used_ns.saturating_sub((LINES_AT_ONCE - 1) * LINE_EVERY_NS)))
     }
 }
 
@@ -150,8 +150,8 @@ mod tests {
         assert_eq!(until(&mut watch, hours, u64::MAX), [(hours / SECOND_NS, Line::Back { after_ns: hours })]);
         watch.lost(2 * hours, "it closed the connection".into());
         // No one dials it.
-        let told = until(&mut watch, 2 * hours, 2 * hours + AGAIN_NS);
-        assert_eq!(told, [(2 * hours / SECOND_NS + 6, away(true, "it closed the connection", 6))]);
+        let logged = until(&mut watch, 2 * hours, 2 * hours + AGAIN_NS);
+        assert_eq!(logged, [(2 * hours / SECOND_NS + 6, away(true, "it closed the connection", 6))]);
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
         }
         watch.lost(9 * SECOND_NS, "reset".into());
         watch.found();
-        let unsteady = Line::Unsteady { times: BREAKS, reason: "reset".into() };
+        let unsteady = Line::Flapping { times: BREAKS, reason: "reset".into() };
         assert_eq!(until(&mut watch, 9 * SECOND_NS, u64::MAX), [(9, unsteady)]);
         // An interruption now and then is not logged.
         for at in 1..50 {

@@ -27,11 +27,11 @@ use crate::clock::{coarse_ns, now_ns};
 use crate::config::IoDriver;
 use crate::data_dir::pins::Pins;
 use crate::node::apply_threads::JobSender;
-use crate::node::checkpoint_thread::Helper;
-use crate::node::dialers::News;
-use crate::node::mailbox::{Mailbox, Post, ProposalsWake};
-use crate::node::registration::Introducer;
-use crate::node::thread_start::Handover;
+use crate::node::checkpoint_thread::CheckpointThread;
+use crate::node::dialers::DialerEvent;
+use crate::node::mailbox::{MailSender, Mailbox, ProposalsWake};
+use crate::node::registration::Registrar;
+use crate::node::thread_start::Startup;
 use crate::platform::pin_thread;
 use crate::platform::uring::Executor;
 use crate::random::random_u128;
@@ -50,39 +50,39 @@ mod turn;
 mod udp;
 
 use connections::Link;
-use tasks::{Guests, Signal, Spawner, Tasks};
+use tasks::{EmbedderTasks, Signal, Spawner, Tasks};
 use ticks::Ticks;
-use udp::LaneSocket;
+use udp::HeartbeatSocket;
 
 /// A recovered shard, its disk, the number of spare segments, and its checkpoint store.
 pub(crate) type Built = (Shard, Box<dyn Disk>, usize, Store);
 
 /// Persists that a shard's WAL must never vote again, with the reason.
-pub(crate) type NoteSuspect = Box<dyn Fn(&str) -> std::io::Result<()> + Send>;
+pub(crate) type PersistSuspect = Box<dyn Fn(&str) -> std::io::Result<()> + Send>;
 /// Persists that a shard's WAL was opened.
-pub(crate) type NoteOpened = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
+pub(crate) type PersistOpened = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
 
 /// The inputs of a shard's thread.
 pub(crate) struct Setup {
     /// Builds the shard and its disk, on the shard's thread.
     pub(crate) build: Box<dyn FnOnce() -> Result<Built, String> + Send>,
     /// Called before the first WAL frame is written, and so before any vote.
-    pub(crate) opened: NoteOpened,
+    pub(crate) opened: PersistOpened,
     /// Called when the WAL turns out to have lost votes.
-    pub(crate) suspect: NoteSuspect,
+    pub(crate) suspect: PersistSuspect,
     pub(crate) mailbox: Mailbox,
     /// How long to busy-poll before sleeping.
     pub(crate) spin: Duration,
     /// The mailboxes of all shards of the node, by shard.
-    pub(crate) posts: Vec<Post>,
+    pub(crate) senders: Vec<MailSender>,
     /// The node's listen address, if UDP heartbeats are enabled.
-    pub(crate) lane: Option<SocketAddr>,
+    pub(crate) udp: Option<SocketAddr>,
     /// Used to check certificate revocation.
     pub(crate) tls: Option<Arc<Tls>>,
     /// Notifies a peer's dialer of changes to its connections.
-    pub(crate) peers: Box<dyn Fn(NodeId, News) + Send>,
+    pub(crate) peers: Box<dyn Fn(NodeId, DialerEvent) + Send>,
     /// Receives node registrations.
-    pub(crate) introducer: Introducer,
+    pub(crate) registrar: Registrar,
     /// Persists reader cursors.
     pub(crate) pins: Arc<Pins>,
     /// The job queue of the apply threads, if the node has any.
@@ -92,15 +92,17 @@ pub(crate) struct Setup {
 }
 
 /// Runs a shard until it is stopped, pinned to `cpu` if one is given. An error is fatal.
-pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>) -> Result<(), String> {
+pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Startup<Setup>) -> Result<(), String> {
     if let Some(Err(error)) = cpu.map(pin_thread) {
         tracing::warn!(cpu, %error, "cannot pin the shard to its CPU: it runs unpinned");
     }
     if io == IoDriver::Portable {
-        return serve(setup, Reactor::install_portable, None).now_or_never().expect("the loop yields only to guests");
+        return serve(setup, Reactor::install_portable, None)
+            .now_or_never()
+            .expect("the loop yields only to embedder tasks");
     }
     match Executor::new() {
-        Ok(executor) => executor.run(serve(setup, Reactor::install, Some(Guests::default()))),
+        Ok(executor) => executor.run(serve(setup, Reactor::install, Some(EmbedderTasks::default()))),
         Err(reason) => {
             if let Some(setup) = setup.take() {
                 let _ = setup.ready.send(Err(reason));
@@ -111,12 +113,12 @@ pub(crate) fn run(io: IoDriver, cpu: Option<usize>, setup: Handover<Setup>) -> R
 }
 
 async fn serve(
-    setup: Handover<Setup>,
+    setup: Startup<Setup>,
     install_reactor: fn() -> std::io::Result<Rc<Reactor>>,
-    mut guests: Option<Guests>,
+    mut embedder_tasks: Option<EmbedderTasks>,
 ) -> Result<(), String> {
     let Some(setup) = setup.take() else { return Ok(()) };
-    let Setup { build, opened, suspect, mailbox, spin, posts, lane, tls, peers, introducer, pins, jobs, ready } = setup;
+    let Setup { build, opened, suspect, mailbox, spin, senders, udp, tls, peers, registrar, pins, jobs, ready } = setup;
     let (mut shard, disk, spares, store) = match build() {
         Ok(built) => built,
         Err(error) => {
@@ -131,25 +133,25 @@ async fn serve(
             return Ok(());
         }
     };
-    let lane = match lane.map(LaneSocket::open).transpose() {
-        Ok(lane) => lane.map(Rc::new),
+    let udp = match udp.map(HeartbeatSocket::open).transpose() {
+        Ok(udp) => udp.map(Rc::new),
         Err(reason) => {
             let _ = ready.send(Err(reason));
             return Ok(());
         }
     };
-    if let Some(lane) = &lane {
-        shard.lanes.open(lane.port(), Box::new(random_u128));
+    if let Some(udp) = &udp {
+        shard.lanes.open(udp.port(), Box::new(random_u128));
     }
     shard.feeding =
         if jobs.is_some() { Feeding::on_threads() } else { Feeding::on_shard(Stalls::measured_by(coarse_ns)) };
     let number = shard.shard_number();
-    posts[number].shard().claim_this_thread();
-    let helper = Helper::start(number, store, posts[number].clone());
+    senders[number].shard().claim_this_thread();
+    let checkpoint_thread = CheckpointThread::start(number, store, senders[number].clone());
     let driver = Rc::new(Driver {
         shard: RefCell::new(shard),
         disk: RefCell::new(Some(disk)),
-        helper,
+        checkpoint_thread,
         jobs: RefCell::new(jobs),
         opened: Cell::new(Some(opened)),
         suspect,
@@ -157,28 +159,28 @@ async fn serve(
         spawner: Spawner::default(),
         ticks: RefCell::new(Ticks::new()),
         proposals_wake: Cell::new(ProposalsWake::AtOnce),
-        may_have_guests: Cell::new(false),
+        may_have_embedder_tasks: Cell::new(false),
         streams: Cell::new(0),
         end: RefCell::new(None),
         links: RefCell::new(FxHashMap::default()),
         next_link: Cell::new(1),
         stop_by_ns: Cell::new(0),
-        posts,
-        lane: RefCell::new(lane.clone()),
+        senders,
+        udp: RefCell::new(udp.clone()),
         tls,
         peers,
-        introducer,
+        registrar,
         pins,
         ready: Cell::new(Some(ready)),
-        passes: RefCell::new(VecDeque::new()),
+        migration_messages: RefCell::new(VecDeque::new()),
     });
     driver.event(|shard| shard.start(spares));
     driver.spawner.spawn(Rc::clone(&driver).turns());
     driver.spawner.spawn(Rc::clone(&driver).reap_disk(Rc::clone(&reactor)));
-    if let Some(lane) = lane {
-        driver.spawner.spawn(Rc::clone(&driver).take_datagrams(lane));
+    if let Some(udp) = udp {
+        driver.spawner.spawn(Rc::clone(&driver).receive_datagrams(udp));
     }
-    let mut tasks = Tasks::new(Rc::clone(&reactor), driver.posts[number].clone(), spin);
+    let mut tasks = Tasks::new(Rc::clone(&reactor), driver.senders[number].clone(), spin);
     poll_fn(|context| {
         mailbox.set_waker(context.waker().clone());
         Poll::Ready(())
@@ -186,12 +188,12 @@ async fn serve(
     .await;
     let mail = Event::new(&reactor, mailbox.signal());
     while driver.end.borrow().is_none() {
-        driver.take_mail(&mailbox);
+        driver.drain_mailbox(&mailbox);
         tasks.run(&driver.spawner);
-        if let Some(guests) = &mut guests {
-            guests.run(&mailbox, driver.may_have_guests.take()).await;
+        if let Some(embedder_tasks) = &mut embedder_tasks {
+            embedder_tasks.run(&mailbox, driver.may_have_embedder_tasks.take()).await;
         }
-        let until_ns = driver.tick().min(guests.as_ref().map_or(u64::MAX, Guests::due_ns));
+        let until_ns = driver.tick().min(embedder_tasks.as_ref().map_or(u64::MAX, EmbedderTasks::due_ns));
         let time = Duration::from_nanos(until_ns.saturating_sub(now_ns()));
         if driver.end.borrow().is_none()
             && let Err(error) = tasks.wait(&mailbox, &mail, time, driver.proposals_wake.get())
@@ -203,7 +205,7 @@ async fn serve(
     // Close the mailbox first: no other thread may wake a task once its executor is gone.
     mailbox.close();
     driver.close();
-    driver.helper.stop();
+    driver.checkpoint_thread.stop();
     driver.jobs.take();
     drop(tasks);
     driver.spawner.clear();
@@ -217,34 +219,34 @@ struct Driver {
     shard: RefCell<Shard>,
     /// `None` once the shard is closed, after which another node may be started on the same files.
     disk: RefCell<Option<Box<dyn Disk>>>,
-    helper: Helper,
+    checkpoint_thread: CheckpointThread,
     /// `None` without apply threads, and once the shard is closed: the threads exit when their last sender is dropped.
     jobs: RefCell<Option<JobSender>>,
-    opened: Cell<Option<NoteOpened>>,
-    suspect: NoteSuspect,
+    opened: Cell<Option<PersistOpened>>,
+    suspect: PersistSuspect,
     turn: Signal,
     spawner: Spawner,
     ticks: RefCell<Ticks>,
     /// Whether new proposals wake the shard. They need not if they would only wait in a batch.
     proposals_wake: Cell<ProposalsWake>,
     /// Embedder code has run on this thread, and may have spawned glommio tasks.
-    may_have_guests: Cell<bool>,
+    may_have_embedder_tasks: Cell<bool>,
     /// The number of embedder connections served on this thread.
     streams: Cell<usize>,
     end: RefCell<Option<Result<(), String>>>,
     links: RefCell<FxHashMap<u64, Rc<Link>>>,
     next_link: Cell<u64>,
     stop_by_ns: Cell<u64>,
-    posts: Vec<Post>,
+    senders: Vec<MailSender>,
     /// The UDP heartbeat socket, until the shard is closed.
-    lane: RefCell<Option<Rc<LaneSocket>>>,
-    peers: Box<dyn Fn(NodeId, News) + Send>,
+    udp: RefCell<Option<Rc<HeartbeatSocket>>>,
+    peers: Box<dyn Fn(NodeId, DialerEvent) + Send>,
     tls: Option<Arc<Tls>>,
-    introducer: Introducer,
+    registrar: Registrar,
     pins: Arc<Pins>,
     ready: Cell<Option<mpsc::Sender<Result<(), String>>>>,
     /// Queued migration messages, each with its destination shard.
-    passes: RefCell<VecDeque<(usize, Pass)>>,
+    migration_messages: RefCell<VecDeque<(usize, Pass)>>,
 }
 
 impl Driver {
@@ -274,7 +276,7 @@ impl Driver {
     }
 
     fn close(&self) {
-        self.lane.take();
+        self.udp.take();
         self.close_links();
         // Buffers must outlive the writes that read them.
         let mut done = Vec::new();

@@ -40,7 +40,7 @@ impl Pair {
     }
 
     /// The pair that a hello requests from a node with `shards` shards. For a client, only `own` matters.
-    pub(super) fn asked(hello: &Hello, target: Option<(u32, u32)>, shards: usize) -> Self {
+    pub(super) fn requested(hello: &Hello, target: Option<(u32, u32)>, shards: usize) -> Self {
         let peer = ShardOf { shard: hello.shard as usize, shards: hello.shard_count as usize };
         Self { own: target.map_or(peer.shard, |(shard, _)| shard as usize) % shards, peer }
     }

@@ -12,16 +12,16 @@ use std::time::Duration;
 use super::spawn;
 
 /// How long a thread has to claim its work.
-pub(super) const BEGIN_MAX: Duration = Duration::from_secs(1);
+pub(super) const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Work that the first running thread claims.
-pub(crate) struct Handover<T> {
+pub(crate) struct Startup<T> {
     load: Arc<Mutex<Option<T>>>,
     taken: Sender<usize>,
     attempt: usize,
 }
 
-impl<T> Handover<T> {
+impl<T> Startup<T> {
     pub(crate) fn take(self) -> Option<T> {
         let load = self.load.lock().expect("no holder panics").take()?;
         let _ = self.taken.send(self.attempt);
@@ -35,15 +35,15 @@ pub(super) fn start<T: Send + 'static>(
     name: &str,
     load: T,
     within: Duration,
-    run: impl Fn(Handover<T>) + Clone + Send + 'static,
+    run: impl Fn(Startup<T>) + Clone + Send + 'static,
 ) -> JoinHandle<()> {
     let load = Arc::new(Mutex::new(Some(load)));
     let (taken, takes) = mpsc::channel();
     let mut threads = Vec::new();
     loop {
-        let handover = Handover { load: Arc::clone(&load), taken: taken.clone(), attempt: threads.len() };
+        let startup = Startup { load: Arc::clone(&load), taken: taken.clone(), attempt: threads.len() };
         let run = run.clone();
-        threads.push(spawn(name, move || run(handover)));
+        threads.push(spawn(name, move || run(startup)));
         match takes.recv_timeout(within) {
             Ok(attempt) => return threads.swap_remove(attempt),
             // The thread failed before claiming the work. The caller finds out when it waits for the thread's result.
@@ -59,17 +59,17 @@ mod tests {
 
     #[test]
     fn a_thread_that_does_not_begin_is_replaced() {
-        let (tell, told) = mpsc::channel();
-        let thread = start("test", 7, Duration::from_millis(10), move |handover| {
-            if handover.attempt < 2 {
+        let (tx, rx) = mpsc::channel();
+        let thread = start("test", 7, Duration::from_millis(10), move |startup| {
+            if startup.attempt < 2 {
                 // Like an executor that sleeps before its first task.
                 loop {
                     std::thread::park();
                 }
             }
-            tell.send((handover.attempt, handover.take())).expect("the test waits");
+            tx.send((startup.attempt, startup.take())).expect("the test waits");
         });
-        assert!(matches!(told.recv(), Ok((2.., Some(7)))));
+        assert!(matches!(rx.recv(), Ok((2.., Some(7)))));
         thread.join().expect("the thread that took it has ended");
     }
 
@@ -77,8 +77,8 @@ mod tests {
     fn only_one_thread_takes_over() {
         let (taken, takes) = mpsc::channel();
         let load = Arc::new(Mutex::new(Some(7)));
-        let handover = |attempt| Handover { load: Arc::clone(&load), taken: taken.clone(), attempt };
-        assert_eq!((handover(1).take(), handover(0).take()), (Some(7), None));
+        let startup = |attempt| Startup { load: Arc::clone(&load), taken: taken.clone(), attempt };
+        assert_eq!((startup(1).take(), startup(0).take()), (Some(7), None));
         assert_eq!(takes.try_iter().collect::<Vec<_>>(), [1]);
     }
 

@@ -24,7 +24,7 @@ pub(crate) mod vm_restore {
         None
     }
 
-    pub(crate) fn is_told(events: &Infallible) -> bool {
+    pub(crate) fn is_announced(events: &Infallible) -> bool {
         match *events {}
     }
 }

@@ -21,14 +21,14 @@ pub(crate) fn listen() -> Option<OwnedFd> {
 }
 
 /// Drains the pending events, and returns whether any announces a new generation.
-pub(crate) fn is_told(events: impl AsFd) -> bool {
-    let (mut event, mut told) = ([0; EVENT_BYTES_MAX], false);
+pub(crate) fn is_announced(events: impl AsFd) -> bool {
+    let (mut event, mut announced) = ([0; EVENT_BYTES_MAX], false);
     loop {
         match recv(&events, &mut event, RecvFlags::DONTWAIT) {
-            Ok((bytes, _)) => told |= event[..bytes].split(|byte| *byte == 0).any(|line| line == NEW_GENERATION),
+            Ok((bytes, _)) => announced |= event[..bytes].split(|byte| *byte == 0).any(|line| line == NEW_GENERATION),
             // The receive buffer overflowed, or a signal interrupted the call.
             Err(Errno::NOBUFS | Errno::INTR) => {}
-            Err(_) => return told,
+            Err(_) => return announced,
         }
     }
 }
@@ -42,19 +42,19 @@ mod tests {
     #[test]
     fn another_generation_is_heard_among_other_events() {
         let (kernel, socket) = UnixDatagram::pair().unwrap();
-        let tell = |event: &[u8]| kernel.send(event).unwrap();
-        assert!(!is_told(&socket));
-        tell(b"add@/devices/virtual/block/loop7\0ACTION=add\0SUBSYSTEM=block\0SEQNUM=1\0");
-        tell(b"change@/devices/x\0COMMENT=NEW_VMGENID=1\0");
-        assert!(!is_told(&socket));
-        tell(b"change@/devices/platform/VMGENCTR:00\0ACTION=change\0DRIVER=vmgenid\0NEW_VMGENID=1\0SEQNUM=3\0");
-        tell(b"remove@/devices/virtual/block/loop7\0ACTION=remove\0SEQNUM=4\0");
-        assert!(is_told(&socket));
-        assert!(!is_told(&socket), "it is told once");
+        let send = |event: &[u8]| kernel.send(event).unwrap();
+        assert!(!is_announced(&socket));
+        send(b"add@/devices/virtual/block/loop7\0ACTION=add\0SUBSYSTEM=block\0SEQNUM=1\0");
+        send(b"change@/devices/x\0COMMENT=NEW_VMGENID=1\0");
+        assert!(!is_announced(&socket));
+        send(b"change@/devices/platform/VMGENCTR:00\0ACTION=change\0DRIVER=vmgenid\0NEW_VMGENID=1\0SEQNUM=3\0");
+        send(b"remove@/devices/virtual/block/loop7\0ACTION=remove\0SEQNUM=4\0");
+        assert!(is_announced(&socket));
+        assert!(!is_announced(&socket), "it is told once");
     }
 
     #[test]
     fn a_machine_that_was_not_restored_says_nothing() {
-        assert!(!listen().is_some_and(is_told));
+        assert!(!listen().is_some_and(is_announced));
     }
 }

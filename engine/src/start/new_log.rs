@@ -31,7 +31,7 @@ impl NewLog {
         let frame = Self::empty_frame(&writer);
         let mut log = Self { disk, writer, frame, rolled: false, bytes: 0, summaries_from: 0 };
         log.with_ops(Writer::start);
-        log.settle()?;
+        log.wait_durable()?;
         log.rolled = false;
         Ok(log)
     }
@@ -48,7 +48,7 @@ impl NewLog {
     }
 
     /// Waits until all writes are durable and the next WAL frame may start.
-    fn settle(&mut self) -> Result<(), String> {
+    fn wait_durable(&mut self) -> Result<(), String> {
         let ready = |writer: &Writer| writer.frames_in_flight() == 0 && writer.may_start_frame(0);
         while !ready(&self.writer) {
             if let Some(error) = self.writer.starved() {
@@ -117,6 +117,6 @@ impl NewLog {
         let next = Self::empty_frame(&self.writer);
         let full = std::mem::replace(&mut self.frame, next);
         self.with_ops(|writer, ops| writer.append(full, false, ops));
-        self.settle()
+        self.wait_durable()
     }
 }

@@ -44,10 +44,10 @@ use crate::data_dir::sealed;
 use crate::state::apply::{ApplyState, Effect};
 use crate::state::payload::Payload;
 pub(crate) use copy::ShardWriter;
-use plan::{Evidence, Plan, plan};
+use plan::{Plan, ReplicaState, plan};
 use record::quoted;
 pub use set_aside::{SetAsideFinding, SetAsideLogs};
-use survey::{Subject, Survivor};
+use survey::{SourceGroup, Survivor};
 
 /// A marker file in a data directory that a repair is still creating. It identifies the source.
 const UNFINISHED: &str = "repairing";
@@ -149,7 +149,7 @@ impl GroupFinding {
 }
 
 /// A group and its repair plan.
-type Planned = (Subject, Plan<Payload>);
+type Planned = (SourceGroup, Plan<Payload>);
 
 /// A planned repair. It keeps the survivors' data directories locked.
 pub struct Repair {
@@ -171,11 +171,11 @@ const STEPS: [Step; 7] = [
     Repair::write_logs,
     Repair::write_checkpoints,
     Repair::write_rest,
-    Repair::decide,
-    Repair::close_old,
+    Repair::commit,
+    Repair::retire_old,
     Repair::end,
 ];
-const DECISION: usize = 4;
+const COMMIT_STEP: usize = 4;
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> RepairError + '_ {
     move |error| RepairError::Io { path: path.to_owned(), error }
@@ -214,8 +214,8 @@ impl Repair {
         let (mut made, mut dropped, mut directories) = (Vec::new(), BTreeSet::new(), Vec::new());
         for number in 0..first_shards as u64 {
             let (planned, finding, after) =
-                plan_group(&survivors, &config, &meta, Subject::of(directory_group(number)));
-            made.extend(Subject::all_of(&after.directory));
+                plan_group(&survivors, &config, &meta, SourceGroup::of(directory_group(number)));
+            made.extend(SourceGroup::all_of(&after.directory));
             let placed = after.directory.placements().into_iter().flat_map(|all| all.groups.keys());
             dropped.extend(placed.copied().filter(|id| after.directory.is_ending(*id)));
             directories.push((planned, finding));
@@ -224,7 +224,7 @@ impl Repair {
             made.iter().for_each(|made| survivor.meet(&config, made));
         }
         let others =
-            (1..=config.groups).filter(|id| !dropped.contains(id)).map(Subject::of).chain(made).map(|subject| {
+            (1..=config.groups).filter(|id| !dropped.contains(id)).map(SourceGroup::of).chain(made).map(|subject| {
                 let (planned, finding, _) = plan_group(&survivors, &config, &meta, subject);
                 (planned, finding)
             });
@@ -277,7 +277,7 @@ impl Repair {
 
     fn carry_out_up_to(&self, steps: usize, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         self.check(into)?;
-        let first = if self.is_decided(into)? { DECISION + 1 } else { 0 };
+        let first = if self.is_committed(into)? { COMMIT_STEP + 1 } else { 0 };
         STEPS[..steps].iter().skip(first).try_for_each(|step| step(self, into, note))
     }
 
@@ -325,7 +325,7 @@ impl Repair {
     }
 
     /// Whether an interrupted repair of these survivors has already passed its commit point.
-    fn is_decided(&self, into: &Config) -> Result<bool, RepairError> {
+    fn is_committed(&self, into: &Config) -> Result<bool, RepairError> {
         let mark = into.dir.join(UNFINISHED);
         let begun = match fs::read_to_string(&mark) {
             Err(error) if error.kind() == ErrorKind::NotFound => false,
@@ -433,7 +433,7 @@ impl Repair {
     }
 
     /// The commit point: writing `meta` makes the data directory valid.
-    fn decide(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
+    fn commit(&self, into: &Config, _: &RepairNote) -> Result<(), RepairError> {
         let cluster = into.cluster_id().expect("validated");
         Ok(meta::write_meta(&into.dir, &MetaV8 { cluster, ..self.meta.clone() })?)
     }
@@ -441,7 +441,7 @@ impl Repair {
     /// Retires the survivors' data directories, so that an operator cannot restart the old cluster by mistake. The new
     /// cluster is safe regardless, because of its id. This node's own is retired last, so that the repair can be
     /// repeated until then.
-    fn close_old(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
+    fn retire_old(&self, into: &Config, note: &RepairNote) -> Result<(), RepairError> {
         let text = format!(
             "at {} its groups went on in {} as cluster {}",
             record::utc(note.seconds),
@@ -520,10 +520,10 @@ fn plan_group(
     survivors: &[Survivor],
     config: &Config,
     meta: &MetaV8,
-    subject: Subject,
+    subject: SourceGroup,
 ) -> (Planned, GroupFinding, ApplyState) {
     let (uid, home) = (subject.uid(config), subject.home(config));
-    let evidence: Vec<Evidence<Payload>> = survivors.iter().map(|of| of.group(uid).evidence.clone()).collect();
+    let evidence: Vec<ReplicaState<Payload>> = survivors.iter().map(|of| of.group(uid).evidence.clone()).collect();
     let plan = plan(&evidence, config.node, ReplicaId(meta.replica_at(home)));
     let base = &survivors[plan.base];
     let (mut finding, after) = finding(&subject, base.meta.node, &evidence, &base.group(uid).apply, &plan);
@@ -536,9 +536,9 @@ fn plan_group(
 }
 
 fn finding(
-    subject: &Subject,
+    subject: &SourceGroup,
     from: NodeId,
-    evidence: &[Evidence<Payload>],
+    evidence: &[ReplicaState<Payload>],
     apply: &ApplyState,
     plan: &Plan<Payload>,
 ) -> (GroupFinding, ApplyState) {
@@ -563,7 +563,7 @@ fn finding(
         gone: base.gone.0,
         chosen: base.chosen.0,
         index: apply.next_index - 1,
-        accepted: evidence.iter().map(Evidence::last).max().unwrap_or(Slot::ZERO).0,
+        accepted: evidence.iter().map(ReplicaState::last).max().unwrap_or(Slot::ZERO).0,
         promised: evidence.iter().map(|of| of.promised).max().unwrap_or_default().to_string(),
         kept: plan.kept.len(),
         kept_entries,

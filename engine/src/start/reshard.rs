@@ -74,7 +74,7 @@ const STEPS: [Step; 6] = [
     |resharding| resharding.link_checkpoints(),
     |resharding| resharding.finish_era(),
     |resharding| resharding.compare(),
-    |resharding| resharding.decide(),
+    |resharding| resharding.commit(),
 ];
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> String + '_ {
@@ -129,14 +129,14 @@ fn reshard_on(
     check_rules(&now, to)?;
     tracing::warn!(from, to, "the shard count has changed: copying the WALs before the node starts");
     let resharding = Resharding::examine(logs, config, directory, peers).map_err(failed)?;
-    let (prepare, decide) = STEPS[..steps].split_at(steps.min(STEPS.len() - 1));
+    let (prepare, commit) = STEPS[..steps].split_at(steps.min(STEPS.len() - 1));
     if let Err(reason) = prepare.iter().try_for_each(|step| step(&resharding)) {
         // Leftovers only waste space, and the next start removes any that are files.
         resharding.forget(&resharding.new_logs(), &resharding.next);
         let _ = fs::remove_dir_all(resharding.new_logs());
         return Err(failed(reason));
     }
-    if let Some(decide) = decide.first() {
+    if let Some(commit) = commit.first() {
         // On failure keep both eras, which are complete: `meta` may name either.
         let unknown = |reason| {
             let reason =
@@ -144,7 +144,7 @@ fn reshard_on(
             RehomeError { from, to, reason }
         };
         let old = directory.logs();
-        decide(&resharding).map_err(unknown)?;
+        commit(&resharding).map_err(unknown)?;
         tracing::info!(from, to, era = resharding.next.era, "the node has another number of shards");
         resharding.forget(&old, &resharding.now);
         directory.remove_other_eras();
@@ -304,14 +304,14 @@ impl<'a> Resharding<'a> {
             let place = self.place(&new, shard, ids.log);
             let dir = &place.directory;
             let shard_map = self.config.shard_map();
-            let mut stray = false;
+            let mut misplaced = false;
             let mut segments = self.logs.segments(&place).map_err(at(dir))?;
             let recovery = recover(&mut *segments, expect(&place), &mut |place, _, header, body| {
-                stray |= self.home_of.get(&header.uid).is_none_or(|home| shard_map.shard_of(*home) != shard);
+                misplaced |= self.home_of.get(&header.uid).is_none_or(|home| shard_map.shard_of(*home) != shard);
                 recoverer.note(place, header, body);
             })
             .map_err(|error| error.to_string())?;
-            if recovery.verdict != Verdict::Clean || recoverer.malformed.is_some() || stray {
+            if recovery.verdict != Verdict::Clean || recoverer.malformed.is_some() || misplaced {
                 return Err(format!("{}: the new log is not what was written", dir.display()));
             }
         }
@@ -324,7 +324,7 @@ impl<'a> Resharding<'a> {
     }
 
     /// The commit point: switches the data directory to the new era.
-    fn decide(&self) -> Result<(), String> {
+    fn commit(&self) -> Result<(), String> {
         self.directory.begin_era(&self.next).map_err(|error| error.to_string())
     }
 }

@@ -215,7 +215,7 @@ impl GroupDirectory {
             }
             Order::Piece(piece) => {
                 if let Some(command) = self.placements.get_or_insert_default().join(piece) {
-                    self.carry_out(slot, command);
+                    self.apply_placement(slot, command);
                 }
             }
             Order::Place { id, on } => {

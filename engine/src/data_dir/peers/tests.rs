@@ -16,11 +16,18 @@ fn owner() -> Owner {
     Owner { node: 1, incarnation: 9, founders: Some(vec![11, 12]), shards: 2 }
 }
 
-fn said(node: NodeId, knows: u128) -> Said {
-    Said { node, incarnation: 100 + u128::from(node), boot: 1, founder: true, replica: 200 + u128::from(node), knows }
+fn said(node: NodeId, knows: u128) -> PeerIdentity {
+    PeerIdentity {
+        node,
+        incarnation: 100 + u128::from(node),
+        boot: 1,
+        founder: true,
+        replica: 200 + u128::from(node),
+        knows,
+    }
 }
 
-const ME: Me = Me { shard: 1, replica: 12, founder: true };
+const ME: LocalIdentity = LocalIdentity { shard: 1, replica: 12, founder: true };
 
 fn welcome(_: Option<&KnownPeer>) -> Result<(), Refusal> {
     Ok(())
@@ -38,9 +45,9 @@ fn what_was_met_is_known_after_a_restart() {
     let before = peers(dir.path());
     assert_eq!((before.founder(2, 1), before.known(2), before.genesis(1)), (0, None, None));
     let met = before.meet(&ME, &said(2, 0), welcome).unwrap();
-    assert_eq!(met, Met { founder: 202, greet: true, genesis: None });
+    assert_eq!(met, Contact { founder: 202, greet: true, genesis: None });
     let met = before.meet(&ME, &said(2, ME.replica), welcome).unwrap();
-    assert_eq!(met, Met { founder: 202, greet: false, genesis: None });
+    assert_eq!(met, Contact { founder: 202, greet: false, genesis: None });
     assert_eq!((before.missing(1), before.missing(0)), (vec![3], vec![2, 3]));
 
     let after = Peers::open(dir.path(), owner()).unwrap();
@@ -68,15 +75,15 @@ fn a_replacement_is_known_and_founds_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let peers = peers(dir.path());
     peers.meet(&ME, &said(2, 0), welcome).unwrap();
-    let new = Said { incarnation: 300, founder: false, replica: 301, boot: 1, ..said(2, ME.replica) };
+    let new = PeerIdentity { incarnation: 300, founder: false, replica: 301, boot: 1, ..said(2, ME.replica) };
     let met = peers.meet(&ME, &new, welcome).unwrap();
-    assert_eq!(met, Met { founder: 202, greet: false, genesis: None });
+    assert_eq!(met, Contact { founder: 202, greet: false, genesis: None });
     assert_eq!(peers.known(2), Some(KnownPeer { incarnation: 300, boot: 1, retired: vec![102] }));
     assert_eq!(peers.missing(1), [2, 3]);
     // The replacement itself has no founders, and greets nobody.
-    let replaced = Me { founder: false, ..ME };
+    let replaced = LocalIdentity { founder: false, ..ME };
     let met = peers.meet(&replaced, &said(3, 0), welcome).unwrap();
-    assert_eq!(met, Met { founder: 0, greet: false, genesis: None });
+    assert_eq!(met, Contact { founder: 0, greet: false, genesis: None });
 }
 
 #[test]
@@ -84,7 +91,7 @@ fn a_log_begun_anew_is_let_in_and_founds_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let peers = peers(dir.path());
     peers.meet(&ME, &said(2, 0), welcome).unwrap();
-    let renewed = Said { founder: false, replica: 302, ..said(2, ME.replica) };
+    let renewed = PeerIdentity { founder: false, replica: 302, ..said(2, ME.replica) };
     let met = peers.meet(&ME, &renewed, welcome).unwrap();
     assert_eq!((met.founder, met.greet), (202, false));
     assert_eq!(peers.missing(1), [2, 3]);
@@ -95,7 +102,7 @@ fn the_oldest_replaced_directory_is_forgotten_first() {
     let dir = tempfile::tempdir().unwrap();
     let peers = peers(dir.path());
     for incarnation in 1..=RETIRED_MAX as u128 + 2 {
-        peers.meet(&ME, &Said { incarnation, founder: false, ..said(2, 0) }, welcome).unwrap();
+        peers.meet(&ME, &PeerIdentity { incarnation, founder: false, ..said(2, 0) }, welcome).unwrap();
     }
     let retired = peers.known(2).unwrap().retired;
     assert_eq!((retired.len(), retired[0]), (RETIRED_MAX, 2));
@@ -159,9 +166,9 @@ fn every_bit_of_the_peers_file_counts() {
     let dir = tempfile::tempdir().unwrap();
     let peers = peers(dir.path());
     peers.meet(&ME, &said(2, 0), welcome).unwrap();
-    peers.meet(&ME, &Said { incarnation: 300, ..said(2, 0) }, welcome).unwrap();
+    peers.meet(&ME, &PeerIdentity { incarnation: 300, ..said(2, 0) }, welcome).unwrap();
     let bytes = fs::read(dir.path().join(PEERS)).unwrap();
-    assert_eq!(decode(&bytes).as_ref(), Ok(&*peers.book()));
+    assert_eq!(decode(&bytes).as_ref(), Ok(&*peers.table()));
     assert_eq!((&bytes[..8], &bytes[12..16]), (&b"SYNODPRS"[..], &[2, 0, 0, 0][..]));
     for bit in 0..bytes.len() * 8 {
         let mut flipped = bytes.clone();
@@ -186,7 +193,7 @@ struct Directory {
     owner: Owner,
     boot: u64,
     replica: u128,
-    book: PeersV2,
+    table: PeersV2,
 }
 
 impl Directory {
@@ -202,7 +209,7 @@ impl Directory {
             owner,
             boot: 1,
             replica,
-            book: PeersV2 {
+            table: PeersV2 {
                 owner: incarnation,
                 founding: if replacement { Vec::new() } else { MEMBERS.to_vec() },
                 peers: Vec::new(),
@@ -210,13 +217,13 @@ impl Directory {
         }
     }
 
-    fn me(&self) -> Me {
+    fn me(&self) -> LocalIdentity {
         let founder = self.owner.founders.as_ref().is_some_and(|first| first[0] == self.replica);
-        Me { shard: 0, replica: self.replica, founder }
+        LocalIdentity { shard: 0, replica: self.replica, founder }
     }
 
     fn hello(&self, target: NodeId) -> Hello {
-        let known = self.book.peer(target);
+        let known = self.table.peer(target);
         Hello {
             role: Role::Peer,
             version_min: PROTOCOL_VERSION_MIN,
@@ -234,7 +241,7 @@ impl Directory {
             phase_2: 0,
             replacement: self.owner.founders.is_none(),
             founder: self.me().founder,
-            founding: digest(&self.book.founding),
+            founding: digest(&self.table.founding),
             replica: self.replica,
             rules: Vec::new(),
             target_replica: known.map_or(0, |known| known.founders[0].replica),
@@ -245,7 +252,7 @@ impl Directory {
 
     fn hear(&self, hello: &Hello) -> Result<(PeersV2, HelloReply), Refusal> {
         let identity = Identity {
-            founding: digest(&self.book.founding),
+            founding: digest(&self.table.founding),
             cluster: 1,
             node: self.owner.node,
             incarnation: self.owner.incarnation,
@@ -256,8 +263,8 @@ impl Directory {
             phase_2: 0,
             members: &MEMBERS,
         };
-        let (book, met) =
-            self.book.contact(&self.owner, &self.me(), &hello.into(), |known| judge(hello, &identity, known))?;
+        let (table, met) =
+            self.table.contact(&self.owner, &self.me(), &hello.into(), |known| judge(hello, &identity, known))?;
         let answer = HelloReply {
             status: if met.greet { HelloStatus::Greeted } else { HelloStatus::Ok },
             node: self.owner.node,
@@ -267,7 +274,7 @@ impl Directory {
             first_shards: 1,
             replacement: self.owner.founders.is_none(),
             founder: self.me().founder,
-            founding: digest(&self.book.founding),
+            founding: digest(&self.table.founding),
             replica: self.replica,
             rules: Vec::new(),
             target_replica: met.founder,
@@ -275,11 +282,11 @@ impl Directory {
             wal_sequence_seen: 0,
             text: String::new(),
         };
-        Ok((book, answer))
+        Ok((table, answer))
     }
 
     fn hear_answer(&self, answer: &HelloReply) -> Result<PeersV2, Refusal> {
-        let said = Said {
+        let said = PeerIdentity {
             node: answer.node,
             incarnation: answer.incarnation,
             boot: answer.boot,
@@ -287,13 +294,13 @@ impl Directory {
             replica: answer.replica,
             knows: answer.target_replica,
         };
-        let judge = |known: Option<&KnownPeer>| judge_answer(answer, answer.node, digest(&self.book.founding), known);
-        self.book.contact(&self.owner, &self.me(), &said, judge).map(|(book, _)| book)
+        let judge = |known: Option<&KnownPeer>| judge_answer(answer, answer.node, digest(&self.table.founding), known);
+        self.table.contact(&self.owner, &self.me(), &said, judge).map(|(table, _)| table)
     }
 
     /// The initial members, if this node may vote.
     fn votes_with(&self) -> Option<Genesis> {
-        self.book.genesis(&self.owner, 0).filter(|_| self.me().founder)
+        self.table.genesis(&self.owner, 0).filter(|_| self.me().founder)
     }
 }
 
@@ -360,13 +367,13 @@ impl Three {
             Flying::Hello(to, hello) => {
                 let listener = self.now.get_mut(&to).unwrap();
                 match listener.hear(&hello) {
-                    Ok((book, answer)) => {
+                    Ok((table, answer)) => {
                         if crash_before {
                             listener.boot += 1;
                             return;
                         }
-                        seldom.replaced += u32::from(book.peers.iter().any(|peer| !peer.retired.is_empty()));
-                        listener.book = book;
+                        seldom.replaced += u32::from(table.peers.iter().any(|peer| !peer.retired.is_empty()));
+                        listener.table = table;
                         if crash_behind {
                             listener.boot += 1;
                         } else {
@@ -380,7 +387,7 @@ impl Three {
                 let dials = |dialer: &&mut Directory| (dialer.owner.incarnation, dialer.boot) == (incarnation, boot);
                 if let Some(dialer) = self.now.values_mut().find(dials) {
                     match dialer.hear_answer(&answer) {
-                        Ok(book) if !crash_before => dialer.book = book,
+                        Ok(table) if !crash_before => dialer.table = table,
                         Ok(_) => dialer.boot += 1,
                         Err(_) => seldom.refused += 1,
                     }
@@ -425,7 +432,7 @@ impl Three {
             assert_eq!(voter, directory.replica, "seed {seed}: two replicas of node {node} may vote");
             assert!(genesis.contains(&(*node, voter)), "seed {seed}: node {node} votes with {genesis:?}");
             let survivor = &self.now[&self.survivor];
-            let known = survivor.book.peer(*node).map_or(survivor.replica, |peer| peer.founders[0].replica);
+            let known = survivor.table.peer(*node).map_or(survivor.replica, |peer| peer.founders[0].replica);
             let renewed = *node == self.survivor;
             assert!(known == voter || renewed, "seed {seed}: node {node} votes, unknown to the survivor");
         }
@@ -463,11 +470,11 @@ fn three_nodes_meet() {
         for (from, to) in order {
             for status in [HelloStatus::Greeted, HelloStatus::Ok] {
                 let hello = three.now[&from].hello(to);
-                let (book, answer) = three.now[&to].hear(&hello).unwrap();
-                three.now.get_mut(&to).unwrap().book = book;
+                let (table, answer) = three.now[&to].hear(&hello).unwrap();
+                three.now.get_mut(&to).unwrap().table = table;
                 assert_eq!(answer.status, status);
-                let book = three.now[&from].hear_answer(&answer).unwrap();
-                three.now.get_mut(&from).unwrap().book = book;
+                let table = three.now[&from].hear_answer(&answer).unwrap();
+                three.now.get_mut(&from).unwrap().table = table;
             }
         }
         let founders: Genesis = three.now.values().map(|node| (node.owner.node, node.replica)).collect();

@@ -51,10 +51,8 @@ impl Handle {
 
     fn change_groups(&self, change: GroupChange, timeout: Duration) -> Pending<GroupOutcome> {
         let wait_ns = nanoseconds(timeout);
-        self.ask_told(Target::Directory(change.group()), GroupError::Unknown, |reply| ShardRequest::ChangeGroups {
-            change,
-            wait_ns,
-            reply: reply.into(),
+        self.request_or_reject(Target::Directory(change.group()), GroupError::Unknown, |reply| {
+            ShardRequest::ChangeGroups { change, wait_ns, reply: reply.into() }
         })
     }
 
@@ -65,9 +63,9 @@ impl Handle {
     #[doc(alias = "dynamic_groups")]
     pub fn made_groups(&self) -> Result<Vec<MadeGroup>, Rejection> {
         let mut groups = Vec::new();
-        for shard in 0..self.posts.len() {
+        for shard in 0..self.senders.len() {
             let request = |reply| ShardRequest::Groups { after: None, reply: some(reply).into() };
-            groups.extend(self.ask(Target::Shard(shard), None, request)?.wait().ok_or(Rejection::Stopping)?);
+            groups.extend(self.request(Target::Shard(shard), None, request)?.wait().ok_or(Rejection::Stopping)?);
         }
         groups.sort_unstable_by_key(|made: &MadeGroup| made.group);
         Ok(groups)

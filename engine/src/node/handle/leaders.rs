@@ -57,7 +57,7 @@ impl Handle {
 
     /// [`Handle::info`] for async callers.
     pub fn info_async(&self, group: GroupId) -> Pending<Option<GroupInfoV1>> {
-        let asked = self.ask(Target::Group(group), None, |reply| {
+        let asked = self.request(Target::Group(group), None, |reply| {
             let reply: Callback<ReplyV1> = Box::new(|answer| {
                 reply(if let ReplyV1::Info { groups, .. } = answer { groups.into_iter().next() } else { None });
             });
@@ -73,7 +73,7 @@ impl Handle {
     #[doc(alias = "transfer_leadership")]
     pub fn transfer(&self, group: GroupId, to: NodeId, timeout: Duration) -> Pending<Result<(), TransferError>> {
         let timeout_ns = nanoseconds(timeout);
-        self.ask_or(group, Err(TransferError::Stopping), |reply| ShardRequest::Transfer {
+        self.request_or(group, Err(TransferError::Stopping), |reply| ShardRequest::Transfer {
             to,
             timeout_ns,
             reply: reply.into(),
@@ -84,7 +84,7 @@ impl Handle {
     /// this node is not the leader.
     #[doc(alias = "step_down")]
     pub fn resign(&self, group: GroupId) -> Pending<bool> {
-        self.ask_or(group, false, |reply| ShardRequest::Resign { reply })
+        self.request_or(group, false, |reply| ShardRequest::Resign { reply })
     }
 }
 

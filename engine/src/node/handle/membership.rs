@@ -15,7 +15,7 @@ impl Handle {
     /// `None` if the node has no such group or is stopping.
     pub fn membership(&self, group: GroupId) -> Option<Membership> {
         let lost = Err(Rejection::Stopping);
-        self.ask_or(group, lost, |reply| ShardRequest::Membership { reply: reply.into() }).wait().ok()
+        self.request_or(group, lost, |reply| ShardRequest::Membership { reply: reply.into() }).wait().ok()
     }
 
     /// Changes the voters of a group or a catalog ([`directory_group`](crate::directory_group)) that this node leads,
@@ -29,7 +29,7 @@ impl Handle {
         timeout: Duration,
     ) -> Pending<MembershipOutcome> {
         let wait_ns = nanoseconds(timeout);
-        self.ask_told(Target::Group(group), MembershipError::Unknown, |reply| ShardRequest::ChangeMembership {
+        self.request_or_reject(Target::Group(group), MembershipError::Unknown, |reply| ShardRequest::ChangeMembership {
             version,
             change,
             wait_ns,
@@ -47,24 +47,26 @@ impl Handle {
     /// may get the same version, and then the greater address wins.
     #[doc(alias = "register_node")]
     pub fn introduce(&self, member: Member) -> Pending<IntroduceOutcome> {
-        self.introduce_as(member, false)
+        self.register(member, false)
     }
 
     /// Like [`Handle::introduce`], for a node that is configured as a witness.
     #[doc(alias = "register_witness")]
     pub fn introduce_witness(&self, member: Member) -> Pending<IntroduceOutcome> {
-        self.introduce_as(member, true)
+        self.register(member, true)
     }
 
-    fn introduce_as(&self, member: Member, witness: bool) -> Pending<IntroduceOutcome> {
+    fn register(&self, member: Member, witness: bool) -> Pending<IntroduceOutcome> {
         let request = |reply| ShardRequest::Introduce { member, witness, reply };
-        self.ask_told(Target::Shard(0), IntroduceError::Unknown, request)
+        self.request_or_reject(Target::Shard(0), IntroduceError::Unknown, request)
     }
 
     /// The registered nodes known to this node, sorted by id; `None` if it is stopping. A node's entry in the config
     /// takes precedence over its entry in this list.
     #[doc(alias = "registered_nodes")]
     pub fn introductions(&self) -> Option<Vec<Introduction>> {
-        self.ask(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() }).ok()?.wait()
+        self.request(Target::Shard(0), None, |reply| ShardRequest::Introductions { reply: some(reply).into() })
+            .ok()?
+            .wait()
     }
 }

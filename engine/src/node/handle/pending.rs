@@ -41,7 +41,7 @@ impl<T> Future for Pending<T> {
 }
 
 impl<T> Pending<T> {
-    pub(super) fn answered_by(self, shard: ShardId) -> Self {
+    pub(super) fn served_by(self, shard: ShardId) -> Self {
         Self { shard: Some(shard), ..self }
     }
 
@@ -56,7 +56,7 @@ impl<T> Pending<T> {
             match Pin::new(&mut self).poll(&mut Context::from_waker(&waker)) {
                 Poll::Ready(value) => return value,
                 Poll::Pending => {
-                    self.shard.into_iter().for_each(ShardId::forbid_waiting);
+                    self.shard.into_iter().for_each(ShardId::assert_not_own_thread);
                     std::thread::park();
                 }
             }

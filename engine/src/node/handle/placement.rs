@@ -15,7 +15,7 @@ impl Handle {
     #[doc(alias = "place_replicas")]
     pub fn place(&self, order: Order, timeout: Duration) -> Pending<PlacementOutcome> {
         let (target, wait_ns) = (Target::Directory(order.key()), nanoseconds(timeout));
-        self.ask_told(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
+        self.request_or_reject(target, PlacementError::Unknown, |reply| ShardRequest::Place { order, wait_ns, reply })
     }
 
     /// The replica placement of all groups, as far as this node knows.
@@ -35,7 +35,7 @@ impl Handle {
     }
 
     fn layout_from(&self, key: GroupId, from: GroupId, count: usize) -> Result<Layout, Rejection> {
-        let asked = self.ask_told(Target::Directory(key), Rejection::Stopping, |reply| ShardRequest::Layout {
+        let asked = self.request_or_reject(Target::Directory(key), Rejection::Stopping, |reply| ShardRequest::Layout {
             from,
             count,
             reply: Box::new(|layout| reply(Ok(layout))),

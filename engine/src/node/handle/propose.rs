@@ -24,9 +24,9 @@ impl Handle {
             };
         }
         let (completer, pending) = pending(Err(ProposeError::Unknown));
-        let post = &self.posts[self.placement.shard(group)];
-        let posted = post.propose(InlineProposal::new(group, entry, now_ns(), completer));
-        posted.map_or_else(refused, |()| pending.answered_by(post.shard()))
+        let sender = &self.senders[self.placement.shard(group)];
+        let posted = sender.propose(InlineProposal::new(group, entry, now_ns(), completer));
+        posted.map_or_else(refused, |()| pending.served_by(sender.shard()))
     }
 
     /// Proposes entries that take effect atomically, in order, at consecutive indexes.
@@ -63,7 +63,7 @@ impl Handle {
             return Err(Rejection::TooLarge);
         }
         let (permit, submitted_ns) = (self.large.admit(&entries)?, now_ns());
-        self.ask_directly(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
+        self.request_direct(Target::Group(group), Err(ProposeError::Unknown), |reply| ShardRequest::Propose {
             entries,
             session,
             handle,
@@ -97,7 +97,7 @@ impl Handle {
     /// # Errors
     /// When this node does not lead the group.
     pub fn proposer(&self, group: GroupId) -> Result<Proposer, Rejection> {
-        let asked = self.ask(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
+        let asked = self.request(Target::Group(group), None, |reply| ShardRequest::Epoch { reply })?;
         let epoch = asked.wait().ok_or(Rejection::NotLeader { leader: self.leader(group) })?;
         let number = NEXT_PROPOSER.fetch_add(1, Ordering::Relaxed);
         Ok(Proposer { handle: self.clone(), group, epoch, number, closed: false })

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Handle, Pending, answered, nanoseconds, unread};
+use super::{Handle, Pending, answered, nanoseconds, read_error};
 use crate::api::limits::READ_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
@@ -21,7 +21,7 @@ impl Handle {
         from_index: u64,
         wait: Duration,
     ) -> Pending<Result<CommittedEntries, ReadError>> {
-        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
+        let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::Read {
             from_index: from_index.max(1),
             bytes_max: READ_BYTES_MAX,
             wait_ns: nanoseconds(wait),
@@ -29,7 +29,7 @@ impl Handle {
             asker: Asker::default(),
             reply: reply.into(),
         });
-        asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
+        asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
     }
 
     /// ReadIndex: waits until this node, leader or not, has applied all entries that `consistency` requires. Call it
@@ -68,12 +68,12 @@ impl Handle {
         reply_by: impl FnOnce(Callback<Result<T, ReadError>>) -> PointReply,
     ) -> Pending<Result<T, ReadError>> {
         let (wait_ns, asker) = (nanoseconds(timeout), Asker::default());
-        let asked = self.ask(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
+        let asked = self.request(Target::Group(group), Err(ReadError::Stopping), |reply| ShardRequest::ReadPoint {
             consistency,
             wait_ns,
             asker,
             reply: reply_by(reply),
         });
-        asked.unwrap_or_else(|rejection| answered(Err(unread(rejection))))
+        asked.unwrap_or_else(|rejection| answered(Err(read_error(rejection))))
     }
 }

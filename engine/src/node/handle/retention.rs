@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Handle, Pending, nanoseconds, pending, unread};
+use super::{Handle, Pending, nanoseconds, pending, read_error};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome};
 use crate::api::reads::ReadError;
@@ -13,13 +13,13 @@ use crate::shard::pins::PlaceStep;
 use crate::shard::request::{Callback, ShardRequest};
 use crate::shard::sessions::Ask;
 
-const NOT_TAKEN: &str = "the node is stopping, or overloaded";
+const REJECTED: &str = "the node is stopping, or overloaded";
 
 impl Handle {
     /// Checkpoints the group's state machine now. Resolves to the index that the newest checkpoint covers once it is
     /// durable, or to the reason why there is none.
     pub fn checkpoint(&self, group: GroupId) -> Pending<Result<u64, String>> {
-        self.ask_or(group, Err(NOT_TAKEN.into()), |reply| ShardRequest::Checkpoint { reply })
+        self.request_or(group, Err(REJECTED.into()), |reply| ShardRequest::Checkpoint { reply })
     }
 
     /// Retains this node's log of a group from `index` on for the named reader, for at most `age` unless the pin is
@@ -33,7 +33,7 @@ impl Handle {
         let (age_ns, index) = (nanoseconds(age), index.max(1));
         let noted = NotedPin { group, name: name.to_owned(), index, age_ns };
         let name = name.to_owned();
-        self.order(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
+        self.request_blocking(group, |reply| ShardRequest::Pin { name, index: Some((index, age_ns)), reply })?;
         self.pins
             .note(noted)
             .map_err(|error| format!("cannot persist the pin, so it lasts only until the node stops: {error}"))
@@ -46,7 +46,7 @@ impl Handle {
     /// returns after a restart.
     pub fn unpin(&self, group: GroupId, name: &str) -> Result<(), String> {
         let reader = name.to_owned();
-        self.order(group, |reply| ShardRequest::Pin { name: reader, index: None, reply })?;
+        self.request_blocking(group, |reply| ShardRequest::Pin { name: reader, index: None, reply })?;
         self.pins
             .forget(group, name)
             .map_err(|error| format!("cannot persist the removal, so the pin returns after a restart: {error}"))
@@ -55,7 +55,7 @@ impl Handle {
     /// Sets a group's log retention policy on all nodes. This node must lead the group. Idempotent.
     #[doc(alias = "set_retention")]
     pub fn keep_log(&self, group: GroupId, keep: Keep) -> Pending<Outcome> {
-        self.ask_in_session(group, Ask::Keep(keep), |committed| committed)
+        self.session_request(group, Ask::Keep(keep), |committed| committed)
     }
 
     /// The state of this node's log of a group; `None` if there is no such group.
@@ -63,7 +63,7 @@ impl Handle {
     /// # Errors
     /// When the group is migrating to another shard, or the node is overloaded or stopping.
     pub fn log(&self, group: GroupId) -> Result<Option<LogInfo>, ReadError> {
-        match self.ask_of_log(LogRequest::Logs { group, after: 0 })? {
+        match self.log_request(LogRequest::Logs { group, after: 0 })? {
             LogReply::Logs { logs } => Ok(logs.first().copied()),
             reply => unreachable!("the response does not match the request: {reply:?}"),
         }
@@ -75,16 +75,16 @@ impl Handle {
     /// The same as for [`Handle::log`].
     #[doc(alias = "cursors")]
     pub fn readers(&self, group: GroupId) -> Result<Vec<ReaderPlace>, ReadError> {
-        match self.ask_of_log(LogRequest::Readers { group, after: 0 })? {
+        match self.log_request(LogRequest::Readers { group, after: 0 })? {
             LogReply::Readers { readers } => Ok(readers),
             reply => unreachable!("the response does not match the request: {reply:?}"),
         }
     }
 
-    fn ask_of_log(&self, asked: LogRequest) -> Result<LogReply, ReadError> {
+    fn log_request(&self, asked: LogRequest) -> Result<LogReply, ReadError> {
         let target = Target::Group(asked.group());
-        let pending = self.ask(target, Err(ReadError::Stopping), |reply| ShardRequest::Log { asked, reply });
-        pending.map_err(unread)?.wait()
+        let pending = self.request(target, Err(ReadError::Stopping), |reply| ShardRequest::Log { asked, reply });
+        pending.map_err(read_error)?.wait()
     }
 
     /// Stores a reader's cursor: `index` is the first entry that it has not read. This node retains its log from there
@@ -95,16 +95,16 @@ impl Handle {
     /// readers, or the cursor cannot be persisted.
     #[doc(alias = "set_cursor")]
     pub fn place_reader(&self, group: GroupId, name: &str, index: u64) -> Pending<Result<(), String>> {
-        self.take_placing(group, name, Some(index))
+        self.queue_cursor_update(group, name, Some(index))
     }
 
     /// Deletes a reader's cursor, if it has one.
     #[doc(alias = "drop_cursor")]
     pub fn drop_reader(&self, group: GroupId, name: &str) -> Pending<Result<(), String>> {
-        self.take_placing(group, name, None)
+        self.queue_cursor_update(group, name, None)
     }
 
-    fn take_placing(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), String>> {
+    fn queue_cursor_update(&self, group: GroupId, name: &str, index: Option<u64>) -> Pending<Result<(), String>> {
         let (completer, pending) = pending(Err("the node is stopping".into()));
         let reply = Box::new(|answer| completer.complete(answer));
         self.pins.take(Placing { group, name: name.to_owned(), index, reply });
@@ -112,12 +112,12 @@ impl Handle {
     }
 
     /// Persists cursor updates in batches, until the node stops.
-    pub(crate) fn set_places(&self) {
-        self.forget_lost_places();
+    pub(crate) fn run_cursor_writer(&self) {
+        self.delete_stale_cursors();
         while let Some(placings) = self.pins.next_placings() {
             let mut held = Vec::new();
             for placing in placings {
-                match self.step_place(&placing, placing.index.map_or(PlaceStep::Drop, PlaceStep::Hold)) {
+                match self.step_cursor(&placing, placing.index.map_or(PlaceStep::Drop, PlaceStep::Hold)) {
                     Ok(uid) => held.push((uid, placing)),
                     Err(reason) => (placing.reply)(Err(reason)),
                 }
@@ -126,7 +126,7 @@ impl Handle {
             let noted = self.pins.place(places).map_err(|error| format!("cannot persist the cursor: {error}"));
             for (_, placing) in held {
                 let done = match placing.index {
-                    Some(index) if noted.is_ok() => self.step_place(&placing, PlaceStep::MoveOn(index)).map(drop),
+                    Some(index) if noted.is_ok() => self.step_cursor(&placing, PlaceStep::MoveOn(index)).map(drop),
                     _ => noted.clone(),
                 };
                 (placing.reply)(done);
@@ -134,13 +134,13 @@ impl Handle {
         }
     }
 
-    fn step_place(&self, of: &Placing, step: PlaceStep) -> Result<u128, String> {
+    fn step_cursor(&self, of: &Placing, step: PlaceStep) -> Result<u128, String> {
         let (group, name) = (of.group, of.name.clone());
-        self.order(group, |reply| ShardRequest::PlaceReader { name, step, reply })
+        self.request_blocking(group, |reply| ShardRequest::PlaceReader { name, step, reply })
     }
 
     /// Deletes the cursors of dropped groups, which are harmless but would accumulate.
-    fn forget_lost_places(&self) {
+    fn delete_stale_cursors(&self) {
         let mut places = self.pins.all();
         places.retain(|pin| {
             pin.is_place() && self.log(pin.group).is_ok_and(|log| log.is_none_or(|log| !pin.is_of(log.uid)))
@@ -160,7 +160,11 @@ impl Handle {
     /// still blocked after `timeout`. Partial progress is kept.
     pub fn trim(&self, group: GroupId, before: u64, timeout: Duration) -> Pending<Result<u64, String>> {
         let wait_ns = nanoseconds(timeout);
-        self.ask_or(group, Err(NOT_TAKEN.into()), |reply| ShardRequest::Trim { before, wait_ns, reply: reply.into() })
+        self.request_or(group, Err(REJECTED.into()), |reply| ShardRequest::Trim {
+            before,
+            wait_ns,
+            reply: reply.into(),
+        })
     }
 
     /// Pauses or resumes trimming of this node's log of a group.
@@ -168,14 +172,14 @@ impl Handle {
     /// # Errors
     /// When there is no such group, or the node is stopping.
     pub fn pause_trimming(&self, group: GroupId, paused: bool) -> Result<(), String> {
-        self.order(group, |reply| ShardRequest::PauseTrimming { paused, reply })
+        self.request_blocking(group, |reply| ShardRequest::PauseTrimming { paused, reply })
     }
 
-    fn order<T: Clone + Send + 'static>(
+    fn request_blocking<T: Clone + Send + 'static>(
         &self,
         group: GroupId,
         request: impl FnOnce(Callback<Result<T, String>>) -> ShardRequest,
     ) -> Result<T, String> {
-        self.ask_or(group, Err(NOT_TAKEN.into()), request).wait()
+        self.request_or(group, Err(REJECTED.into()), request).wait()
     }
 }

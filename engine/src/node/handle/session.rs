@@ -32,20 +32,20 @@ pub struct Session {
     handle: Handle,
     group: GroupId,
     id: u64,
-    unsettled: Arc<Mutex<Unsettled>>,
+    unacked: Arc<Mutex<Unacked>>,
 }
 
 /// Batches that are not known to be committed.
 #[derive(Debug)]
-struct Unsettled {
+struct Unacked {
     next: u64,
     /// The session was resumed, so its sequence numbers may already have been used.
     resumed: bool,
-    batches: VecDeque<Kept>,
+    batches: VecDeque<Buffered>,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct Buffered {
     /// The sequence number of the first entry.
     sequence: u64,
     entries: Entries,
@@ -53,17 +53,17 @@ struct Kept {
     open: usize,
 }
 
-impl Unsettled {
+impl Unacked {
     /// Records the outcome of an attempt to propose a batch.
-    fn note(&mut self, sequence: u64, outcome: &Outcome) {
+    fn on_outcome(&mut self, sequence: u64, outcome: &Outcome) {
         let Some(at) = self.batches.iter().position(|batch| batch.sequence == sequence) else { return };
         match outcome {
             Ok(_) | Err(ProposeError::Duplicate) => drop(self.batches.remove(at)),
             Err(ProposeError::Unknown) => {}
             Err(error) => {
                 self.batches[at].open -= 1;
-                let for_good = matches!(error, ProposeError::Rejected(Rejection::Refused | Rejection::TooLarge));
-                if for_good && self.batches[at].open == 0 && at + 1 == self.batches.len() {
+                let permanent = matches!(error, ProposeError::Rejected(Rejection::Refused | Rejection::TooLarge));
+                if permanent && self.batches[at].open == 0 && at + 1 == self.batches.len() {
                     self.batches.pop_back();
                     self.next = sequence;
                 }
@@ -89,11 +89,11 @@ impl Session {
     ///
     /// With an invalid id or sequence number, proposals fail as in [`Handle::propose_in_session`].
     pub fn resume(handle: Handle, group: GroupId, id: u64, next_sequence: u64) -> Self {
-        Self::new(handle, group, id, Unsettled { next: next_sequence, resumed: true, batches: VecDeque::new() })
+        Self::new(handle, group, id, Unacked { next: next_sequence, resumed: true, batches: VecDeque::new() })
     }
 
-    fn new(handle: Handle, group: GroupId, id: u64, unsettled: Unsettled) -> Self {
-        Self { handle, group, id, unsettled: Arc::new(Mutex::new(unsettled)) }
+    fn new(handle: Handle, group: GroupId, id: u64, unacked: Unacked) -> Self {
+        Self { handle, group, id, unacked: Arc::new(Mutex::new(unacked)) }
     }
 
     /// The session's id, which its group never reuses.
@@ -108,13 +108,13 @@ impl Session {
 
     /// The sequence number of the next entry, starting at 1.
     pub fn next_sequence(&self) -> u64 {
-        self.unsettled().next
+        self.unacked().next
     }
 
     /// The number of batches not known to be committed: in flight, or waiting for [`Session::retry`].
     #[doc(alias = "unacknowledged_batches")]
     pub fn unsettled_batches(&self) -> usize {
-        self.unsettled().batches.len()
+        self.unacked().batches.len()
     }
 
     /// Sends further proposals to another node, for instance after a leader change.
@@ -130,32 +130,32 @@ impl Session {
         if entries.is_empty() {
             return refused(Rejection::TooLarge);
         }
-        let mut unsettled = self.unsettled();
-        if unsettled.batches.len() == POSITIONS_MAX {
+        let mut unacked = self.unacked();
+        if unacked.batches.len() == POSITIONS_MAX {
             return refused(Overload::Session.rejection());
         }
-        let sequence = unsettled.next;
+        let sequence = unacked.next;
         if let Err(error) = check_numbers(self.id, sequence) {
             return answered(Err(error));
         }
         let next = sequence.checked_add(entries.len() as u64).filter(|next| *next <= NUMBER_MAX);
         let Some(next) = next else { return answered(Err(ProposeError::OutOfSession)) };
-        unsettled.next = next;
-        let open = 1 + usize::from(unsettled.resumed);
-        unsettled.batches.push_back(Kept { sequence, entries: entries.clone(), open });
-        drop(unsettled);
+        unacked.next = next;
+        let open = 1 + usize::from(unacked.resumed);
+        unacked.batches.push_back(Buffered { sequence, entries: entries.clone(), open });
+        drop(unacked);
         self.send(sequence, entries)
     }
 
     /// Retries, in order, all batches that are not known to be committed. A batch that is already committed gets its
     /// original position, and does not take effect again.
     pub fn retry(&mut self) -> Vec<Pending<Outcome>> {
-        let again = |batch: &mut Kept| {
+        let again = |batch: &mut Buffered| {
             // The open attempt prevents reuse of the batch's sequence numbers.
             batch.open += 1;
             (batch.sequence, batch.entries.clone())
         };
-        let batches: Vec<_> = self.unsettled().batches.iter_mut().map(again).collect();
+        let batches: Vec<_> = self.unacked().batches.iter_mut().map(again).collect();
         batches.into_iter().map(|(sequence, entries)| self.send(sequence, entries)).collect()
     }
 
@@ -164,36 +164,36 @@ impl Session {
     /// you still want. Returns `None` and withdraws nothing while any batch may have taken effect or still may:
     /// [`Session::retry`] resolves that.
     pub fn take_back(&mut self) -> Option<Vec<Entries>> {
-        self.unsettled().take_back()
+        self.unacked().take_back()
     }
 
     /// Ends the session. Batches still in flight may be committed before that, or never.
     pub fn close(self) -> Pending<Result<(), ProposeError>> {
-        self.handle.ask_in_session(self.group, Ask::Close(self.id), |_| ())
+        self.handle.session_request(self.group, Ask::Close(self.id), |_| ())
     }
 
     /// Proposes a batch whose new attempt is already counted.
     fn send(&self, sequence: u64, entries: Entries) -> Pending<Outcome> {
-        self.post(sequence, entries).unwrap_or_else(|rejection| {
-            self.unsettled().note(sequence, &Err(rejection.into()));
+        self.try_send(sequence, entries).unwrap_or_else(|rejection| {
+            self.unacked().on_outcome(sequence, &Err(rejection.into()));
             refused(rejection)
         })
     }
 
-    fn post(&self, sequence: u64, entries: Entries) -> Result<Pending<Outcome>, Rejection> {
+    fn try_send(&self, sequence: u64, entries: Entries) -> Result<Pending<Outcome>, Rejection> {
         let permit = self.handle.large.admit(&entries)?;
-        let (unsettled, session) = (Arc::clone(&self.unsettled), Some((self.id, sequence)));
-        self.handle.ask(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
+        let (unacked, session) = (Arc::clone(&self.unacked), Some((self.id, sequence)));
+        self.handle.request(Target::Group(self.group), Err(ProposeError::Unknown), |reply| {
             let reply = Reply::Callback(Box::new(move |outcome: Outcome| {
-                lock(&unsettled).note(sequence, &outcome);
+                lock(&unacked).on_outcome(sequence, &outcome);
                 reply(outcome);
             }));
             ShardRequest::Propose { entries, session, handle: None, submitted_ns: now_ns(), permit, reply }
         })
     }
 
-    fn unsettled(&self) -> MutexGuard<'_, Unsettled> {
-        lock(&self.unsettled)
+    fn unacked(&self) -> MutexGuard<'_, Unacked> {
+        lock(&self.unacked)
     }
 }
 
@@ -208,8 +208,8 @@ pub(super) fn check_numbers(session: u64, sequence: u64) -> Result<(), ProposeEr
 }
 
 /// Each change is a single step, so a thread that panics leaves the batches consistent.
-fn lock(unsettled: &Mutex<Unsettled>) -> MutexGuard<'_, Unsettled> {
-    unsettled.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(unacked: &Mutex<Unacked>) -> MutexGuard<'_, Unacked> {
+    unacked.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Handle {
@@ -217,19 +217,19 @@ impl Handle {
     /// another one: an unused session expires.
     pub fn open_session(&self, group: GroupId) -> Pending<Result<Session, ProposeError>> {
         let handle = self.clone();
-        self.ask_in_session(group, Ask::Open, move |opened| {
-            let unsettled = Unsettled { next: 1, resumed: false, batches: VecDeque::new() };
-            Session::new(handle, group, opened.slot, unsettled)
+        self.session_request(group, Ask::Open, move |opened| {
+            let unacked = Unacked { next: 1, resumed: false, batches: VecDeque::new() };
+            Session::new(handle, group, opened.slot, unacked)
         })
     }
 
-    pub(super) fn ask_in_session<T: Send + 'static>(
+    pub(super) fn session_request<T: Send + 'static>(
         &self,
         group: GroupId,
         ask: Ask,
         done: impl FnOnce(Committed) -> T + Send + 'static,
     ) -> Pending<Result<T, ProposeError>> {
-        self.ask_told(Target::Group(group), ProposeError::Unknown, |reply| {
+        self.request_or_reject(Target::Group(group), ProposeError::Unknown, |reply| {
             let reply = Reply::Callback(Box::new(|outcome| reply(outcome.map(done))));
             ShardRequest::Session { ask, submitted_ns: now_ns(), reply }
         })
@@ -243,42 +243,42 @@ mod tests {
     const REFUSED: Outcome = Err(ProposeError::Rejected(Rejection::Refused));
 
     /// Batches of one entry, each with an attempt in flight.
-    fn flying(batches: u64) -> Unsettled {
-        let kept = |sequence| Kept { sequence, entries: Entries::one(b"entry").unwrap(), open: 1 };
-        Unsettled { next: batches + 1, resumed: false, batches: (1..=batches).map(kept).collect() }
+    fn in_flight(batches: u64) -> Unacked {
+        let buffered = |sequence| Buffered { sequence, entries: Entries::one(b"entry").unwrap(), open: 1 };
+        Unacked { next: batches + 1, resumed: false, batches: (1..=batches).map(buffered).collect() }
     }
 
     #[test]
     fn the_newest_batch_gives_its_number_back_when_it_is_refused_for_good() {
-        let mut unsettled = flying(2);
-        unsettled.note(2, &Err(ProposeError::Rejected(Rejection::Stopping)));
-        assert_eq!((unsettled.next, unsettled.batches.len()), (3, 2), "another try may go well");
-        unsettled.batches[1].open = 2;
-        unsettled.note(2, &REFUSED);
-        assert_eq!(unsettled.next, 3, "another attempt is in flight");
-        unsettled.note(2, &REFUSED);
-        assert_eq!((unsettled.next, unsettled.batches.len()), (2, 1));
+        let mut unacked = in_flight(2);
+        unacked.on_outcome(2, &Err(ProposeError::Rejected(Rejection::Stopping)));
+        assert_eq!((unacked.next, unacked.batches.len()), (3, 2), "another try may go well");
+        unacked.batches[1].open = 2;
+        unacked.on_outcome(2, &REFUSED);
+        assert_eq!(unacked.next, 3, "another attempt is in flight");
+        unacked.on_outcome(2, &REFUSED);
+        assert_eq!((unacked.next, unacked.batches.len()), (2, 1));
     }
 
     #[test]
     fn what_may_have_taken_effect_keeps_its_number() {
-        let mut unsettled = flying(1);
-        unsettled.note(1, &Err(ProposeError::Unknown));
-        unsettled.batches[0].open += 1;
-        unsettled.note(1, &REFUSED);
-        assert_eq!((unsettled.next, unsettled.batches.len()), (2, 1));
-        assert!(unsettled.take_back().is_none());
+        let mut unacked = in_flight(1);
+        unacked.on_outcome(1, &Err(ProposeError::Unknown));
+        unacked.batches[0].open += 1;
+        unacked.on_outcome(1, &REFUSED);
+        assert_eq!((unacked.next, unacked.batches.len()), (2, 1));
+        assert!(unacked.take_back().is_none());
     }
 
     #[test]
     fn batches_behind_a_refused_one_are_taken_back_with_it() {
-        let mut unsettled = flying(4);
-        unsettled.note(1, &Err(ProposeError::Duplicate));
-        unsettled.note(2, &REFUSED);
-        unsettled.note(3, &Err(ProposeError::OutOfSession));
-        assert!(unsettled.take_back().is_none(), "one is in flight");
-        unsettled.note(4, &Err(ProposeError::OutOfSession));
-        assert_eq!(unsettled.take_back().map(|batches| batches.len()), Some(3));
-        assert_eq!((unsettled.next, unsettled.batches.len()), (2, 0));
+        let mut unacked = in_flight(4);
+        unacked.on_outcome(1, &Err(ProposeError::Duplicate));
+        unacked.on_outcome(2, &REFUSED);
+        unacked.on_outcome(3, &Err(ProposeError::OutOfSession));
+        assert!(unacked.take_back().is_none(), "one is in flight");
+        unacked.on_outcome(4, &Err(ProposeError::OutOfSession));
+        assert_eq!(unacked.take_back().map(|batches| batches.len()), Some(3));
+        assert_eq!((unacked.next, unacked.batches.len()), (2, 0));
     }
 }

@@ -82,7 +82,7 @@ impl Handle {
             return answered(Err(Rejection::TooLarge.into()));
         }
         let deadline_ns = now_ns().saturating_add(nanoseconds(timeout));
-        self.ask_told(Target::Group(group), SubmitError::Unknown, |reply| {
+        self.request_or_reject(Target::Group(group), SubmitError::Unknown, |reply| {
             ShardRequest::Submit(Submission::new(entries, deadline_ns, reply_by(reply)).with_id(id))
         })
     }

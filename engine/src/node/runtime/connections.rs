@@ -12,7 +12,7 @@ use super::Driver;
 use super::tasks::Signal;
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
-use crate::node::dialers::News;
+use crate::node::dialers::DialerEvent;
 use crate::node::shard_pairs::Pair;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
@@ -78,7 +78,7 @@ impl Driver {
             Err(error) => {
                 tracing::warn!(%error, "cannot set up a new connection");
                 if let Some((node, hello)) = peer {
-                    self.tell_dialer((node, hello.shard), |pair| News::Broken(pair, error.to_string()));
+                    self.notify_dialer((node, hello.shard), |pair| DialerEvent::Broken(pair, error.to_string()));
                 }
                 return;
             }
@@ -112,7 +112,7 @@ impl Driver {
         }
         self.links.borrow_mut().insert(id, Rc::clone(&link));
         if let Some(peer) = link.peer {
-            self.tell_dialer(peer, News::Connected);
+            self.notify_dialer(peer, DialerEvent::Connected);
         }
         self.spawner.spawn(Rc::clone(self).read(id, Rc::clone(&link)));
         self.spawner.spawn(Rc::clone(self).write(id, link));
@@ -216,13 +216,13 @@ impl Driver {
             fault
         });
         if let Some(peer) = link.peer {
-            self.tell_dialer(peer, |pair| News::Broken(pair, fault.unwrap_or(why).to_owned()));
+            self.notify_dialer(peer, |pair| DialerEvent::Broken(pair, fault.unwrap_or(why).to_owned()));
         }
     }
 
-    fn tell_dialer(&self, (node, peer): (NodeId, ShardOf), news: impl FnOnce(Pair) -> News) {
+    fn notify_dialer(&self, (node, peer): (NodeId, ShardOf), event: impl FnOnce(Pair) -> DialerEvent) {
         let own = self.shard.borrow().shard_number();
-        (self.peers)(node, news(Pair { own, peer }));
+        (self.peers)(node, event(Pair { own, peer }));
     }
 
     pub(super) fn close_links(&self) {

@@ -13,7 +13,7 @@ use crate::shard::producers::LocalShard;
 const MAIL_PER_TURN: usize = 4096;
 
 impl Driver {
-    pub(super) fn take_mail(self: &Rc<Self>, mailbox: &Mailbox) {
+    pub(super) fn drain_mailbox(self: &Rc<Self>, mailbox: &Mailbox) {
         for _ in 0..MAIL_PER_TURN {
             let Some(mail) = mailbox.take() else { break };
             self.on_mail(mail);
@@ -44,11 +44,11 @@ impl Driver {
                 self.event(Shard::stop);
             }
             Mail::Run(_) => {
-                self.may_have_guests.set(true);
-                self.event(|shard| tell(shard, mail));
+                self.may_have_embedder_tasks.set(true);
+                self.event(|shard| deliver(shard, mail));
             }
-            Mail::Ask(target, request) => self.on_request(target, request),
-            mail => self.event(|shard| tell(shard, mail)),
+            Mail::Request(target, request) => self.on_request(target, request),
+            mail => self.event(|shard| deliver(shard, mail)),
         }
     }
 }
@@ -57,18 +57,23 @@ impl Driver {
 ///
 /// # Panics
 /// On a message that the driver handles itself.
-fn tell(shard: &mut Shard, mail: Mail) {
+fn deliver(shard: &mut Shard, mail: Mail) {
     match mail {
-        Mail::Introduced(list) => shard.introduce(list),
+        Mail::Registrations(list) => shard.introduce(list),
         Mail::Store(done) => shard.on_store(*done),
         Mail::Applied(done) => shard.on_applied_job(*done),
         Mail::Failed(reason) => shard.fail(reason),
         Mail::Genesis(of, genesis) => shard.found(of, &genesis),
-        Mail::Pass(pass) => shard.on_pass(*pass),
+        Mail::Migration(pass) => shard.on_pass(*pass),
         Mail::Wake => shard.producers.due = true,
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
         Mail::Reply { connection, request, response } => shard.respond(connection, request, response),
-        Mail::Ask(..) | Mail::Peer { .. } | Mail::Client { .. } | Mail::Serve { .. } | Mail::Revoked | Mail::Stop => {
+        Mail::Request(..)
+        | Mail::Peer { .. }
+        | Mail::Client { .. }
+        | Mail::Serve { .. }
+        | Mail::Revoked
+        | Mail::Stop => {
             unreachable!("the driver takes these")
         }
     }

@@ -9,7 +9,7 @@ use crate::client::message::ClientRequest;
 use crate::client::protocol::rejected;
 use crate::data_dir::pins::Placing;
 use crate::node::mailbox::Mail;
-use crate::node::registration::{Introducing, Question};
+use crate::node::registration::{RegistrarMessage, StatusQuery};
 use crate::shard::clients::Caller;
 use crate::shard::request::{Callback, ShardRequest};
 
@@ -19,15 +19,15 @@ impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
     pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
         let shard = self.shard.borrow();
-        let (target, back) = (shard.target_of(&asked), self.posts[shard.shard_number()].clone());
-        let to = &self.posts[shard.placement.shard_for(target)];
+        let (target, back) = (shard.target_of(&asked), self.senders[shard.shard_number()].clone());
+        let to = &self.senders[shard.placement.shard_for(target)];
         let back = move |response| {
             if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
             }
         };
         let caller = Caller { connection, request, back: Some(Box::new(back)) };
-        let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Ask(target, asked)));
+        let sent = shard.request_of(asked, caller).and_then(|asked| to.deliver(Mail::Request(target, asked)));
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
@@ -40,12 +40,12 @@ impl Driver {
     pub(super) fn on_request(&self, target: Target, request: ShardRequest) {
         match request {
             ShardRequest::Introduce { member, witness, reply } => {
-                self.introducer.take(Introducing::Asked { member, witness, reply });
+                self.registrar.send(RegistrarMessage::Register { member, witness, reply });
             }
-            ShardRequest::Log { asked: LogRequest::Peers, reply } => self.ask_node(Question::Peers, reply),
+            ShardRequest::Log { asked: LogRequest::Peers, reply } => self.query_node(StatusQuery::Peers, reply),
             ShardRequest::Log { asked: LogRequest::Health, reply } => {
                 let lone_write = self.disk().lone_write();
-                self.ask_node(Question::Health { lone_write }, reply);
+                self.query_node(StatusQuery::Health { lone_write }, reply);
             }
             ShardRequest::Log { asked: LogRequest::PlaceReader { group, index, name }, reply } => {
                 self.store_reader(group, name, Some(index), reply);
@@ -62,14 +62,14 @@ impl Driver {
                     self.event(|shard| shard.on_request(target.number(), request));
                 } else {
                     // The group has migrated since the request was posted.
-                    let _ = self.posts[to].send(Mail::Ask(target, request));
+                    let _ = self.senders[to].send(Mail::Request(target, request));
                 }
             }
         }
     }
 
-    fn ask_node(&self, question: Question, reply: LogCallback) {
-        self.introducer.take(Introducing::Question(question, Box::new(|answer| reply(Ok(answer)))));
+    fn query_node(&self, query: StatusQuery, reply: LogCallback) {
+        self.registrar.send(RegistrarMessage::Query(query, Box::new(|answer| reply(Ok(answer)))));
     }
 
     fn store_reader(&self, group: GroupId, name: String, index: Option<u64>, reply: LogCallback) {

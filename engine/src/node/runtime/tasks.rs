@@ -1,7 +1,7 @@
 //! The task scheduler of a shard's thread, and its sleep when no task is ready.
 //!
 //! glommio's own loop makes about eight system calls per sleep. This one makes a single call for sockets, disk, mailbox
-//! and timers. glommio runs only the tasks that embedders spawn on this thread: see [`Guests`].
+//! and timers. glommio runs only the tasks that embedders spawn on this thread: see [`EmbedderTasks`].
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -17,7 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use synod_transport::net::reactor::{Event, Reactor};
 
 use crate::clock::now_ns;
-use crate::node::mailbox::{Mailbox, Post, ProposalsWake};
+use crate::node::mailbox::{MailSender, Mailbox, ProposalsWake};
 use crate::platform::uring::Executor;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -70,7 +70,7 @@ impl Signal {
 /// The scheduler's waker. Streams of custom transports may call it from any thread.
 struct Woken {
     is_woken: AtomicBool,
-    post: Post,
+    sender: MailSender,
 }
 
 impl Wake for Woken {
@@ -80,7 +80,7 @@ impl Wake for Woken {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
-        self.post.rouse();
+        self.sender.wake_thread();
     }
 }
 
@@ -95,9 +95,9 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
-    /// `post` is the sender for this thread's mailbox.
-    pub(super) fn new(reactor: Rc<Reactor>, post: Post, spin: Duration) -> Self {
-        let woken = Arc::new(Woken { is_woken: AtomicBool::new(false), post });
+    /// `sender` is the sender for this thread's mailbox.
+    pub(super) fn new(reactor: Rc<Reactor>, sender: MailSender, spin: Duration) -> Self {
+        let woken = Arc::new(Woken { is_woken: AtomicBool::new(false), sender });
         Self { running: FuturesUnordered::new(), waker: Waker::from(Arc::clone(&woken)), woken, reactor, spin }
     }
 
@@ -146,36 +146,36 @@ impl Tasks {
 }
 
 /// How often glommio runs while it has active tasks.
-const GUESTS_NS: u64 = 1_000_000;
+const ACTIVE_POLL_NS: u64 = 1_000_000;
 /// How often glommio runs otherwise.
-const GUESTS_IDLE_NS: u64 = 100_000_000;
+const IDLE_POLL_NS: u64 = 100_000_000;
 /// Embedder tasks count as idle after this long without running.
-const GUESTS_QUIET_NS: u64 = 10_000_000_000;
+const IDLE_AFTER_NS: u64 = 10_000_000_000;
 
 /// The tasks on this thread's glommio executor. Embedders may spawn them wherever their code runs on the thread: in
 /// [`Handle::on_shard`](crate::Handle::on_shard), producers and state machines.
 #[derive(Default)]
-pub(super) struct Guests {
-    looked_ns: u64,
+pub(super) struct EmbedderTasks {
+    polled_ns: u64,
     /// When an embedder task last ran.
     seen_ns: Option<u64>,
 }
 
-impl Guests {
-    fn are_quiet(&self) -> bool {
-        self.seen_ns.is_none_or(|seen_ns| seen_ns + GUESTS_QUIET_NS < self.looked_ns)
+impl EmbedderTasks {
+    fn are_idle(&self) -> bool {
+        self.seen_ns.is_none_or(|seen_ns| seen_ns + IDLE_AFTER_NS < self.polled_ns)
     }
 
     /// When the thread must wake for embedder tasks. For idle tasks, the regular tick is frequent enough.
     pub(super) fn due_ns(&self) -> u64 {
-        if self.are_quiet() { u64::MAX } else { self.looked_ns + GUESTS_NS }
+        if self.are_idle() { u64::MAX } else { self.polled_ns + ACTIVE_POLL_NS }
     }
 
     /// Yields to glommio if it is time, or if there `may_be_new` tasks.
     pub(super) async fn run(&mut self, mailbox: &Mailbox, may_be_new: bool) {
         let now_ns = now_ns();
-        let every_ns = if self.are_quiet() { GUESTS_IDLE_NS } else { GUESTS_NS };
-        if now_ns < self.looked_ns + every_ns && !may_be_new {
+        let every_ns = if self.are_idle() { IDLE_POLL_NS } else { ACTIVE_POLL_NS };
+        if now_ns < self.polled_ns + every_ns && !may_be_new {
             return;
         }
         mailbox.lend(true);
@@ -186,7 +186,7 @@ impl Guests {
             }
         }
         mailbox.lend(false);
-        self.looked_ns = now_ns;
+        self.polled_ns = now_ns;
     }
 }
 
@@ -202,17 +202,17 @@ mod tests {
         if let Err(why) = crate::platform::uring::probe() {
             return eprintln!("skipped: {why}");
         }
-        // Without preemption, the executor cannot miss a wakeup: see `Post::rescue`.
+        // Without preemption, the executor cannot miss a wakeup: see `MailSender::rescue`.
         let builder = glommio::LocalExecutorBuilder::default().preempt_timer(Duration::from_secs(3600));
         builder.io_memory(64 << 10).make().unwrap().run(async {
-            let ((_post, mailbox), mut guests) = (mailbox().unwrap(), Guests::default());
+            let ((_post, mailbox), mut embedder_tasks) = (mailbox().unwrap(), EmbedderTasks::default());
             for _ in 0..30 {
-                guests.run(&mailbox, true).await;
+                embedder_tasks.run(&mailbox, true).await;
             }
-            assert_eq!(guests.due_ns(), u64::MAX, "there are none");
+            assert_eq!(embedder_tasks.due_ns(), u64::MAX, "there are none");
             glommio::spawn_local(yield_now()).detach();
-            guests.run(&mailbox, true).await;
-            assert_eq!(guests.due_ns(), guests.looked_ns + GUESTS_NS);
+            embedder_tasks.run(&mailbox, true).await;
+            assert_eq!(embedder_tasks.due_ns(), embedder_tasks.polled_ns + ACTIVE_POLL_NS);
         });
     }
 }

@@ -8,9 +8,9 @@ use super::Driver;
 use super::disk::on_disk;
 use crate::clock::now_ns;
 use crate::data_dir::pins::Placing;
-use crate::node::dialers::News;
+use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{Mail, ProposalsWake};
-use crate::node::registration::Introducing;
+use crate::node::registration::RegistrarMessage;
 use crate::node::yielding::yield_now;
 use crate::shard::{Notice, Shard};
 
@@ -18,7 +18,7 @@ impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
         loop {
             self.turn.wait().await;
-            if self.streams.get() > 0 && self.answer_early() {
+            if self.streams.get() > 0 && self.complete_early() {
                 // Once for the tasks that got responses, and once for the tasks that they wake.
                 yield_now().await;
                 yield_now().await;
@@ -37,7 +37,7 @@ impl Driver {
 
     /// Runs the first half of a turn early, and returns whether that completed any proposals. Their tasks on this
     /// thread would otherwise wait for the second half, which may block on a write.
-    fn answer_early(&self) -> bool {
+    fn complete_early(&self) -> bool {
         let mut shard = self.shard.borrow_mut();
         shard.now_ns = now_ns();
         // The turn itself will report any failure.
@@ -51,7 +51,7 @@ impl Driver {
         loop {
             shard.now_ns = now_ns();
             if let Err(reason) = shard.complete() {
-                self.note_suspect(&shard, &reason);
+                self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }
             self.send_jobs(&mut shard);
@@ -79,14 +79,14 @@ impl Driver {
                 on_disk(&mut shard, done)?;
             }
         }
-        shard.checkpoints.ops.drain(..).for_each(|op| self.helper.submit(op));
+        shard.checkpoints.ops.drain(..).for_each(|op| self.checkpoint_thread.submit(op));
         self.ticks.borrow_mut().need(shard.next_tick_ns());
         let notices = std::mem::take(&mut shard.notices);
         for (group, name, index) in shard.placing.readers.drain(..) {
             self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
         }
         for (node, needed) in std::mem::take(&mut shard.placing.needed) {
-            (self.peers)(node, News::Needed(shard.shard_number(), needed));
+            (self.peers)(node, DialerEvent::Needed(shard.shard_number(), needed));
         }
         let stop_by = self.stop_by_ns.get();
         if stop_by > 0 && (shard.may_end() || shard.now_ns >= stop_by) {
@@ -102,11 +102,11 @@ impl Driver {
             match notice {
                 Notice::Close(connection) => self.close_link(connection, "this node closed the connection"),
                 Notice::Forward(connection, request, decoded) => self.forward(connection, request, decoded),
-                Notice::Pass(to, pass) => self.passes.borrow_mut().push_back((to, pass)),
-                Notice::Heard(list) => self.introducer.take(Introducing::Heard(list)),
+                Notice::Pass(to, pass) => self.migration_messages.borrow_mut().push_back((to, pass)),
+                Notice::Heard(list) => self.registrar.send(RegistrarMessage::Gossip(list)),
             }
         }
-        self.send_passes();
+        self.send_migration_messages();
         Ok(())
     }
 
@@ -120,19 +120,19 @@ impl Driver {
     }
 
     /// Posts migration messages to other shards, in order. If a mailbox is full, the rest stay queued.
-    fn send_passes(&self) {
-        let mut passes = self.passes.borrow_mut();
-        while let Some((to, pass)) = passes.pop_front() {
-            if let Err(refused) = self.posts[to].send(Mail::Pass(Box::new(pass)))
-                && let Mail::Pass(pass) = *refused
+    fn send_migration_messages(&self) {
+        let mut migration_messages = self.migration_messages.borrow_mut();
+        while let Some((to, pass)) = migration_messages.pop_front() {
+            if let Err(refused) = self.senders[to].send(Mail::Migration(Box::new(pass)))
+                && let Mail::Migration(pass) = *refused
             {
-                return passes.push_front((to, *pass));
+                return migration_messages.push_front((to, *pass));
             }
         }
     }
 
     /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
-    fn note_suspect(&self, shard: &Shard, reason: &str) {
+    fn persist_suspect(&self, shard: &Shard, reason: &str) {
         if shard.own_log.suspect
             && let Err(error) = (self.suspect)(reason)
         {

@@ -17,11 +17,11 @@ use crate::shard::lane::Parcel;
 
 /// A shard's UDP socket. Datagrams go to a node's listen address, because a connection that the node dialed may come
 /// from another address of the same host.
-pub(super) struct LaneSocket {
+pub(super) struct HeartbeatSocket {
     socket: DatagramSocket,
 }
 
-impl LaneSocket {
+impl HeartbeatSocket {
     /// Binds a socket for a node that listens at `own`.
     pub(super) fn open(own: SocketAddr) -> Result<Self, String> {
         let socket = DatagramSocket::bind(own).map_err(|error| {
@@ -51,21 +51,21 @@ impl Driver {
     /// Sends the shard's queued datagrams without blocking.
     pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
         for parcel in std::mem::take(&mut shard.lanes.outgoing) {
-            if let Some(lane) = &*self.lane.borrow()
+            if let Some(udp) = &*self.udp.borrow()
                 && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)
                 && let Some(address) = shard.address_of(node).and_then(hosts::known)
             {
-                lane.send(address, &parcel);
+                udp.send(address, &parcel);
             }
         }
     }
 
     /// Receives datagrams. Those from unknown senders do not trigger a turn.
-    pub(super) async fn take_datagrams(self: Rc<Self>, lane: Rc<LaneSocket>) {
+    pub(super) async fn receive_datagrams(self: Rc<Self>, udp: Rc<HeartbeatSocket>) {
         // The extra byte detects oversized datagrams, which would otherwise be truncated silently.
         let mut buffer = [0; DATAGRAM_BYTES_MAX + 1];
         loop {
-            match lane.receive(&mut buffer).await {
+            match udp.receive(&mut buffer).await {
                 Ok(len) => {
                     let mut shard = self.shard.borrow_mut();
                     shard.now_ns = now_ns();

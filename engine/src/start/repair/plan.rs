@@ -16,7 +16,7 @@ const ROUNDS_SKIPPED: u64 = 1 << 20;
 
 /// One survivor's Paxos state for a group.
 #[derive(Clone, Debug)]
-pub(crate) struct Evidence<P> {
+pub(crate) struct ReplicaState<P> {
     pub(crate) replica: ReplicaId,
     /// The WAL shows no sign of damage or of a lost tail.
     pub(crate) sound: bool,
@@ -34,7 +34,7 @@ pub(crate) struct Evidence<P> {
     pub(crate) accepted: Vec<(Ballot, Value<P>)>,
 }
 
-impl<P> Evidence<P> {
+impl<P> ReplicaState<P> {
     /// The last slot that has a value.
     pub(crate) fn last(&self) -> Slot {
         Slot(self.chosen.0 + self.accepted.len() as u64)
@@ -74,7 +74,7 @@ pub(crate) struct Plan<P> {
 ///
 /// # Panics
 /// If there are no survivors.
-pub(crate) fn plan<P: Clone>(evidence: &[Evidence<P>], node: u64, replica: ReplicaId) -> Plan<P> {
+pub(crate) fn plan<P: Clone>(evidence: &[ReplicaState<P>], node: u64, replica: ReplicaId) -> Plan<P> {
     assert!(!evidence.is_empty(), "a repair begins with what is left");
     // Ties go to the log that reaches back furthest, then to the first survivor.
     let base = (0..evidence.len())
@@ -88,10 +88,10 @@ pub(crate) fn plan<P: Clone>(evidence: &[Evidence<P>], node: u64, replica: Repli
         })
     };
     let before = newest(&mut evidence.iter().map(|of| &of.configuration));
-    let votes = |of: &Evidence<P>| before.member_of(of.replica).is_some();
+    let votes = |of: &ReplicaState<P>| before.member_of(of.replica).is_some();
 
     // Only the votes of current voters count.
-    let voters: Vec<&Evidence<P>> = evidence.iter().filter(|of| votes(of)).collect();
+    let voters: Vec<&ReplicaState<P>> = evidence.iter().filter(|of| votes(of)).collect();
     let first = evidence[base].chosen.next();
     let mut kept: Vec<Value<P>> = Vec::new();
     let (mut slot, mut stopped) = (first, false);
@@ -146,7 +146,7 @@ fn configuration_of<P>(value: &Value<P>) -> Option<&Configuration> {
 }
 
 /// The vote for a slot at the highest ballot.
-fn highest<'a, P>(voters: &[&'a Evidence<P>], slot: Slot) -> Option<&'a (Ballot, Value<P>)> {
+fn highest<'a, P>(voters: &[&'a ReplicaState<P>], slot: Slot) -> Option<&'a (Ballot, Value<P>)> {
     voters.iter().filter_map(|of| of.accepted_in(slot)).max_by_key(|(ballot, _)| *ballot)
 }
 
@@ -167,8 +167,8 @@ mod tests {
     }
 
     /// A survivor with a chosen prefix and later votes.
-    fn evidence(replica: u128, chosen: u64, accepted: &[(u64, Value<u32>)]) -> Evidence<u32> {
-        Evidence {
+    fn evidence(replica: u128, chosen: u64, accepted: &[(u64, Value<u32>)]) -> ReplicaState<u32> {
+        ReplicaState {
             replica: ReplicaId(replica),
             sound: true,
             promised: ballot(9),
@@ -180,7 +180,7 @@ mod tests {
         }
     }
 
-    fn plan(evidence: &[Evidence<u32>]) -> Plan<u32> {
+    fn plan(evidence: &[ReplicaState<u32>]) -> Plan<u32> {
         super::plan(evidence, 2, ReplicaId(99))
     }
 
@@ -263,7 +263,7 @@ mod tests {
         let plan_with = |phase_2| {
             let of = |node| {
                 let configuration = genesis().with_phase_2(phase_2).unwrap();
-                Evidence { configuration, ..evidence(node, 1, &[]) }
+                ReplicaState { configuration, ..evidence(node, 1, &[]) }
             };
             let (one, two) = (plan(&[of(2)]), plan(&[of(2), of(3)]));
             [(one.quorum, one.whole), (two.quorum, two.whole)]

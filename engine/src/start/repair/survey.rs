@@ -15,7 +15,7 @@ use synod_wal::recover::{Expect, RecoverError, Verdict, recover};
 use synod_wal::segment_name;
 
 use super::RepairError;
-use super::plan::Evidence;
+use super::plan::ReplicaState;
 use crate::api::groups::{directory_group, directory_number, name_of};
 use crate::api::limits::MIB;
 use crate::api::outcome::{GroupId, NodeId};
@@ -58,7 +58,7 @@ pub(crate) struct ShardLog {
 
 /// A group of the old cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Subject {
+pub(crate) struct SourceGroup {
     /// The id of the group or catalog.
     pub(crate) id: GroupId,
     /// For a dynamic group: the slot of its create command, and its initial configuration.
@@ -67,7 +67,7 @@ pub(crate) struct Subject {
     pub(crate) ending: bool,
 }
 
-impl Subject {
+impl SourceGroup {
     pub(crate) fn of(id: GroupId) -> Self {
         Self { id, made: None, ending: false }
     }
@@ -106,7 +106,7 @@ pub(crate) struct FoundGroup {
     pub(crate) uid: u128,
     /// The replica incarnation that the WAL holds.
     pub(crate) stay: u64,
-    pub(crate) evidence: Evidence<Payload>,
+    pub(crate) evidence: ReplicaState<Payload>,
     /// The apply state after the trimmed slots; for a migrated group, after the slots that migrated with it.
     pub(crate) base: ApplyState,
     /// The readable entries among the migrated slots: first slot, slot count, first index.
@@ -154,7 +154,7 @@ impl Survivor {
     }
 
     /// Adds an empty entry for a group that only other survivors know.
-    pub(crate) fn meet(&mut self, config: &Config, subject: &Subject) {
+    pub(crate) fn meet(&mut self, config: &Config, subject: &SourceGroup) {
         let (uid, home) = (subject.uid(config), subject.home(config));
         if self.shards.iter().all(|log| !log.groups.contains_key(&uid)) {
             let shard = &mut self.shards[(home % self.meta.logs.len() as u64) as usize];
@@ -272,12 +272,12 @@ impl ShardLog {
             }
             let genesis = || subject.genesis(&founders[(home % meta.first.len() as u64) as usize], meta.phase_2);
             let noted = |uid: u128| meta.moved.iter().find(|moved| moved.uid(config) == uid);
-            let made = Subject::all_of(&found.apply.directory);
+            let made = SourceGroup::all_of(&found.apply.directory);
             left.extend(made.filter(|made| noted(made.uid(config)).is_none_or(|moved| moved.is_on(shard))));
             let moved = noted(uid);
             let replica = moved.map_or_else(|| meta.replica_at(home), |moved| moved.replica);
             let told = found.told().max(recovered.chosen);
-            let evidence = Evidence {
+            let evidence = ReplicaState {
                 replica: replica_in(ReplicaId(replica), found.stay),
                 sound: true,
                 promised: recovered.promised,
@@ -329,19 +329,19 @@ pub(super) fn open_peers(path: &Path, meta: &MetaV8) -> Result<Peers, RepairErro
 }
 
 /// The groups in a shard's WAL, except those listed in its catalogs.
-fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<Subject> {
+fn subjects(config: &Config, meta: &MetaV8, shard: usize) -> VecDeque<SourceGroup> {
     let shard_map = config.shard_map();
-    let directories = shard_map.directories(shard).map(|number| Subject::of(directory_group(number)));
-    let configured = meta.groups_of(config, shard).into_iter().map(Subject::of);
+    let directories = shard_map.directories(shard).map(|number| SourceGroup::of(directory_group(number)));
+    let configured = meta.groups_of(config, shard).into_iter().map(SourceGroup::of);
     let guests = meta::made_guests(&meta.moved, shard_map, shard)
-        .map(|(moved, slot, birth)| Subject { made: Some((slot, birth.clone())), ..Subject::of(moved.group) });
+        .map(|(moved, slot, birth)| SourceGroup { made: Some((slot, birth.clone())), ..SourceGroup::of(moved.group) });
     directories.chain(configured).chain(guests).collect()
 }
 
 impl FoundGroup {
     /// A group of which this node has no data.
     fn nothing((id, uid): (GroupId, u128), replica: ReplicaId, genesis: Configuration, sound: bool) -> Self {
-        let evidence = Evidence {
+        let evidence = ReplicaState {
             replica,
             sound,
             promised: Ballot::ZERO,

@@ -8,7 +8,7 @@ use crate::api::batch::Entries;
 use crate::codec::persist::{Summary, arrival_header, readable_record, record_header};
 use crate::config::Member;
 use crate::data_dir::meta::{Directory, DirectoryLock};
-use crate::data_dir::peers::{Me, Owner, Peers, Said};
+use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity, Peers};
 use crate::state::payload::{BatchHeader, Place};
 
 const CLUSTER: u128 = 5;
@@ -56,8 +56,8 @@ fn make(config: &Config) -> (Directory, DirectoryLock) {
     let peers = Peers::open(&config.dir, owner).unwrap();
     for node in (1..=5).filter(|node| *node != config.node) {
         let other = u128::from(node);
-        let said = Said { node, incarnation: other, boot: 1, founder: true, replica: other, knows: me };
-        peers.meet(&Me { shard: 0, replica: me, founder: true }, &said, |_| Ok(())).unwrap();
+        let said = PeerIdentity { node, incarnation: other, boot: 1, founder: true, replica: other, knows: me };
+        peers.meet(&LocalIdentity { shard: 0, replica: me, founder: true }, &said, |_| Ok(())).unwrap();
     }
     (directory, lock)
 }
@@ -170,7 +170,7 @@ fn check_repaired(room: &Room, chosen: u64, index: u64) {
     drop(lock);
     let survivor = room.repaired();
     let found = survivor.shards[0].group(room.into.group_uid(1));
-    let Evidence { configuration, promised, accepted, .. } = &found.evidence;
+    let ReplicaState { configuration, promised, accepted, .. } = &found.evidence;
     assert_eq!((found.evidence.chosen, found.apply.next_index), (Slot(chosen), index + 1));
     assert!(accepted.is_empty());
     assert_eq!(configuration.voters.len(), 1);
@@ -218,7 +218,7 @@ fn a_repair_that_is_broken_off_is_done_or_not() {
         let room = Room::new(&usual());
         let before = room.bytes();
         room.examine().carry_out_up_to(steps, &room.into, &note()).unwrap();
-        let decided = steps > DECISION;
+        let decided = steps > COMMIT_STEP;
         assert_eq!(meta::is_initialised(&room.into.dir).unwrap(), decided, "after {steps} steps");
         if decided {
             check_repaired(&room, 5, 3);

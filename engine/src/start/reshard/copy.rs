@@ -13,7 +13,7 @@ use crate::shard::recovery::Recoverer;
 use crate::start::new_log::NewLog;
 
 /// How many bytes are copied between two progress messages.
-const TELL_BYTES: u64 = 256 << 20;
+const PROGRESS_BYTES: u64 = 256 << 20;
 
 /// A new WAL, and the groups that have records in it.
 struct Target {
@@ -58,7 +58,7 @@ impl<'a> Copier<'a> {
         self.so_far.note(place, header, body);
         let before = self.bytes;
         self.bytes += header.record_bytes() as u64;
-        if before / TELL_BYTES != self.bytes / TELL_BYTES {
+        if before / PROGRESS_BYTES != self.bytes / PROGRESS_BYTES {
             tracing::info!(mib = self.bytes >> 20, "records are being copied");
         }
         Ok(())

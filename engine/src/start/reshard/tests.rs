@@ -14,7 +14,7 @@ use crate::codec::persist::{Summary, record_header};
 use crate::codec::wire::kind;
 use crate::config::{DiskBackend, Member};
 use crate::data_dir::meta::DirectoryLock;
-use crate::data_dir::peers::{Me, Owner, Said};
+use crate::data_dir::peers::{LocalIdentity, Owner, PeerIdentity};
 use crate::log_store::failing::FailingStore;
 use crate::state::apply::ApplyState;
 use crate::state::directory::Order;
@@ -94,8 +94,9 @@ impl Room {
             let me = open.directory.log_id(shard);
             for node in [2, 3] {
                 let other = u128::from(node) * 100 + shard as u128;
-                let said = Said { node, incarnation: node.into(), boot: 1, founder: true, replica: other, knows: me };
-                open.peers.meet(&Me { shard, replica: me, founder: true }, &said, |_| Ok(())).unwrap();
+                let said =
+                    PeerIdentity { node, incarnation: node.into(), boot: 1, founder: true, replica: other, knows: me };
+                open.peers.meet(&LocalIdentity { shard, replica: me, founder: true }, &said, |_| Ok(())).unwrap();
             }
         }
         room

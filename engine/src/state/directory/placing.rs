@@ -48,7 +48,7 @@ impl GroupDirectory {
         self.placements.get_or_insert_default()
     }
 
-    pub(super) fn carry_out(&mut self, slot: Slot, command: Command) {
+    pub(super) fn apply_placement(&mut self, slot: Slot, command: Command) {
         if let Command::Make { id, .. } | Command::Set { id, .. } | Command::Settle { id, .. } = command {
             self.all().last = id;
         }

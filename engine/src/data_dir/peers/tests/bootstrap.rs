@@ -57,7 +57,7 @@ impl Model {
             None => self.inquirers[peer].reply_to(&inquiry),
             Some(directory) => HelloReply {
                 incarnation: directory.owner.incarnation,
-                founding: digest(&directory.book.founding),
+                founding: digest(&directory.table.founding),
                 ..HelloReply::bare(directory.hear(&inquiry).expect_err("an inquiry leaves no trace").status, 0, "")
             },
         };
@@ -91,15 +91,15 @@ impl Model {
                     next[node].answers[index] = self.answer(state, node, peer);
                 }
                 (Some(dialer), Some(listener)) => {
-                    let Ok((book, reply)) = listener.hear(&dialer.hello(MEMBERS[peer])) else { continue };
-                    let with = |directory: &Directory, mut book: super::PeersV2| {
-                        book.peers.sort_by_key(|peer| peer.node);
-                        Some(Directory { book, owner: directory.owner.clone(), ..*directory }.into())
+                    let Ok((table, reply)) = listener.hear(&dialer.hello(MEMBERS[peer])) else { continue };
+                    let with = |directory: &Directory, mut table: super::PeersV2| {
+                        table.peers.sort_by_key(|peer| peer.node);
+                        Some(Directory { table, owner: directory.owner.clone(), ..*directory }.into())
                     };
-                    next[peer].directory = with(listener, book);
+                    next[peer].directory = with(listener, table);
                     steps.push(next.clone());
-                    let Ok(book) = dialer.hear_answer(&reply) else { continue };
-                    next[node].directory = with(dialer, book);
+                    let Ok(table) = dialer.hear_answer(&reply) else { continue };
+                    next[node].directory = with(dialer, table);
                 }
                 (Some(_), None) => continue,
             }
@@ -158,7 +158,7 @@ fn check_votes(state: &mut State, founder: Founder) -> Result<(), &'static str> 
         let source = &state[peer(node, index)];
         if let (Some(own), Some(other), true) = (&state[node].directory, &source.directory, source.has_data) {
             state[node].has_data |=
-                own.book.peer(other.owner.node).is_some_and(|known| known.incarnation == other.owner.incarnation);
+                own.table.peer(other.owner.node).is_some_and(|known| known.incarnation == other.owner.incarnation);
         }
     }
     Ok(())
