@@ -4,6 +4,7 @@
 //! sessions and runs admin commands; its [`Appender`] pipelines batches. [`NodeClient`] is a single blocking connection
 //! to one node. A [`Connector`] adds TLS to any of them. Every error has an [`ErrorKind`].
 
+mod admin;
 mod appender;
 mod async_client;
 mod connector;
@@ -14,7 +15,6 @@ mod logs;
 pub(crate) mod message;
 mod node_client;
 mod nodes;
-mod orders;
 pub(crate) mod placement;
 pub mod protocol;
 mod retry;
@@ -45,9 +45,9 @@ use protocol::{ReplyV1, Request};
 /// The default timeout of a call, including retries.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for connecting to a node.
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The response timeout, on top of the wait time specified in the request.
-const ANSWER_TIME: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A blocking client of a cluster.
 pub struct Client {
@@ -56,7 +56,7 @@ pub struct Client {
     connections: HashMap<(NodeId, u64), NodeClient>,
     leaders: HashMap<GroupId, NodeId>,
     /// The node that last accepted a placement command or located a group; it is tried first.
-    informant: Option<NodeId>,
+    last_contact: Option<NodeId>,
 }
 
 impl Client {
@@ -71,7 +71,7 @@ impl Client {
             timeout: DEFAULT_TIMEOUT,
             connections: HashMap::new(),
             leaders: HashMap::new(),
-            informant: None,
+            last_contact: None,
         }
     }
 
@@ -95,26 +95,26 @@ impl Client {
     /// # Errors
     /// If the node is unreachable or does not respond.
     pub fn call(&mut self, node: NodeId, request: &Request, timeout: Duration) -> Result<ReplyV1, ClientError> {
-        self.over(node, request.group(), timeout, |connection| connection.call(request, timeout))
+        self.with_connection(node, request.group(), timeout, |connection| connection.call(request, timeout))
     }
 
     /// Runs a closure on the connection to a group's shard on a node, connecting first if necessary.
-    fn over<R>(
+    fn with_connection<R>(
         &mut self,
         node: NodeId,
         group: GroupId,
         timeout: Duration,
-        ask: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
+        run: impl FnOnce(&mut NodeClient) -> Result<R, ClientError>,
     ) -> Result<R, ClientError> {
         let member = self.cluster.find(node)?;
         let shard = group % self.cluster.shards.max(1) as u64;
         let key = (node, shard);
         if !self.connections.contains_key(&key) {
-            let limit = timeout.min(CONNECT_TIME);
+            let limit = timeout.min(CONNECT_TIMEOUT);
             self.connections.insert(key, self.cluster.connect(member, group, limit)?);
         }
         let connection = self.connections.get_mut(&key).expect("it is there now");
-        let reply = ask(connection);
+        let reply = run(connection);
         if reply.is_err() {
             self.connections.remove(&key);
         }
@@ -123,11 +123,11 @@ impl Client {
 
     /// Sends a [`LogRequest`] to a node and waits for the response.
     fn exchange(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
-        self.over(node, request.group(), timeout, |connection| connection.ask_of_log(request, timeout))
+        self.with_connection(node, request.group(), timeout, |connection| connection.call_log(request, timeout))
     }
 
     /// Like [`Client::exchange`], but any response other than a [`LogReply`] is an error.
-    fn ask_of_log(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<LogReply, ClientError> {
+    fn call_log(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<LogReply, ClientError> {
         match self.exchange(node, request, timeout)? {
             Response::Log(reply) => Ok(reply),
             Response::V1(ReplyV1::Failed { text }) => Err(ClientError::Failed(format!("node {node}: {text}"))),
@@ -138,7 +138,7 @@ impl Client {
     /// Connects to a node and returns the reason if it permanently rejects this client: a different cluster id, node id
     /// or protocol version. `None` if the node accepts the client or is currently unreachable.
     pub fn refusal(&self, node: NodeId) -> Option<String> {
-        refusal_in(&self.cluster.knock(member(&self.cluster, node).ok()?, 0, CONNECT_TIME).ok()?.err()?)
+        refusal_in(&self.cluster.dial(member(&self.cluster, node).ok()?, 0, CONNECT_TIMEOUT).ok()?.err()?)
     }
 }
 
@@ -162,7 +162,7 @@ fn member(cluster: &Cluster, node: NodeId) -> Result<Member, ClientError> {
 }
 
 /// The cursor for the next page of a listing, given that the page after `behind` ended with `last`; `None` at the end.
-fn goes_on(node: NodeId, behind: GroupId, last: Option<GroupId>) -> Result<Option<GroupId>, ClientError> {
+fn next_page(node: NodeId, behind: GroupId, last: Option<GroupId>) -> Result<Option<GroupId>, ClientError> {
     match last {
         Some(last) if last <= behind => {
             Err(ClientError::Failed(format!("node {node} sent an invalid page for the groups after {behind}")))

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use self::kept::KeptAnswers;
+use self::kept::AnswerCache;
 use crate::api::outcome::Committed;
 
 /// One group's answers, by index. Locked because a state machine may apply a batch on several threads.
@@ -19,7 +19,7 @@ pub(crate) struct Answers(Mutex<Wanted>);
 #[derive(Debug, Default)]
 struct Wanted {
     awaited: VecDeque<Awaited>,
-    kept: KeptAnswers,
+    kept: AnswerCache,
 }
 
 #[derive(Debug)]

@@ -14,26 +14,26 @@ use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine
 /// Size of the entry prefix.
 const NUMBER_BYTES: usize = 4;
 /// Maximum chunk size within a checkpoint section.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 struct Routed {
     machine: Box<dyn StateMachine>,
     /// The index up to which the state machine is up to date: entries up to here are not delivered again.
-    held: u64,
+    applied: u64,
     /// The index of the last entry delivered to it.
-    given: u64,
+    last_delivered: u64,
 }
 
 impl Routed {
     fn new(machine: Box<dyn StateMachine>) -> Self {
-        let held = machine.durable_index();
-        Self { machine, held, given: held }
+        let applied = machine.durable_index();
+        Self { machine, applied, last_delivered: applied }
     }
 
     /// The effective durable index: `applied`, if the state machine has persisted all of its own entries.
     fn durable(&self, applied: u64) -> u64 {
         let durable = self.machine.durable_index();
-        if durable >= self.given { durable.max(applied) } else { durable }
+        if durable >= self.last_delivered { durable.max(applied) } else { durable }
     }
 }
 
@@ -62,7 +62,7 @@ impl Router {
     pub fn new(machines: impl IntoIterator<Item = (u32, Box<dyn StateMachine>)>) -> Self {
         let machines: BTreeMap<u32, Routed> =
             machines.into_iter().map(|(number, machine)| (number, Routed::new(machine))).collect();
-        let durable = machines.values().map(|routed| routed.held).min().unwrap_or(0);
+        let durable = machines.values().map(|routed| routed.applied).min().unwrap_or(0);
         let without = BTreeSet::new();
         Self { machines, without, applied: durable, ends: VecDeque::new(), durable_at_start: durable }
     }
@@ -102,7 +102,7 @@ impl Router {
     }
 
     /// Delivers consecutive entries to one state machine, skipping those it has already applied.
-    fn hand_over(
+    fn deliver(
         &mut self,
         batch: &CommittedBatch<'_>,
         (number, first, entries): (u32, u64, Vec<&[u8]>),
@@ -113,7 +113,7 @@ impl Router {
                  machine or, if it was removed, restart all nodes with `Router::without([{number}])`"
             )
         })?;
-        let skipped = (routed.held + 1).saturating_sub(first) as usize;
+        let skipped = (routed.applied + 1).saturating_sub(first) as usize;
         let Some(entries) = entries.get(skipped..).filter(|entries| !entries.is_empty()) else { return Ok(()) };
         let mut own = Entries::new();
         entries.iter().for_each(|entry| own.append_one(entry));
@@ -121,8 +121,8 @@ impl Router {
         let entries_of = Batch::decode(&body).map_err(|error| error.to_string())?;
         let first_index = first + skipped as u64;
         routed.machine.apply(&batch.with_entries(first_index, entries_of))?;
-        routed.given = first_index + entries.len() as u64 - 1;
-        routed.held = routed.given;
+        routed.last_delivered = first_index + entries.len() as u64 - 1;
+        routed.applied = routed.last_delivered;
         Ok(())
     }
 }
@@ -145,19 +145,19 @@ impl StateMachine for Router {
                 (_, routed) => {
                     let next = routed.map(|(number, rest)| (number, index, vec![rest]));
                     if let Some(before) = std::mem::replace(&mut run, next) {
-                        self.hand_over(batch, before)?;
+                        self.deliver(batch, before)?;
                     }
                 }
             }
             index += 1;
         }
         if let Some(last) = run {
-            self.hand_over(batch, last)?;
+            self.deliver(batch, last)?;
         }
         self.applied = index - 1;
-        for routed in self.machines.values_mut().filter(|routed| routed.held < index - 1) {
+        for routed in self.machines.values_mut().filter(|routed| routed.applied < index - 1) {
             routed.machine.passed(index - 1);
-            routed.held = index - 1;
+            routed.applied = index - 1;
         }
         let durable = self.durable_index();
         while self.ends.front().is_some_and(|end| *end < durable) {
@@ -197,7 +197,7 @@ impl StateMachine for Router {
         let mut sections = Vec::new();
         for (number, routed) in &mut self.machines {
             // A state machine may be ahead of the router; its section records its own index.
-            let index = routed.held.max(self.applied);
+            let index = routed.applied.max(self.applied);
             sections.push(Section { number: *number, index, view: routed.machine.checkpoint()? });
         }
         Ok(Box::new(Sections(sections)))
@@ -206,7 +206,7 @@ impl StateMachine for Router {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         let mut own = self.machines.iter_mut();
         for _ in 0..read_number(input)? {
-            let (of, held) = (read_number(input)?, read_number(input)?);
+            let (of, applied) = (read_number(input)?, read_number(input)?);
             let mut section = SectionReader { input, left: 0, ended: false };
             if !u32::try_from(of).is_ok_and(|of| self.without.contains(&of)) {
                 let Some((_, routed)) = own.next().filter(|(number, _)| u64::from(**number) == of) else {
@@ -216,8 +216,8 @@ impl StateMachine for Router {
                     )
                     .into());
                 };
-                routed.machine.restore(held, &mut section)?;
-                (routed.held, routed.given) = (held, held);
+                routed.machine.restore(applied, &mut section)?;
+                (routed.applied, routed.last_delivered) = (applied, applied);
             }
             // A state machine need not read its section to the end.
             io::copy(&mut section, &mut io::sink())?;
@@ -279,12 +279,12 @@ struct SectionWriter<'a> {
 
 impl Write for SectionWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
-        if !piece.is_empty() {
-            self.out.write_all(&(piece.len() as u64).to_le_bytes())?;
-            self.out.write_all(piece)?;
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
+        if !chunk.is_empty() {
+            self.out.write_all(&(chunk.len() as u64).to_le_bytes())?;
+            self.out.write_all(chunk)?;
         }
-        Ok(piece.len())
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

@@ -104,7 +104,7 @@ impl ShardOf {
     }
 
     fn step(self, shards: usize) -> usize {
-        divisor(self.shards as u64, shards as u64) as usize
+        gcd(self.shards as u64, shards as u64) as usize
     }
 }
 
@@ -141,13 +141,13 @@ impl Placement {
 
     /// The group's location, if it has migrated.
     pub(crate) fn away(&self, group: GroupId) -> Option<Away> {
-        self.is_any_away.load(Ordering::Acquire).then(|| self.guests().get(&group).copied()).flatten()
+        self.is_any_away.load(Ordering::Acquire).then(|| self.migrated().get(&group).copied()).flatten()
     }
 
     /// The dynamic groups that have migrated.
     pub(crate) fn made_away(&self) -> Vec<(GroupId, Away)> {
         let made = |(group, away): (&GroupId, &Away)| (away.made > Slot::ZERO).then_some((*group, *away));
-        self.guests().iter().filter_map(made).collect()
+        self.migrated().iter().filter_map(made).collect()
     }
 
     /// The shard that handles requests for `target`.
@@ -190,14 +190,14 @@ impl Placement {
         self.is_any_away.store(!away.is_empty(), Ordering::Release);
     }
 
-    fn guests(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Away>> {
+    fn migrated(&self) -> RwLockReadGuard<'_, BTreeMap<GroupId, Away>> {
         // Poisoning is harmless: no update is left half done.
         self.away.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Whether a rule matches a home.
-fn fits(rule: &ReplicaRule, home: u64) -> bool {
+fn matches_home(rule: &ReplicaRule, home: u64) -> bool {
     home % u64::from(rule.shards) == u64::from(rule.shard)
 }
 
@@ -251,7 +251,7 @@ impl Names {
     /// A shard's replica ids, from its handshake. Without rules, all groups use the WAL's own id, `log`.
     pub(crate) fn of_shard(shard: (usize, usize), log: u128, rules: &[ReplicaRule]) -> Self {
         let Some(last) = rules.last() else { return Self::all(log) };
-        Self { rules: rules.to_vec(), only: fits_shard(last, shard).then_some(last.replica), named: BTreeMap::new() }
+        Self { rules: rules.to_vec(), only: matches_shard(last, shard).then_some(last.replica), named: BTreeMap::new() }
     }
 
     /// The replica id that the rules assign to a home on this shard; 0 (invalid) if no rule matches.
@@ -262,12 +262,12 @@ impl Names {
 
 /// The replica id of the last matching rule; 0 if none matches.
 pub(crate) fn named(rules: &[ReplicaRule], home: u64) -> u128 {
-    rules.iter().rev().find(|rule| fits(rule, home)).map_or(0, |rule| rule.replica)
+    rules.iter().rev().find(|rule| matches_home(rule, home)).map_or(0, |rule| rule.replica)
 }
 
 /// Whether a rule matches all homes on a shard.
-fn fits_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
-    (shards as u64).is_multiple_of(u64::from(rule.shards)) && fits(rule, shard as u64)
+fn matches_shard(rule: &ReplicaRule, (shard, shards): (usize, usize)) -> bool {
+    (shards as u64).is_multiple_of(u64::from(rule.shards)) && matches_home(rule, shard as u64)
 }
 
 /// The rules that apply to the homes on a shard.
@@ -275,18 +275,18 @@ pub(crate) fn rules_of_shard(rules: &[ReplicaRule], of: (usize, usize)) -> Vec<R
     let own = ShardOf { shard: of.0, shards: of.1 };
     let meets =
         |rule: &&ReplicaRule| own.overlaps(ShardOf { shard: rule.shard as usize, shards: rule.shards as usize });
-    let from = rules.iter().rposition(|rule| fits_shard(rule, of)).unwrap_or(0);
+    let from = rules.iter().rposition(|rule| matches_shard(rule, of)).unwrap_or(0);
     rules[from..].iter().filter(meets).copied().collect()
 }
 
 /// Appends a rule, and removes the rules that it shadows.
 pub(crate) fn add_rule(rules: &mut Vec<ReplicaRule>, new: ReplicaRule) {
-    rules.retain(|old| !(old.shards.is_multiple_of(new.shards) && fits(&new, u64::from(old.shard))));
+    rules.retain(|old| !(old.shards.is_multiple_of(new.shards) && matches_home(&new, u64::from(old.shard))));
     rules.push(new);
 }
 
-fn divisor(a: u64, b: u64) -> u64 {
-    if b == 0 { a } else { divisor(b, a % b) }
+fn gcd(a: u64, b: u64) -> u64 {
+    if b == 0 { a } else { gcd(b, a % b) }
 }
 
 /// In a request's group field, `SHARDS + n` addresses all groups of shard `n`. No group id is this large.

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use super::leaders::Search;
 use super::protocol::{RejectionV1, ReplyV1, Request};
-use super::sessions::{not_next, refused};
+use super::sessions::{out_of_sequence, refused};
 use super::texts::TOO_LARGE;
-use super::{CONNECT_TIME, Client, ClientError, Connector, ErrorKind, NodeClient};
+use super::{CONNECT_TIMEOUT, Client, ClientError, Connector, ErrorKind, NodeClient};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX, POSITIONS_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
@@ -29,13 +29,13 @@ const WINDOW_BYTES_MIN: usize = 64 << 10;
 /// A slower response indicates congestion in the network or the cluster.
 const SLOW: Duration = Duration::from_secs(1);
 /// The response timeout: a base value, plus `PER_MIB` for each MiB in flight.
-const SILENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT_BASE: Duration = Duration::from_secs(5);
 const PER_MIB: Duration = Duration::from_secs(1);
 /// The delay before retrying after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The longest time that a batch collects entries while others are in flight.
-const GATHER: Duration = Duration::from_millis(20);
-const WITHOUT_END: Duration = Duration::from_secs(3600);
+const LINGER_MAX: Duration = Duration::from_millis(20);
+const WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// A batch that an [`Appender`] knows to be committed. It holds the entries of one or more calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,17 +79,17 @@ pub struct Appender {
     /// Bytes that may be in flight.
     window: usize,
     /// The smoothed round-trip time.
-    way: Duration,
+    rtt: Duration,
     /// When the last batch was sent.
-    left: Duration,
-    told: Vec<Appended>,
+    last_sent: Duration,
+    acknowledged: Vec<Appended>,
     clock: Clock,
     /// When a batch was last acknowledged, or the queue became non-empty.
     progress: Duration,
     /// The start of the response timeout: the last response, or the last send with nothing else in flight.
-    heard: Duration,
+    last_response: Duration,
     /// When the socket was last polled for responses.
-    looked: Duration,
+    last_poll: Duration,
 }
 
 struct Batch {
@@ -100,9 +100,9 @@ struct Batch {
     /// Whether the batch has been sent, and so accepts no more entries.
     closed: bool,
     /// The id and send time of the request in flight.
-    asked: Option<(u64, Duration)>,
+    request: Option<(u64, Duration)>,
     /// Whether an attempt may have taken effect, or still may.
-    open: bool,
+    may_take_effect: bool,
     settled: Option<Appended>,
 }
 
@@ -164,13 +164,13 @@ impl Client {
             search: Search::new(self.leaders.get(&group).copied()),
             link: None,
             window: WINDOW_BYTES,
-            way: Duration::ZERO,
-            left: Duration::ZERO,
-            told: Vec::new(),
+            rtt: Duration::ZERO,
+            last_sent: Duration::ZERO,
+            acknowledged: Vec::new(),
             clock: Clock { before: Duration::ZERO, since: Instant::now() },
             progress: Duration::ZERO,
-            heard: Duration::ZERO,
-            looked: Duration::ZERO,
+            last_response: Duration::ZERO,
+            last_poll: Duration::ZERO,
         }
     }
 }
@@ -189,7 +189,7 @@ impl Appender {
                 if !appender.is_full() {
                     return Ok(());
                 }
-                limit = WITHOUT_END;
+                limit = WAIT_MAX;
             }
         })
     }
@@ -203,7 +203,7 @@ impl Appender {
             let until = appender.clock.now().saturating_add(limit);
             loop {
                 appender.step(until.saturating_sub(appender.clock.now()))?;
-                let done = !appender.told.is_empty() || appender.batches.is_empty();
+                let done = !appender.acknowledged.is_empty() || appender.batches.is_empty();
                 if done || until <= appender.clock.now() {
                     return Ok(());
                 }
@@ -218,7 +218,7 @@ impl Appender {
     pub fn flush(&mut self) -> Result<Vec<Appended>, ClientError> {
         self.call(|appender| {
             while !appender.batches.is_empty() {
-                appender.step(WITHOUT_END)?;
+                appender.step(WAIT_MAX)?;
             }
             Ok(())
         })
@@ -247,7 +247,7 @@ impl Appender {
         self.clock.since = Instant::now();
         let done = act(self);
         self.clock.before = self.clock.now();
-        done.map(|()| std::mem::take(&mut self.told))
+        done.map(|()| std::mem::take(&mut self.acknowledged))
     }
 
     /// Adds entries to the open batch, or starts a new one.
@@ -288,32 +288,32 @@ impl Appender {
 
     /// How much longer a batch should collect entries while others are in flight. Only a few batches may be in flight,
     /// so they are paced over the round trip: small ones sent back to back would leave the pipeline mostly idle.
-    fn gathers(&self, batch: &Batch) -> Duration {
+    fn linger(&self, batch: &Batch) -> Duration {
         if batch.closed || self.batch_bytes() <= batch.entries.bytes.len() {
             return Duration::ZERO;
         }
-        let share = (self.way / POSITIONS_MAX as u32).min(GATHER);
-        (self.left + share).saturating_sub(self.clock.now())
+        let share = (self.rtt / POSITIONS_MAX as u32).min(LINGER_MAX);
+        (self.last_sent + share).saturating_sub(self.clock.now())
     }
 
-    fn flying(&self) -> impl Iterator<Item = &Batch> {
-        self.batches.iter().filter(|batch| batch.asked.is_some())
+    fn in_flight(&self) -> impl Iterator<Item = &Batch> {
+        self.batches.iter().filter(|batch| batch.request.is_some())
     }
 
     /// Sends as much as the window allows, then waits up to `limit` for an outstanding response.
     fn step(&mut self, limit: Duration) -> Result<(), ClientError> {
-        if self.ended.is_some() && self.flying().next().is_none() && !self.begin_round(limit)? {
+        if self.ended.is_some() && self.in_flight().next().is_none() && !self.begin_round(limit)? {
             return Ok(());
         }
         self.send();
         let now = self.clock.now();
         // Rate-limit polling: it takes several system calls, and entries may be small.
-        let due = !limit.is_zero() || self.looked + Duration::from_micros(200) <= now;
-        if due && self.flying().next().is_some() {
-            self.looked = now;
-            let next = self.batches.get(self.sent).map_or(Duration::ZERO, |batch| self.gathers(batch));
+        let due = !limit.is_zero() || self.last_poll + Duration::from_micros(200) <= now;
+        if due && self.in_flight().next().is_some() {
+            self.last_poll = now;
+            let next = self.batches.get(self.sent).map_or(Duration::ZERO, |batch| self.linger(batch));
             let limit = if next.is_zero() { limit } else { limit.min(next) };
-            while self.listen(limit) && limit.is_zero() {}
+            while self.receive(limit) && limit.is_zero() {}
             self.send();
         }
         Ok(())
@@ -345,7 +345,7 @@ impl Appender {
     }
 
     /// Halves the window, at most once per round.
-    fn send_less(&mut self) {
+    fn shrink_window(&mut self) {
         if self.ended.is_none() {
             self.window = (self.window / 2).max(WINDOW_BYTES_MIN);
         }
@@ -370,16 +370,17 @@ impl Appender {
                 self.sent += 1;
                 continue;
             }
-            let (flying, bytes) = self.flying().fold((0, 0), |(n, sum), of| (n + 1, sum + of.entries.bytes.len()));
+            let (in_flight, bytes) =
+                self.in_flight().fold((0, 0), |(n, sum), of| (n + 1, sum + of.entries.bytes.len()));
             // The group remembers only `POSITIONS_MAX` positions, so stay that close to the first unacknowledged batch.
             let fits =
                 self.sent < POSITIONS_MAX && bytes + batch.entries.bytes.len() <= self.window && !batch.is_large();
             let is_last = self.sent + 1 == self.batches.len();
-            if flying > 0 && (!fits || (is_last && !self.gathers(batch).is_zero())) {
+            if in_flight > 0 && (!fits || (is_last && !self.linger(batch).is_zero())) {
                 return;
             }
             if let Err(error) = self.connect().and_then(|()| self.send_next()) {
-                self.lose(&error);
+                self.on_failure(&error);
             }
         }
     }
@@ -388,9 +389,9 @@ impl Appender {
         if self.link.is_none() {
             let node = self.search.node(&self.cluster);
             let member = self.cluster.find(node)?;
-            let client = self.cluster.connect(member, self.group, CONNECT_TIME)?;
+            let client = self.cluster.connect(member, self.group, CONNECT_TIMEOUT)?;
             // A node that accepts no data for this long is considered hung.
-            client.set_write_timeout(SILENCE)?;
+            client.set_write_timeout(RESPONSE_TIMEOUT_BASE)?;
             self.search.leader = Some(node);
             self.link = Some((node, client));
         }
@@ -403,75 +404,76 @@ impl Appender {
         if self.sent == 0 {
             self.head = batch.sequence;
         }
-        let (place, now) = (self.sent, self.clock.now());
-        self.left = now;
+        let (position, now) = (self.sent, self.clock.now());
+        self.last_sent = now;
         self.sent += 1;
         // Mark the batch as in flight first: even a failed send may reach the node.
         batch.closed = true;
-        batch.asked = Some((0, now));
+        batch.request = Some((0, now));
         let session = Some((self.session, batch.sequence));
         if batch.is_large() {
-            let patience = patience(batch.entries.bytes.len());
-            let reply = client.append_in_parts(self.group, session, &batch.entries.bytes, patience)?;
-            self.heard = self.clock.now();
-            self.answered(place, reply);
+            let timeout = response_timeout(batch.entries.bytes.len());
+            let reply = client.append_in_parts(self.group, session, &batch.entries.bytes, timeout)?;
+            self.last_response = self.clock.now();
+            self.on_response(position, reply);
             return Ok(());
         }
         let request = Request::Append { group: self.group, session, entries: batch.entries.clone() };
-        batch.asked = Some((client.send(&[request])?, now));
-        if self.flying().count() == 1 {
-            self.heard = self.clock.now();
+        batch.request = Some((client.send(&[request])?, now));
+        if self.in_flight().count() == 1 {
+            self.last_response = self.clock.now();
         }
         Ok(())
     }
 
     /// Receives one response, if one arrives in time.
-    fn listen(&mut self, limit: Duration) -> bool {
-        let patience = patience(self.flying().map(|batch| batch.entries.bytes.len()).sum());
-        let left = (self.heard + patience).saturating_sub(self.clock.now());
+    fn receive(&mut self, limit: Duration) -> bool {
+        let timeout = response_timeout(self.in_flight().map(|batch| batch.entries.bytes.len()).sum());
+        let left = (self.last_response + timeout).saturating_sub(self.clock.now());
         let Some((_, client)) = &mut self.link else { return false };
-        let heard = if limit.is_zero() { client.receive_at_once() } else { client.receive(limit.min(left)) };
-        match heard {
+        let received = if limit.is_zero() { client.receive_at_once() } else { client.receive(limit.min(left)) };
+        match received {
             Ok(Some((id, reply))) => {
-                self.heard = self.clock.now();
-                let place = self.batches.iter().position(|batch| batch.asked.is_some_and(|(asked, _)| asked == id));
-                if let Some(place) = place {
-                    self.answered(place, reply);
+                self.last_response = self.clock.now();
+                let position =
+                    self.batches.iter().position(|batch| batch.request.is_some_and(|(request, _)| request == id));
+                if let Some(position) = position {
+                    self.on_response(position, reply);
                 }
-                self.flying().next().is_some()
+                self.in_flight().next().is_some()
             }
             Ok(None) => {
-                if self.heard + patience <= self.clock.now() {
+                if self.last_response + timeout <= self.clock.now() {
                     let error = client.failed("does not answer");
-                    self.lose(&error);
+                    self.on_failure(&error);
                 }
                 false
             }
             Err(error) => {
-                self.lose(&error);
+                self.on_failure(&error);
                 false
             }
         }
     }
 
     /// Handles a failed connection: any batch in flight may still take effect.
-    fn lose(&mut self, error: &ClientError) {
+    fn on_failure(&mut self, error: &ClientError) {
         self.link = None;
-        self.search.lose(error);
-        self.send_less();
+        self.search.on_failure(error);
+        self.shrink_window();
         for batch in &mut self.batches {
-            batch.open |= batch.asked.take().is_some();
+            batch.may_take_effect |= batch.request.take().is_some();
         }
         self.end_round(PAUSE, None);
     }
 
-    fn answered(&mut self, place: usize, reply: ReplyV1) {
+    fn on_response(&mut self, position: usize, reply: ReplyV1) {
         let now = self.clock.now();
         let (group, session) = (self.group, self.session);
         let node = self.link.as_ref().map_or(0, |(node, _)| *node);
-        let batch = &mut self.batches[place];
-        let took = batch.asked.take().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(at));
-        let (is_head, open) = (batch.sequence == self.head, batch.open);
+        let batch = &mut self.batches[position];
+        let took = batch.request.take().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(at));
+        let (is_head, may_take_effect) = (batch.sequence == self.head, batch.may_take_effect);
         let committed = match reply {
             ReplyV1::Committed { slot, first_index, count } => Some(Committed { slot, first_index, count }),
             ReplyV1::Duplicate => None,
@@ -481,8 +483,10 @@ impl Appender {
             }
             ReplyV1::OutOfSession | ReplyV1::SessionExpired if is_head => {
                 let error = match reply {
-                    ReplyV1::SessionExpired => ClientError::SessionExpired { group, session, perhaps_committed: open },
-                    reply => not_next(group, session, batch.sequence, &reply),
+                    ReplyV1::SessionExpired => {
+                        ClientError::SessionExpired { group, session, perhaps_committed: may_take_effect }
+                    }
+                    reply => out_of_sequence(group, session, batch.sequence, &reply),
                 };
                 return self.end_round(Duration::ZERO, Some(error));
             }
@@ -491,11 +495,11 @@ impl Appender {
                 return self.end_round(Duration::ZERO, Some(ClientError::Failed(TOO_LARGE.into())));
             }
             ReplyV1::Rejected { rejection: RejectionV1::Refused, .. } if is_head => {
-                return self.end_round(Duration::ZERO, Some(refused(open)));
+                return self.end_round(Duration::ZERO, Some(refused(may_take_effect)));
             }
             ReplyV1::Rejected { rejection, leader } => {
                 if matches!(rejection, RejectionV1::Overloaded { .. }) {
-                    self.send_less();
+                    self.shrink_window();
                 }
                 return match self.search.rejected(&self.cluster, group, node, rejection, leader) {
                     Ok(pause) => self.end_round(pause, None),
@@ -506,7 +510,7 @@ impl Appender {
                 return self.end_round(Duration::ZERO, Some(ClientError::Failed(text)));
             }
             other => {
-                batch.open |= !matches!(other, ReplyV1::Superseded);
+                batch.may_take_effect |= !matches!(other, ReplyV1::Superseded);
                 self.search.last = format!("node {node} answered {other:?}");
                 return self.end_round(PAUSE, None);
             }
@@ -515,7 +519,7 @@ impl Appender {
         batch.settled = Some(Appended { sequence: batch.sequence, count, committed });
         // A large entry is slow on any link, so it says nothing about congestion.
         if !batch.is_large() {
-            self.way = (3 * self.way + took) / 4;
+            self.rtt = (3 * self.rtt + took) / 4;
             self.window = match took {
                 took if took < SLOW => (self.window + batch.entries.bytes.len()).min(WINDOW_BYTES_MAX),
                 took if took < 2 * SLOW => self.window,
@@ -526,20 +530,22 @@ impl Appender {
             self.batches.pop_front();
             self.sent = self.sent.saturating_sub(1);
             self.progress = now;
-            self.told.push(settled);
+            self.acknowledged.push(settled);
         }
     }
 
     /// Splits the first batch into one batch per call: an earlier run of the session committed a prefix, so the batch
     /// can no longer be committed as a whole.
     fn split_head(&mut self) {
-        let Some(Batch { mut sequence, entries, calls, open, .. }) = self.batches.pop_front() else { return };
+        let Some(Batch { mut sequence, entries, calls, may_take_effect, .. }) = self.batches.pop_front() else {
+            return;
+        };
         let mut each = entries.iter();
-        for (place, count) in calls.into_iter().enumerate() {
+        for (position, count) in calls.into_iter().enumerate() {
             let mut of_call = Entries::new();
             each.by_ref().take(count as usize).for_each(|entry| of_call.append_one(entry));
-            let batch = Batch { closed: true, open, ..Batch::new(sequence, of_call, vec![count]) };
-            self.batches.insert(place, batch);
+            let batch = Batch { closed: true, may_take_effect, ..Batch::new(sequence, of_call, vec![count]) };
+            self.batches.insert(position, batch);
             sequence += u64::from(count);
         }
     }
@@ -547,7 +553,7 @@ impl Appender {
 
 impl Batch {
     fn new(sequence: u64, entries: Entries, calls: Vec<u32>) -> Self {
-        Self { sequence, entries, calls, closed: false, asked: None, open: false, settled: None }
+        Self { sequence, entries, calls, closed: false, request: None, may_take_effect: false, settled: None }
     }
 
     fn is_large(&self) -> bool {
@@ -562,8 +568,8 @@ impl Clock {
 }
 
 /// The response timeout with this many bytes in flight.
-pub(super) fn patience(bytes: usize) -> Duration {
-    SILENCE + PER_MIB * (bytes >> 20) as u32
+pub(super) fn response_timeout(bytes: usize) -> Duration {
+    RESPONSE_TIMEOUT_BASE + PER_MIB * (bytes >> 20) as u32
 }
 
 #[cfg(test)]

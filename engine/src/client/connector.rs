@@ -14,7 +14,7 @@ use synod_transport::net::listen::{DialError, dial_from, dial_tls};
 use synod_transport::tls::Tls;
 
 use super::error::lost;
-use super::{CONNECT_TIME, Client, ClientError, NodeClient, client_hello, member};
+use super::{CONNECT_TIMEOUT, Client, ClientError, NodeClient, client_hello, member};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::{Cluster, ClusterConfig, ConfigError, Member, hosts};
 
@@ -78,12 +78,13 @@ impl Connector {
     pub fn find(&mut self, node: NodeId) -> Result<Member, ClientError> {
         member(self, node).or_else(|unknown| {
             let mut client = self.client();
-            let told = self.members.iter().find_map(|asked| {
-                let peer = client.peers(asked.node, CONNECT_TIME).ok()?.into_iter().find(|peer| peer.node == node)?;
+            let found = self.members.iter().find_map(|other| {
+                let peer =
+                    client.peers(other.node, CONNECT_TIMEOUT).ok()?.into_iter().find(|peer| peer.node == node)?;
                 Some(Member { node, address: hosts::parse(&peer.address).ok()? })
             });
-            self.cluster.members.extend(told);
-            told.ok_or(unknown)
+            self.cluster.members.extend(found);
+            found.ok_or(unknown)
         })
     }
 
@@ -97,7 +98,7 @@ impl Connector {
     /// # Errors
     /// If the node does not respond or rejects the connection.
     pub fn connect(&self, member: Member, group: GroupId, timeout: Duration) -> Result<NodeClient, ClientError> {
-        let stream = match self.knock(member, group, timeout)?.map_err(|error| lost(member, error))? {
+        let stream = match self.dial(member, group, timeout)?.map_err(|error| lost(member, error))? {
             Socket::Tcp(stream) => Stream::Plain(stream.into()),
             Socket::Tls(stream) => Stream::Tls(stream.into()),
             Socket::Own(_) => unreachable!("clients have no other transport"),
@@ -106,7 +107,7 @@ impl Connector {
     }
 
     /// Dials the shard of `group` on a node.
-    pub(super) fn knock(
+    pub(super) fn dial(
         &self,
         member: Member,
         group: GroupId,

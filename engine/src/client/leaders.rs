@@ -25,9 +25,9 @@ impl Client {
         let mut missed = 0;
         Deadline::after(self.timeout).retry(|_| {
             let mut nodes: VecDeque<NodeId> = self.cluster.members.iter().map(|member| member.node).collect();
-            let mut asked = BTreeSet::new();
+            let mut queried = BTreeSet::new();
             while let Some(node) = nodes.pop_front() {
-                if !asked.insert(node) {
+                if !queried.insert(node) {
                     continue;
                 }
                 match self.group_info(node, group, Duration::from_secs(2)) {
@@ -35,7 +35,7 @@ impl Client {
                     // The leader may be missing from the cluster file.
                     Ok(Some(found)) => nodes.extend(Some(found.leader).filter(|leader| *leader > 0)),
                     Ok(None) => {
-                        self.informant = Some(node);
+                        self.last_contact = Some(node);
                         match self.locate(group) {
                             Ok(Some(of)) if of.policy.is_some() && !of.is_dropped() => {
                                 nodes = [of.nodes, of.leaving].concat().into_iter().chain(nodes).collect()
@@ -57,14 +57,14 @@ impl Client {
     pub(super) fn try_leaders(
         &mut self,
         group: GroupId,
-        ask: impl Fn(&mut Self, NodeId) -> Result<ReplyV1, ClientError>,
+        send: impl Fn(&mut Self, NodeId) -> Result<ReplyV1, ClientError>,
     ) -> Result<(ReplyV1, bool), ClientError> {
         let mut search = Search::new(self.leaders.remove(&group));
         let mut unknown = false;
         Deadline::after(self.timeout).retry(|_| {
             let node = search.node(&self.cluster);
             let mut pause = SEARCH_PAUSE;
-            match ask(self, node) {
+            match send(self, node) {
                 Ok(
                     reply @ (ReplyV1::Committed { .. }
                     | ReplyV1::Duplicate
@@ -98,7 +98,7 @@ impl Client {
                 }
                 Err(error) => {
                     unknown = true;
-                    search.lose(&error);
+                    search.on_failure(&error);
                 }
             }
             Err(Failure::no_leader(group, &search.last, pause))
@@ -128,7 +128,7 @@ impl Search {
     }
 
     /// Records that a node was unreachable or did not respond.
-    pub(super) fn lose(&mut self, error: &ClientError) {
+    pub(super) fn on_failure(&mut self, error: &ClientError) {
         self.last = error.to_string();
         self.leader = None;
     }

@@ -199,7 +199,7 @@ impl LogRequest {
             Self::Place { order, wait_ms } => out.extend(compact::encode(&(order, wait_ms))),
             Self::Admin { request, .. } => out.extend(compact::encode(request)),
             Self::Layout { from, count, .. } => out.extend(compact::encode(&(from, count))),
-            Self::DropGroup { uid, .. } => put(&mut out, &halves(*uid)),
+            Self::DropGroup { uid, .. } => put(&mut out, &split_u128(*uid)),
             Self::Hold { id, index, .. } => put(&mut out, &[*id, *index]),
             _ => {}
         }
@@ -232,7 +232,7 @@ impl LogRequest {
             }
             DROP_GROUP => {
                 let wait_ms = take(&mut rest)?.try_into().ok()?;
-                Self::DropGroup { group, uid: whole(take(&mut rest)?, take(&mut rest)?), wait_ms }
+                Self::DropGroup { group, uid: join_u128(take(&mut rest)?, take(&mut rest)?), wait_ms }
             }
             _ => return None,
         };
@@ -269,21 +269,36 @@ pub struct LogInfo {
 
 impl LogInfo {
     fn numbers(&self) -> [u64; 14] {
-        let [low, high] = halves(self.uid);
+        let [low, high] = split_u128(self.uid);
         let keep = self.keep.map_or(0, Keep::number);
         // The variant's position plus 1; 0 means none.
         let (why, seconds) = self.refuses.map_or((0, 0), |(why, seconds)| (why as u64 + 1, seconds));
-        let (machine, room) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
+        let (machine, reservation) = (optional(self.has_machine.map(u64::from)), optional(self.room_bytes));
         let flags = optional(self.health.map(|health| u64::from(health.catching_up) | u64::from(health.stopping) << 1));
         let ReplicaHealth { voters, voters_available, .. } = self.health.unwrap_or_default();
         let (Self { group, first_index, next_index, bytes, .. }, voters, available) =
             (*self, voters as u64, voters_available as u64);
-        [group, first_index, next_index, keep, low, high, bytes, why, seconds, machine, room, flags, voters, available]
+        [
+            group,
+            first_index,
+            next_index,
+            keep,
+            low,
+            high,
+            bytes,
+            why,
+            seconds,
+            machine,
+            reservation,
+            flags,
+            voters,
+            available,
+        ]
     }
 
     fn of_numbers(numbers: [u64; 14]) -> Self {
         let [group, first_index, next_index, keep, low, high, bytes, why, seconds, later @ ..] = numbers;
-        let [machine, room, flags, voters, available] = later;
+        let [machine, reservation, flags, voters, available] = later;
         let why = (why as usize).checked_sub(1).and_then(|at| Overload::ALL.get(at).copied());
         let (keep, refuses) = (Keep::of_number(keep), why.map(|why| (why, seconds)));
         let health = flags.checked_sub(1).map(|flags| ReplicaHealth {
@@ -292,7 +307,7 @@ impl LogInfo {
             voters: voters as usize,
             voters_available: available as usize,
         });
-        let (uid, has_machine, room_bytes) = (whole(low, high), optional_flag(machine), room.checked_sub(1));
+        let (uid, has_machine, room_bytes) = (join_u128(low, high), optional_flag(machine), reservation.checked_sub(1));
         Self { group, uid, keep, first_index, next_index, bytes, refuses, has_machine, room_bytes, health }
     }
 }
@@ -427,7 +442,7 @@ impl LogReply {
             Self::Readers { readers } => {
                 put(&mut out, &[readers.len() as u64]);
                 for ReaderPlace { group, uid, name, index, next_index } in readers {
-                    let [low, high] = halves(*uid);
+                    let [low, high] = split_u128(*uid);
                     put_list(&mut out, &[*group, *index, *next_index, low, high]);
                     put_text(&mut out, name);
                 }
@@ -468,7 +483,7 @@ impl LogReply {
             OF_READERS => Self::Readers {
                 readers: take_all(&mut rest, |rest| {
                     let [group, index, next_index, low, high] = take_list(rest)?;
-                    Some(ReaderPlace { group, uid: whole(low, high), name: take_counted(rest)?, index, next_index })
+                    Some(ReaderPlace { group, uid: join_u128(low, high), name: take_counted(rest)?, index, next_index })
                 })?,
             },
             OF_HEALTH => {
@@ -510,11 +525,11 @@ fn optional_flag(number: u64) -> Option<bool> {
     number.checked_sub(1).map(|flag| flag > 0)
 }
 
-pub(super) fn halves(uid: u128) -> [u64; 2] {
+pub(super) fn split_u128(uid: u128) -> [u64; 2] {
     [uid as u64, (uid >> 64) as u64]
 }
 
-pub(super) fn whole(low: u64, high: u64) -> u128 {
+pub(super) fn join_u128(low: u64, high: u64) -> u128 {
     u128::from(high) << 64 | u128::from(low)
 }
 

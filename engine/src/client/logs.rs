@@ -6,7 +6,7 @@ use super::error::unexpected;
 use super::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
 use super::message::Response;
 use super::protocol::{ReplyV1, Request, SHARDS};
-use super::{ANSWER_TIME, Client, ClientError, goes_on, milliseconds};
+use super::{Client, ClientError, RESPONSE_TIMEOUT, milliseconds, next_page};
 use crate::api::batch::Entries;
 use crate::api::groups::{directory_number, name_of};
 use crate::api::keep::Keep;
@@ -26,7 +26,7 @@ impl Client {
         from_index: u64,
         wait: Duration,
     ) -> Result<CommittedEntries, ClientError> {
-        self.read_within(node, group, from_index, wait, ANSWER_TIME)
+        self.read_within(node, group, from_index, wait, RESPONSE_TIMEOUT)
     }
 
     /// Like [`Client::read`], with a custom response timeout: the call fails if the node is silent for `answer` beyond
@@ -45,8 +45,9 @@ impl Client {
         let request = Request::Read { group, from_index, bytes_max: 1 << 20, wait_ms: milliseconds(wait) };
         match self.call(node, &request, wait.saturating_add(answer))? {
             ReplyV1::InParts { index, parts, next_index } => {
-                let read =
-                    self.over(node, group, answer, |connection| connection.read_in_parts(group, index, parts, answer));
+                let read = self.with_connection(node, group, answer, |connection| {
+                    connection.read_in_parts(group, index, parts, answer)
+                });
                 let bytes = match read? {
                     Ok(bytes) => bytes,
                     Err(ReplyV1::Trimmed { first_index }) => return Err(ClientError::Trimmed { group, first_index }),
@@ -79,13 +80,13 @@ impl Client {
         // Find the leader first: a follower of an older release would not redirect this request.
         let (leader, _) = self.leader(group)?;
         self.leaders.insert(group, leader);
-        let asked = LogRequest::Keep { group, keep };
+        let request = LogRequest::Keep { group, keep };
         let limit = Duration::from_secs(5);
-        let ask = |client: &mut Self, node| match client.exchange(node, &asked, limit)? {
+        let make_request = |client: &mut Self, node| match client.exchange(node, &request, limit)? {
             Response::V1(reply) => Ok(reply),
             response => Err(unexpected(node, &response)),
         };
-        self.try_leaders(group, ask).map(drop)
+        self.try_leaders(group, make_request).map(drop)
     }
 
     /// The log status of each group on a node, sorted by group id.
@@ -93,8 +94,8 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn logs(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<LogInfo>, ClientError> {
-        let ask = |group, after| LogRequest::Logs { group, after };
-        let mut all = self.all_of(node, timeout, ask, |reply| match reply {
+        let make_request = |group, after| LogRequest::Logs { group, after };
+        let mut all = self.collect_pages(node, timeout, make_request, |reply| match reply {
             LogReply::Logs { logs } => Some((logs.last().map(|log| log.group), logs)),
             _ => None,
         })?;
@@ -107,7 +108,7 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn log(&mut self, node: NodeId, group: GroupId, timeout: Duration) -> Result<Option<LogInfo>, ClientError> {
-        match self.ask_of_log(node, &LogRequest::Logs { group, after: 0 }, timeout)? {
+        match self.call_log(node, &LogRequest::Logs { group, after: 0 }, timeout)? {
             LogReply::Logs { logs } => Ok(logs.first().copied()),
             reply => Err(unexpected(node, &reply)),
         }
@@ -129,7 +130,7 @@ impl Client {
         lease: Duration,
         timeout: Duration,
     ) -> Result<LogInfo, ClientError> {
-        match self.ask_of_log(node, &LogRequest::Hold { group, id, index, lease_ms: milliseconds(lease) }, timeout)? {
+        match self.call_log(node, &LogRequest::Hold { group, id, index, lease_ms: milliseconds(lease) }, timeout)? {
             LogReply::Logs { logs } => logs.first().copied().ok_or_else(|| ClientError::Unknown(name_of(group))),
             reply => Err(unexpected(node, &reply)),
         }
@@ -145,15 +146,15 @@ impl Client {
         group: Option<GroupId>,
         timeout: Duration,
     ) -> Result<Vec<ReaderPlace>, ClientError> {
-        let ask = |group, after| LogRequest::Readers { group, after };
+        let make_request = |group, after| LogRequest::Readers { group, after };
         let take = |reply| match reply {
             LogReply::Readers { readers } => Some((readers.last().map(|reader: &ReaderPlace| reader.group), readers)),
             _ => None,
         };
         let mut all = match group {
-            None => self.all_of(node, timeout, ask, take)?,
+            None => self.collect_pages(node, timeout, make_request, take)?,
             Some(group) => {
-                let reply = self.ask_of_log(node, &ask(group, 0), timeout)?;
+                let reply = self.call_log(node, &make_request(group, 0), timeout)?;
                 take(reply).ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?.1
             }
         };
@@ -175,7 +176,7 @@ impl Client {
         index: u64,
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        self.ask_of_log(node, &LogRequest::PlaceReader { group, index, name: name.to_owned() }, timeout).map(drop)
+        self.call_log(node, &LogRequest::PlaceReader { group, index, name: name.to_owned() }, timeout).map(drop)
     }
 
     /// Deletes a reader's cursor on a node, if it exists.
@@ -189,7 +190,7 @@ impl Client {
         name: &str,
         timeout: Duration,
     ) -> Result<(), ClientError> {
-        self.ask_of_log(node, &LogRequest::DropReader { group, name: name.to_owned() }, timeout).map(drop)
+        self.call_log(node, &LogRequest::DropReader { group, name: name.to_owned() }, timeout).map(drop)
     }
 
     /// Trims a group's log on `node` up to the index `before`, exclusive. Returns the log's new first index.
@@ -198,7 +199,7 @@ impl Client {
     /// If the node does not respond, or trimming is blocked.
     pub fn trim(&mut self, node: NodeId, group: GroupId, before: u64, wait: Duration) -> Result<u64, ClientError> {
         let request = Request::Trim { group, before, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(ANSWER_TIME))? {
+        match self.call(node, &request, wait.saturating_add(RESPONSE_TIMEOUT))? {
             ReplyV1::Trimmed { first_index } => Ok(first_index),
             ReplyV1::Failed { text } => Err(ClientError::Failed(text)),
             reply => Err(unexpected(node, &reply)),
@@ -217,7 +218,7 @@ impl Client {
         wait: Duration,
     ) -> Result<u64, ClientError> {
         let request = Request::ReadPoint { group, consistency, wait_ms: milliseconds(wait) };
-        match self.call(node, &request, wait.saturating_add(ANSWER_TIME))? {
+        match self.call(node, &request, wait.saturating_add(RESPONSE_TIMEOUT))? {
             ReplyV1::Point { index, .. } => Ok(index),
             ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {node}: {text}"))),
             reply => Err(unexpected(node, &reply)),
@@ -225,21 +226,21 @@ impl Client {
     }
 
     /// Collects a paginated listing from all shards of a node. `take` returns a page's last group and its items.
-    fn all_of<T>(
+    fn collect_pages<T>(
         &mut self,
         node: NodeId,
         timeout: Duration,
-        ask: impl Fn(GroupId, GroupId) -> LogRequest,
+        make_request: impl Fn(GroupId, GroupId) -> LogRequest,
         take: impl Fn(LogReply) -> Option<(Option<GroupId>, Vec<T>)>,
     ) -> Result<Vec<T>, ClientError> {
         let mut all = Vec::new();
         for shard in 0..self.shards(node, timeout)? {
             let mut next = Some(0);
             while let Some(after) = next {
-                let reply = self.ask_of_log(node, &ask(SHARDS + shard, after), timeout)?;
+                let reply = self.call_log(node, &make_request(SHARDS + shard, after), timeout)?;
                 let (last, part) = take(reply)
                     .ok_or_else(|| ClientError::Failed(format!("node {node} sent an unexpected response")))?;
-                next = goes_on(node, after, last)?;
+                next = next_page(node, after, last)?;
                 all.extend(part);
             }
         }

@@ -18,7 +18,7 @@ use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::{Cluster, Member};
 
 /// Maximum parts of a large entry in flight.
-pub(super) const PARTS_FLYING: usize = 4;
+pub(super) const PARTS_IN_FLIGHT: usize = 4;
 
 /// A blocking connection to one node.
 pub struct NodeClient {
@@ -141,8 +141,8 @@ impl NodeClient {
     }
 
     /// Sends a [`LogRequest`] and waits for the response, which may be a `LogReply` or a [`ReplyV1`].
-    pub(super) fn ask_of_log(&mut self, asked: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
-        let id = self.send_bodies(std::iter::once(asked.encode()))?;
+    pub(super) fn call_log(&mut self, request: &LogRequest, timeout: Duration) -> Result<Response, ClientError> {
+        let id = self.send_bodies(std::iter::once(request.encode()))?;
         let response = self.await_reply(id, timeout, Response::decode)?;
         if response.is_from_older_release() {
             return Err(older_release(self.member.node));
@@ -178,17 +178,17 @@ impl NodeClient {
     ) -> Result<ReplyV1, ClientError> {
         let total = u32::try_from(entry.len()).map_err(|_| ClientError::Failed(TOO_LARGE.into()))?;
         let mut parts = (0..).step_by(APPEND_PART_BYTES_MAX).zip(entry.chunks(APPEND_PART_BYTES_MAX));
-        let (mut flying, mut last) = (VecDeque::new(), None);
+        let (mut in_flight, mut last) = (VecDeque::new(), None);
         loop {
-            while flying.len() < PARTS_FLYING
+            while in_flight.len() < PARTS_IN_FLIGHT
                 && let Some((offset, bytes)) = parts.next()
             {
                 let ends = offset as usize + bytes.len() == entry.len();
                 let id = self.send(&[Request::AppendPart { group, session, total, offset, bytes: bytes.to_vec() }])?;
-                flying.push_back(id);
+                in_flight.push_back(id);
                 last = ends.then_some(id);
             }
-            let Some(reply) = self.reply_to(&mut flying, timeout)? else { continue };
+            let Some(reply) = self.reply_to(&mut in_flight, timeout)? else { continue };
             match reply {
                 (id, reply) if Some(id) == last => return Ok(reply),
                 (_, ReplyV1::Done) => {}
@@ -206,23 +206,23 @@ impl NodeClient {
         timeout: Duration,
     ) -> Result<Result<Vec<u8>, ReplyV1>, ClientError> {
         let mut entry = Vec::new();
-        let (mut next, mut came) = (0, BTreeMap::new());
-        let mut flying = VecDeque::new();
+        let (mut next, mut received) = (0, BTreeMap::new());
+        let mut in_flight = VecDeque::new();
         for part in 0..count {
-            while next < count && flying.len() < PARTS_FLYING {
-                flying.push_back(self.send(&[Request::ReadPart { group, index, part: next }])?);
+            while next < count && in_flight.len() < PARTS_IN_FLIGHT {
+                in_flight.push_back(self.send(&[Request::ReadPart { group, index, part: next }])?);
                 next += 1;
             }
-            while !came.contains_key(&part) {
-                match self.reply_to(&mut flying, timeout)? {
+            while !received.contains_key(&part) {
+                match self.reply_to(&mut in_flight, timeout)? {
                     Some((_, ReplyV1::Part { part, bytes, .. })) => {
-                        came.insert(part, bytes);
+                        received.insert(part, bytes);
                     }
                     Some((_, other)) => return Ok(Err(other)),
                     None => {}
                 }
             }
-            entry.extend_from_slice(&came.remove(&part).expect("it is there now"));
+            entry.extend_from_slice(&received.remove(&part).expect("it is there now"));
             if entry.len() > LARGE_ENTRY_BYTES_MAX {
                 return Err(self.failed("sent an entry over the limit"));
             }
@@ -233,12 +233,12 @@ impl NodeClient {
     /// The next response to one of the requests in flight; `None` if it belongs to an abandoned request.
     fn reply_to(
         &mut self,
-        flying: &mut VecDeque<u64>,
+        in_flight: &mut VecDeque<u64>,
         timeout: Duration,
     ) -> Result<Option<(u64, ReplyV1)>, ClientError> {
         let Some((id, reply)) = self.receive(timeout)? else { return Err(self.failed("does not answer")) };
-        let before = flying.len();
-        flying.retain(|of| *of != id);
-        Ok((flying.len() < before).then_some((id, reply)))
+        let before = in_flight.len();
+        in_flight.retain(|of| *of != id);
+        Ok((in_flight.len() < before).then_some((id, reply)))
     }
 }

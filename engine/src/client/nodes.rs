@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::error::unexpected;
 use super::log_requests::{LogReply, LogRequest, NodeHealth, PeerInfo};
 use super::protocol::{GroupInfoV1, IntroductionV1, MadeGroupV1, ReplyV1, Request, SHARDS};
-use super::{CONNECT_TIME, Client, ClientError, goes_on};
+use super::{CONNECT_TIMEOUT, Client, ClientError, next_page};
 use crate::api::membership::Membership;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::config::introductions::Introduction;
@@ -38,7 +38,7 @@ impl Client {
                     ReplyV1::Info { process, shards: all, groups, .. } => {
                         info.process = process;
                         shards = u64::from(all);
-                        next = goes_on(node, behind, groups.last().map(|info| info.group))?;
+                        next = next_page(node, behind, groups.last().map(|info| info.group))?;
                         info.groups.extend(groups);
                     }
                     reply => return Err(unexpected(node, &reply)),
@@ -90,7 +90,7 @@ impl Client {
             while let Some(behind) = next {
                 match self.call(node, &Request::Groups { group: SHARDS + shard, behind }, timeout)? {
                     ReplyV1::Groups { groups } => {
-                        next = goes_on(node, behind, groups.last().map(|made| made.group))?;
+                        next = next_page(node, behind, groups.last().map(|made| made.group))?;
                         made.extend(groups);
                     }
                     reply => return Err(unexpected(node, &reply)),
@@ -114,7 +114,7 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn peers(&mut self, node: NodeId, timeout: Duration) -> Result<Vec<PeerInfo>, ClientError> {
-        match self.ask_of_log(node, &LogRequest::Peers, timeout)? {
+        match self.call_log(node, &LogRequest::Peers, timeout)? {
             LogReply::Peers { peers } => Ok(peers),
             reply => Err(unexpected(node, &reply)),
         }
@@ -125,7 +125,7 @@ impl Client {
     /// # Errors
     /// If the node does not respond, or runs an older release.
     pub fn health(&mut self, node: NodeId, timeout: Duration) -> Result<NodeHealth, ClientError> {
-        match self.ask_of_log(node, &LogRequest::Health, timeout)? {
+        match self.call_log(node, &LogRequest::Health, timeout)? {
             LogReply::Health { health } => Ok(health),
             reply => Err(unexpected(node, &reply)),
         }
@@ -145,7 +145,8 @@ impl Client {
         witness: bool,
         timeout: Duration,
     ) -> Result<Introduction, ClientError> {
-        let member = hosts::looked_up(member, CONNECT_TIME).map_err(|error| ClientError::Failed(error.to_string()))?;
+        let member =
+            hosts::looked_up(member, CONNECT_TIMEOUT).map_err(|error| ClientError::Failed(error.to_string()))?;
         let introduced = self.introduced(node, &Request::Introduce { group: 0, member, witness }, timeout)?;
         introduced.first().copied().ok_or_else(|| ClientError::Failed(format!("node {node} sent an empty response")))
     }

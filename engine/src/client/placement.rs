@@ -9,7 +9,7 @@ use super::message::Response;
 use super::protocol::{ReplyV1, Request, rejected};
 use super::retry::{Deadline, Failure};
 use super::texts::NO_LEADER;
-use super::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, milliseconds};
+use super::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::groups::{directory_group, name_of};
 use crate::api::outcome::{GroupId, NodeId};
 use crate::api::placement::choice::check_quorum;
@@ -38,18 +38,18 @@ impl Client {
         }
         let (deadline, key) = (Deadline::after(self.timeout), order.key());
         self.check_quorum(order).map_err(ClientError::Failed)?;
-        let mut search = Search::new(self.informant);
+        let mut search = Search::new(self.last_contact);
         deadline.retry(|left| {
             let node = search.node(&self.cluster);
             // The command is not retried, so first probe that the node and the connection are alive.
-            let pause = if let Err(error) = self.group_info(node, key, CONNECT_TIME) {
-                search.lose(&error);
+            let pause = if let Err(error) = self.group_info(node, key, CONNECT_TIMEOUT) {
+                search.on_failure(&error);
                 SEARCH_PAUSE
             } else {
                 let request = LogRequest::Place { order: order.clone(), wait_ms: milliseconds(left) };
-                match self.exchange(node, &request, left.saturating_add(ANSWER_TIME))? {
+                match self.exchange(node, &request, left.saturating_add(RESPONSE_TIMEOUT))? {
                     Response::V1(ReplyV1::Committed { slot, .. }) => {
-                        self.informant = Some(node);
+                        self.last_contact = Some(node);
                         return Ok(slot);
                     }
                     Response::V1(ReplyV1::Rejected { rejection, leader }) => {
@@ -75,7 +75,7 @@ impl Client {
         let shrinks = self.locate(group).ok().flatten().filter(|now| copies < now.nodes.len());
         for node in shrinks.into_iter().flat_map(|now| now.nodes) {
             if let Ok(ReplyV1::Membership { phase_2, majority, .. }) =
-                self.call(node, &Request::Membership { group }, CONNECT_TIME)
+                self.call(node, &Request::Membership { group }, CONNECT_TIMEOUT)
             {
                 return check_quorum(copies, if majority { 0 } else { phase_2 as usize });
             }
@@ -89,7 +89,7 @@ impl Client {
     /// If the node does not respond, or runs an older release.
     pub fn layout(&mut self, node: NodeId, timeout: Duration) -> Result<Layout, ClientError> {
         Layout::gather(|group, from| {
-            self.ask_layout(node, &LogRequest::Layout { group, from, count: u32::MAX }, timeout)
+            self.fetch_layout(node, &LogRequest::Layout { group, from, count: u32::MAX }, timeout)
         })
     }
 
@@ -103,7 +103,8 @@ impl Client {
         Layout::gather(|group, from| {
             deadline.retry(|_| {
                 let (leader, _) = self.leader(directory_group(group))?;
-                match self.ask_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, ANSWER_TIME) {
+                match self.fetch_layout(leader, &LogRequest::Layout { group, from, count: u32::MAX }, RESPONSE_TIMEOUT)
+                {
                     Err(error @ ClientError::Connection { .. }) => Err(Failure::Transient(error, Duration::ZERO)),
                     outcome => Ok(outcome?),
                 }
@@ -113,17 +114,17 @@ impl Client {
 
     /// A layout with only the nodes, from a node's replica of a catalog.
     pub(super) fn nodes_known_to(&mut self, node: NodeId, directory: u64) -> Result<Layout, ClientError> {
-        self.ask_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIME)
+        self.fetch_layout(node, &LogRequest::Layout { group: directory, from: 0, count: 0 }, CONNECT_TIMEOUT)
     }
 
     /// The number of catalogs, from the first node that reports it.
-    pub(super) fn directory_count(&mut self) -> Result<u64, ClientError> {
+    pub(super) fn catalog_count(&mut self) -> Result<u64, ClientError> {
         let mut failure = ClientError::Unknown("node".into());
         let members = self.cluster.members.iter().map(|member| member.node);
-        for node in self.informant.take().into_iter().chain(members).collect::<Vec<_>>() {
+        for node in self.last_contact.take().into_iter().chain(members).collect::<Vec<_>>() {
             match self.nodes_known_to(node, 0) {
                 Ok(layout) => {
-                    self.informant = Some(node);
+                    self.last_contact = Some(node);
                     return Ok(layout.directories.clamp(1, SHARDS_MAX as u64));
                 }
                 // An error response is more informative than a connection error.
@@ -135,8 +136,8 @@ impl Client {
     }
 
     /// The group id of a group's catalog, and the catalog's leader.
-    pub(super) fn directory_leader(&mut self, group: GroupId) -> Result<(GroupId, NodeId), ClientError> {
-        let directory = directory_group(group % self.directory_count()?);
+    pub(super) fn catalog_leader(&mut self, group: GroupId) -> Result<(GroupId, NodeId), ClientError> {
+        let directory = directory_group(group % self.catalog_count()?);
         match self.leader(directory) {
             Ok((leader, _)) => Ok((directory, leader)),
             Err(ClientError::NoLeader { waited, last, .. }) => {
@@ -153,10 +154,10 @@ impl Client {
     pub fn locate(&mut self, group: GroupId) -> Result<Option<GroupLayout>, ClientError> {
         let mut failure = ClientError::Unknown("node".into());
         let members = self.cluster.members.iter().map(|member| member.node);
-        for node in self.informant.take().into_iter().chain(members).collect::<Vec<_>>() {
-            match self.ask_layout(node, &LogRequest::Layout { group, from: group, count: 1 }, CONNECT_TIME) {
+        for node in self.last_contact.take().into_iter().chain(members).collect::<Vec<_>>() {
+            match self.fetch_layout(node, &LogRequest::Layout { group, from: group, count: 1 }, CONNECT_TIMEOUT) {
                 Ok(layout) => {
-                    self.informant = Some(node);
+                    self.last_contact = Some(node);
                     return Ok(layout.group(group).cloned());
                 }
                 Err(error) => failure = error,
@@ -165,8 +166,8 @@ impl Client {
         Err(failure)
     }
 
-    fn ask_layout(&mut self, node: NodeId, asked: &LogRequest, timeout: Duration) -> Result<Layout, ClientError> {
-        match self.ask_of_log(node, asked, timeout)? {
+    fn fetch_layout(&mut self, node: NodeId, request: &LogRequest, timeout: Duration) -> Result<Layout, ClientError> {
+        match self.call_log(node, request, timeout)? {
             LogReply::Layout { layout } => Ok(layout),
             reply => Err(unexpected(node, &reply)),
         }

@@ -909,8 +909,10 @@ mod tests {
     fn only_the_groups_of_a_shard_are_a_list() {
         assert!(Request::decode(&Request::Info { group: 1, behind: 1 }.encode()).is_err());
         assert!(Request::decode(&Request::Groups { group: SHARDS - 1, behind: 1 }.encode()).is_err());
-        let whole = Request::Info { group: SHARDS, behind: 1 }.encode();
-        assert!(Request::decode(&whole[..whole.len() - 1]).is_err() && Request::decode(&whole[..16]).is_err());
+        let join_u128 = Request::Info { group: SHARDS, behind: 1 }.encode();
+        assert!(
+            Request::decode(&join_u128[..join_u128.len() - 1]).is_err() && Request::decode(&join_u128[..16]).is_err()
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ impl Client {
     /// # Errors
     /// If no leader responds in time.
     pub fn open_session(&mut self, group: GroupId) -> Result<u64, ClientError> {
-        match self.ask_leader(group, &Request::OpenSession { group })?.0 {
+        match self.call_leader(group, &Request::OpenSession { group })?.0 {
             ReplyV1::Committed { slot, .. } => Ok(slot),
             reply => Err(ClientError::Failed(format!("opening a session in group {group} failed: {reply:?}"))),
         }
@@ -22,7 +22,7 @@ impl Client {
     /// # Errors
     /// If no leader responds in time.
     pub fn close_session(&mut self, group: GroupId, session: u64) -> Result<(), ClientError> {
-        self.ask_leader(group, &Request::CloseSession { group, session }).map(|_| ())
+        self.call_leader(group, &Request::CloseSession { group, session }).map(|_| ())
     }
 
     /// Appends entries exactly once, retrying while the outcome is unknown. `sequence` is the first entry's sequence
@@ -39,22 +39,22 @@ impl Client {
         entries: &Entries,
     ) -> Result<Option<Committed>, ClientError> {
         let request = Request::Append { group, session: Some((session, sequence)), entries: entries.clone() };
-        let (reply, perhaps_committed) = self.ask_leader(group, &request)?;
+        let (reply, perhaps_committed) = self.call_leader(group, &request)?;
         match reply {
             ReplyV1::Committed { slot, first_index, count } => Ok(Some(Committed { slot, first_index, count })),
             ReplyV1::Duplicate => Ok(None),
             ReplyV1::SessionExpired => Err(ClientError::SessionExpired { group, session, perhaps_committed }),
-            reply => Err(not_next(group, session, sequence, &reply)),
+            reply => Err(out_of_sequence(group, session, sequence, &reply)),
         }
     }
 
     /// Sends an idempotent request to the group's leader, retrying until the outcome is known. Returns the response,
     /// and whether an earlier attempt may have taken effect.
-    fn ask_leader(&mut self, group: GroupId, request: &Request) -> Result<(ReplyV1, bool), ClientError> {
+    fn call_leader(&mut self, group: GroupId, request: &Request) -> Result<(ReplyV1, bool), ClientError> {
         // A large entry takes a while, even on a healthy node.
         let bytes = if let Request::Append { entries, .. } = request { entries.bytes.len() } else { 0 };
-        let patience = appender::patience(bytes);
-        self.try_leaders(group, |client, node| client.call(node, request, patience))
+        let timeout = appender::response_timeout(bytes);
+        self.try_leaders(group, |client, node| client.call(node, request, timeout))
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn refused(perhaps_committed: bool) -> ClientError {
 }
 
 /// The error for an out-of-order sequence number.
-pub(super) fn not_next(group: GroupId, session: u64, sequence: u64, reply: &ReplyV1) -> ClientError {
+pub(super) fn out_of_sequence(group: GroupId, session: u64, sequence: u64, reply: &ReplyV1) -> ClientError {
     ClientError::Failed(format!(
         "sequence {sequence} of session {session} in group {group} failed with {reply:?}: retry the earlier entries first"
     ))

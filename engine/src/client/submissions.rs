@@ -1,7 +1,7 @@
 //! The messages for submitting entries at any node; see `docs/internals/wire_format.md`. They are framed like
 //! [`log_requests`](super::log_requests). Releases up to `3b0b169` do not support them.
 
-use super::log_requests::{MAGIC, halves, put, take, whole};
+use super::log_requests::{MAGIC, join_u128, put, split_u128, take};
 use crate::api::batch::{Batch, Entries};
 use crate::api::limits::{BATCH_ENTRIES_MAX, ENTRY_BYTES_MAX};
 use crate::api::outcome::{Committed, GroupId, NodeId};
@@ -80,7 +80,7 @@ impl SubmitRequest {
         match self {
             Self::Terms { group } => put(&mut out, &[TERMS, *group]),
             Self::Submit { group, id, deadline_ns, entries } => {
-                let [low, high] = halves(id.client);
+                let [low, high] = split_u128(id.client);
                 put(&mut out, &[SUBMIT, *group, low, high, id.sequence.into(), *deadline_ns]);
                 entries.with_parts(|parts| parts.iter().for_each(|part| out.extend_from_slice(part)));
             }
@@ -93,7 +93,8 @@ impl SubmitRequest {
         match (take(rest)?, take(rest)?) {
             (TERMS, group) if rest.is_empty() => Some(Self::Terms { group }),
             (SUBMIT, group) => {
-                let id = RequestId { client: whole(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
+                let id =
+                    RequestId { client: join_u128(take(rest)?, take(rest)?), sequence: take(rest)?.try_into().ok()? };
                 let (deadline_ns, mut entries) = (take(rest)?, Entries::new());
                 Batch::decode(rest).ok()?.iter().try_for_each(|entry| entries.push(entry)).ok()?;
                 fits(&entries).then_some(Self::Submit { group, id, deadline_ns, entries })

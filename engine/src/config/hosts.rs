@@ -17,7 +17,7 @@ use crate::config::Member;
 /// The prefix of placeholder addresses; the low bits are the name's index in `HOSTS`.
 const NAMED: u128 = 0x0100_0000_0000_0000_5359_4e4f_0000_0000;
 /// The minimum time that a lookup is cached: all shards dial at about the same time.
-const COUNTS: Duration = Duration::from_secs(1);
+const CACHE_TTL_MIN: Duration = Duration::from_secs(1);
 /// The maximum length of a host name, and of one label.
 const HOST_BYTES_MAX: usize = 253;
 const PART_BYTES_MAX: usize = 63;
@@ -27,14 +27,14 @@ static HOSTS: Mutex<Vec<Arc<Host>>> = Mutex::new(Vec::new());
 /// An interned host name.
 struct Host {
     name: String,
-    known: Mutex<Known>,
+    known: Mutex<CacheEntry>,
     /// Signalled when a lookup has ended.
     found: Condvar,
 }
 
 /// A host's DNS cache entry.
 #[derive(Default)]
-struct Known {
+struct CacheEntry {
     /// Whether a lookup is in progress.
     busy: bool,
     /// The last lookup's result and its expiry.
@@ -80,11 +80,11 @@ pub fn parse(text: &str) -> Result<SocketAddr, String> {
 /// Interns a name and returns its placeholder address.
 fn named(name: &str, port: u16) -> SocketAddr {
     let mut hosts = hosts();
-    let place = hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
+    let index = hosts.iter().position(|host| host.name == name).unwrap_or_else(|| {
         hosts.push(Arc::new(Host { name: name.to_owned(), known: Mutex::default(), found: Condvar::new() }));
         hosts.len() - 1
     });
-    SocketAddrV6::new(Ipv6Addr::from_bits(NAMED | place as u128), port, 0, 0).into()
+    SocketAddrV6::new(Ipv6Addr::from_bits(NAMED | index as u128), port, 0, 0).into()
 }
 
 fn hosts() -> MutexGuard<'static, Vec<Arc<Host>>> {
@@ -95,8 +95,8 @@ fn hosts() -> MutexGuard<'static, Vec<Arc<Host>>> {
 /// The host that a placeholder address stands for.
 fn host(address: SocketAddr) -> Option<Arc<Host>> {
     let IpAddr::V6(ip) = address.ip() else { return None };
-    let place = u32::try_from(ip.to_bits() ^ NAMED).ok()?;
-    hosts().get(place as usize).cloned()
+    let index = u32::try_from(ip.to_bits() ^ NAMED).ok()?;
+    hosts().get(index as usize).cloned()
 }
 
 /// Whether an address is a placeholder for a host name.
@@ -190,14 +190,14 @@ impl Host {
             }
             if !known.busy {
                 let host = Arc::clone(self);
-                std::thread::Builder::new().name("synod-look-up".into()).spawn(move || host.ask_system())?;
+                std::thread::Builder::new().name("synod-look-up".into()).spawn(move || host.query_resolver())?;
                 known.busy = true;
             }
             known = self.found.wait_timeout(known, deadline - now).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
-    fn ask_system(&self) {
+    fn query_resolver(&self) {
         let begin = Instant::now();
         let found = (&*self.name, 0).to_socket_addrs().map(|found| {
             let mut found: Vec<SocketAddr> = found.collect();
@@ -216,11 +216,11 @@ impl Host {
         }
         known.busy = false;
         // Cache a slow result for longer, so that a caller that timed out still finds it on retry.
-        known.last = Some((found, Instant::now() + begin.elapsed().max(COUNTS)));
+        known.last = Some((found, Instant::now() + begin.elapsed().max(CACHE_TTL_MIN)));
         self.found.notify_all();
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn known(&self) -> MutexGuard<'_, CacheEntry> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

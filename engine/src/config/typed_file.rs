@@ -55,11 +55,11 @@ fn clean(text: &str) -> Result<String, toml::de::Error> {
     let plain = text.replace(['\u{201c}', '\u{201d}', '\u{201e}'], "\"").replace(['\u{2018}', '\u{2019}'], "'");
     let mut plain: String = plain.split_inclusive('\n').map(quote_measure).collect();
     let mut meant = Vec::new();
-    take_numbers(DeTable::parse(&plain)?.get_ref(), &mut meant)
-        .map_err(|(place, why)| error_at(&plain, place, &why))?;
+    collect_numbers(DeTable::parse(&plain)?.get_ref(), &mut meant)
+        .map_err(|(span, why)| error_at(&plain, span, &why))?;
     // From the end backwards, so that the earlier positions stay valid.
-    meant.sort_unstable_by_key(|(place, _)| std::cmp::Reverse(place.start));
-    meant.into_iter().for_each(|(place, value)| plain.replace_range(place, &value));
+    meant.sort_unstable_by_key(|(span, _)| std::cmp::Reverse(span.start));
+    meant.into_iter().for_each(|(span, value)| plain.replace_range(span, &value));
     Ok(plain)
 }
 
@@ -75,10 +75,10 @@ fn quote_measure(line: &str) -> String {
 }
 
 /// Replacements by byte range, and an error at a byte range.
-type Meant = Vec<(Range<usize>, String)>;
-type Wrong = (Range<usize>, String);
+type Replacements = Vec<(Range<usize>, String)>;
+type SpanError = (Range<usize>, String);
 
-fn take_numbers(table: &DeTable, meant: &mut Meant) -> Result<(), Wrong> {
+fn collect_numbers(table: &DeTable, meant: &mut Replacements) -> Result<(), SpanError> {
     for (key, value) in table.iter().filter(|(key, _)| !TEXT_KEYS.contains(&key.get_ref().as_ref())) {
         match value.get_ref() {
             DeValue::String(text) => match number(key.get_ref(), text) {
@@ -86,9 +86,11 @@ fn take_numbers(table: &DeTable, meant: &mut Meant) -> Result<(), Wrong> {
                 Ok(None) => {}
                 Err(why) => return Err((value.span(), why)),
             },
-            DeValue::Table(table) => take_numbers(table, meant)?,
+            DeValue::Table(table) => collect_numbers(table, meant)?,
             DeValue::Array(of) => {
-                of.iter().filter_map(|of| of.get_ref().as_table()).try_for_each(|table| take_numbers(table, meant))?;
+                of.iter()
+                    .filter_map(|of| of.get_ref().as_table())
+                    .try_for_each(|table| collect_numbers(table, meant))?;
             }
             _ => {}
         }
@@ -172,15 +174,15 @@ pub(super) fn number(key: &str, text: &str) -> Result<Option<String>, String> {
 
 /// Adds a spelling suggestion to an unknown-key error.
 fn explain(error: toml::de::Error, text: &str) -> toml::de::Error {
-    let (Some(place), true) = (error.span(), error.message().starts_with("unknown field")) else { return error };
+    let (Some(span), true) = (error.span(), error.message().starts_with("unknown field")) else { return error };
     let mut names = error.message().split('`').skip(1).step_by(2);
     let Some(unknown) = names.next() else { return error };
     let known: Vec<&str> = names.collect();
-    let cure = match nearest(unknown, known.iter().copied()) {
+    let hint = match nearest(unknown, known.iter().copied()) {
         Some(meant) => format!("did you mean `{meant}`?"),
         None => format!("the keys are {}", known.join(", ")),
     };
-    error_at(text, place, &format!("unknown key `{unknown}`: {cure}"))
+    error_at(text, span, &format!("unknown key `{unknown}`: {hint}"))
 }
 
 /// The key of which `unknown` is probably a misspelling.
@@ -195,25 +197,25 @@ fn distance(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.len()).collect();
     for (line, letter) in one.chars().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], line + 1);
-        for place in 0..other.len() {
-            let changed = diagonal + usize::from(letter.to_ascii_lowercase() != other[place]);
-            diagonal = row[place + 1];
-            row[place + 1] = changed.min(diagonal + 1).min(row[place] + 1);
+        for column in 0..other.len() {
+            let changed = diagonal + usize::from(letter.to_ascii_lowercase() != other[column]);
+            diagonal = row[column + 1];
+            row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
         }
     }
     row[other.len()]
 }
 
 /// Builds a TOML parser error with a custom message at a byte range.
-fn error_at(text: &str, place: Range<usize>, why: &str) -> toml::de::Error {
-    struct Said<'a>(&'a str);
-    impl<'de> DeserializeSeed<'de> for Said<'_> {
+fn error_at(text: &str, span: Range<usize>, why: &str) -> toml::de::Error {
+    struct Message<'a>(&'a str);
+    impl<'de> DeserializeSeed<'de> for Message<'_> {
         type Value = ();
         fn deserialize<D: Deserializer<'de>>(self, of: D) -> Result<(), D::Error> {
             of.deserialize_any(self)
         }
     }
-    impl Visitor<'_> for Said<'_> {
+    impl Visitor<'_> for Message<'_> {
         type Value = ();
         fn expecting(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
             f.write_str(self.0)
@@ -222,8 +224,8 @@ fn error_at(text: &str, place: Range<usize>, why: &str) -> toml::de::Error {
             Err(E::custom(self.0))
         }
     }
-    let there = Spanned::new(place, DeValue::Boolean(false));
-    let mut error = Said(why).deserialize(there.into_deserializer()).expect_err("it takes nothing");
+    let there = Spanned::new(span, DeValue::Boolean(false));
+    let mut error = Message(why).deserialize(there.into_deserializer()).expect_err("it takes nothing");
     error.set_input(Some(text));
     error
 }

@@ -54,9 +54,9 @@ impl Config {
     fn name_in(&self, uid: u128) -> u128 {
         let cluster = self.cluster_id().expect("validated");
         // Newton's iteration for the inverse modulo 2^128: each step doubles the correct bits, starting from three.
-        let gather =
+        let inverse_factor =
             (0..6).fold(SCATTER, |inverse, _| inverse.wrapping_mul(2u128.wrapping_sub(SCATTER.wrapping_mul(inverse))));
-        (uid ^ cluster.rotate_left(64)).wrapping_mul(gather)
+        (uid ^ cluster.rotate_left(64)).wrapping_mul(inverse_factor)
     }
 
     /// Maps a cluster-local name to a uid, one to one.

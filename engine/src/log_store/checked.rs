@@ -81,8 +81,8 @@ impl CheckedDisk {
     }
 
     fn pass(&mut self, done: &mut Vec<DiskDone>) {
-        for answer in std::mem::take(&mut self.raw) {
-            match answer {
+        for completion in std::mem::take(&mut self.raw) {
+            match completion {
                 DiskDone::Written { ticket, .. } if !self.writes.remove(&ticket) => {
                     self.wrong = Some(format!("it completed write {ticket}, which is not in flight"));
                 }
@@ -93,24 +93,24 @@ impl CheckedDisk {
                     Some(places) => done.push(DiskDone::Read { request, result: check_records(&places, result) }),
                     None => self.wrong = Some(format!("it completed read {request}, which is not in flight")),
                 },
-                answer => done.push(answer),
+                completion => done.push(completion),
             }
         }
         if let Some(wrong) = &self.wrong {
-            self.spoil(&wrong.clone(), done);
+            self.report_violation(&wrong.clone(), done);
         }
     }
 
     /// Reports a violation as a write error, which is what the WAL checks: replaces the first write completion, or else
     /// fails a write in flight.
-    fn spoil(&mut self, wrong: &str, done: &mut Vec<DiskDone>) {
+    fn report_violation(&mut self, wrong: &str, done: &mut Vec<DiskDone>) {
         tracing::error!(wrong, "the log store breaks its contract");
         let error = DiskError::invalid("trust", "the log store", format!("it breaks its contract: {wrong}"));
-        let answered = done.iter_mut().find_map(|answer| match answer {
+        let first_write = done.iter_mut().find_map(|completion| match completion {
             DiskDone::Written { result, .. } => Some(result),
             _ => None,
         });
-        if let Some(result) = answered {
+        if let Some(result) = first_write {
             *result = Err(error);
         } else if let Some(ticket) = self.writes.iter().next().copied() {
             self.writes.remove(&ticket);

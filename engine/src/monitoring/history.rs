@@ -23,7 +23,7 @@ pub(super) struct Step {
 }
 
 impl History {
-    pub(super) fn note(&mut self, now: Instant, metrics: &Metrics) {
+    pub(super) fn record(&mut self, now: Instant, metrics: &Metrics) {
         // Skip incomplete samples: without one shard, the cumulative sums would decrease.
         if metrics.stuck_shards.is_empty() && metrics.stage != Stage::Stopping {
             let sum = |phase| Buckets::of(metrics.shards.iter().filter_map(|shard| shard.phase(phase)));
@@ -33,7 +33,7 @@ impl History {
     }
 
     /// A phase's histogram over the whole history.
-    pub(super) fn whole(&self, phase: usize) -> Buckets {
+    pub(super) fn total(&self, phase: usize) -> Buckets {
         self.0.back().zip(self.0.front()).map(|(last, first)| last.1[phase].since(&first.1[phase])).unwrap_or_default()
     }
 

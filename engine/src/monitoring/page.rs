@@ -81,11 +81,11 @@ fn commits(history: &History) -> String {
         |rate| format!("{rate:.1}"),
     );
     let head = format!("<h2>Commits led by this node</h2>{rate}");
-    if history.whole(total).count() == 0 {
+    if history.total(total).count() == 0 {
         return head;
     }
     let row = |(at, name): (usize, &str)| {
-        let times = history.whole(at);
+        let times = history.total(at);
         let [mean, p50, p99] =
             [times.mean(), times.bound(0.5), times.bound(0.99)].map(|time| time.map_or("-".into(), seconds));
         [name.into(), mean, p50, p99]

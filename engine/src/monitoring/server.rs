@@ -72,11 +72,11 @@ impl Drop for Server {
 }
 
 async fn bind(address: SocketAddr) -> TcpListener {
-    let (address, mut is_told) = (hosts::show(address), false);
+    let (address, mut has_warned) = (hosts::show(address), false);
     loop {
         match TcpListener::bind(&address).await {
             Ok(listener) => return listener,
-            Err(error) if !std::mem::replace(&mut is_told, true) => {
+            Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(address, %error, "cannot bind the metrics server, retrying: free the port, or set another `listen` in [metrics]");
             }
             Err(_) => {}
@@ -94,7 +94,7 @@ impl Site {
         loop {
             let site = Arc::clone(&self);
             if let Ok(metrics) = spawn_blocking(move || (site.measure)(false)).await {
-                self.history().note(Instant::now(), &metrics);
+                self.history().record(Instant::now(), &metrics);
             }
             sleep(STEP).await;
         }
@@ -113,7 +113,7 @@ impl Site {
                 open.remove(0).abort();
             }
             let site = Arc::clone(&self);
-            let service = service_fn(move |request| Arc::clone(&site).answer(request.map(drop)));
+            let service = service_fn(move |request| Arc::clone(&site).respond(request.map(drop)));
             let mut http = http1::Builder::new();
             let served = http
                 .keep_alive(false)
@@ -124,11 +124,11 @@ impl Site {
         }
     }
 
-    fn answer(self: Arc<Self>, request: Request<()>) -> oneshot::Receiver<Response<String>> {
-        let (tell, told) = oneshot::channel();
+    fn respond(self: Arc<Self>, request: Request<()>) -> oneshot::Receiver<Response<String>> {
+        let (sender, receiver) = oneshot::channel();
         spawn_blocking(move || {
             // Skip the work if the connection closed while the request was queued.
-            if tell.is_closed() {
+            if sender.is_closed() {
                 return;
             }
             let (status, (kind, body)) = self.route(&request);
@@ -139,9 +139,9 @@ impl Site {
                 .header(CACHE_CONTROL, "no-store")
                 .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
                 .header(CONTENT_SECURITY_POLICY, "default-src 'none'; style-src 'unsafe-inline'");
-            let _ = tell.send(response.body(body).expect("the headers are constant"));
+            let _ = sender.send(response.body(body).expect("the headers are constant"));
         });
-        told
+        receiver
     }
 
     fn route(&self, request: &Request<()>) -> (StatusCode, (&'static str, String)) {

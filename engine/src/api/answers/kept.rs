@@ -16,12 +16,12 @@ fn size(answers: &OfRequest) -> usize {
 
 /// Keyed by the index of a request's first entry.
 #[derive(Debug, Default)]
-pub(super) struct KeptAnswers {
+pub(super) struct AnswerCache {
     requests: BTreeMap<u64, OfRequest>,
     bytes: usize,
 }
 
-impl KeptAnswers {
+impl AnswerCache {
     pub(super) fn expect(&mut self, first_index: u64, count: usize) {
         self.release(first_index..first_index + 1);
         self.requests.insert(first_index, vec![None; count]);
@@ -44,8 +44,8 @@ impl KeptAnswers {
             // The answer is too large to send, and would evict many others.
             return self.release(first_index..first_index + 1);
         }
-        let place = &mut self.requests.get_mut(&first_index).expect("it was found")[(index - first_index) as usize];
-        self.bytes -= place.replace(answer.to_vec()).map_or(0, |earlier| earlier.len());
+        let cached = &mut self.requests.get_mut(&first_index).expect("it was found")[(index - first_index) as usize];
+        self.bytes -= cached.replace(answer.to_vec()).map_or(0, |earlier| earlier.len());
         self.grow(answer.len());
     }
 
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_oldest_answers_go_first_and_a_huge_one_displaces_none() {
-        let mut kept = KeptAnswers::default();
+        let mut kept = AnswerCache::default();
         for (index, bytes) in (1..).zip([ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX, 100 << 20])
         {
             kept.expect(index, 1);
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn a_request_keeps_the_answers_to_its_own_entries() {
-        let mut kept = KeptAnswers::default();
+        let mut kept = AnswerCache::default();
         kept.expect(5, 2);
         (4..8).for_each(|index| kept.give(index, &[index as u8]));
         assert_eq!(kept.get(5), Some(&[Some(vec![5]), Some(vec![6])][..]));

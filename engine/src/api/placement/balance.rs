@@ -47,14 +47,14 @@ pub fn plan(layout: &Layout, loads: &BTreeMap<GroupId, Load>, copies: Option<usi
     let mut obstacles = Vec::new();
     for at in 0..planner.groups.len() {
         let before = planner.groups[at].on.clone();
-        if let Err(why) = planner.mend(at, copies) {
+        if let Err(why) = planner.plan_required_moves(at, copies) {
             planner.put(at, before);
             planner.groups[at].fixed = true;
             obstacles.push((planner.groups[at].was.group, why));
         }
     }
-    while planner.even_replicas() || planner.even_loads() {}
-    planner.even_leaders();
+    while planner.balance_replicas() || planner.balance_loads() {}
+    planner.balance_leaders();
     let moves = planner.groups.iter().filter_map(|Planned { was, on, fixed, .. }| {
         let nodes: Vec<_> = on.iter().map(|node| layout.nodes[*node].node).collect();
         let changes = match was.policy {
@@ -82,7 +82,7 @@ struct Planner<'a> {
     nodes: &'a [NodeLayout],
     groups: Vec<Planned<'a>>,
     /// Each node's groups; `weights` has their total weight.
-    held: Vec<BTreeSet<usize>>,
+    hosted: Vec<BTreeSet<usize>>,
     weights: Vec<Weight>,
     /// Each node's capacity relative to the mean.
     sizes: Vec<f64>,
@@ -98,8 +98,8 @@ impl<'a> Planner<'a> {
         let means = [0, 1].map(|kind| sum(kind) / count);
         let mean_capacity = eligible().map(capacity).sum::<f64>().max(1.0) / count;
         let sizes = nodes.iter().map(|of| capacity(of) / mean_capacity).collect();
-        let (held, weights) = (vec![BTreeSet::new(); nodes.len()], vec![[0.0; 2]; nodes.len()]);
-        let mut planner = Self { nodes, groups: Vec::new(), held, weights, sizes };
+        let (hosted, weights) = (vec![BTreeSet::new(); nodes.len()], vec![[0.0; 2]; nodes.len()]);
+        let mut planner = Self { nodes, groups: Vec::new(), hosted, weights, sizes };
         for was in layout.groups.iter().filter(|of| !of.nodes.is_empty()) {
             let on = was.nodes.iter().map(|node| nodes.binary_search_by_key(node, |of| of.node).ok());
             let Some(on) = on.collect() else { continue };
@@ -113,11 +113,11 @@ impl<'a> Planner<'a> {
     fn put(&mut self, at: usize, on: Vec<usize>) {
         let group = &mut self.groups[at];
         for node in std::mem::replace(&mut group.on, on) {
-            self.held[node].remove(&at);
+            self.hosted[node].remove(&at);
             (0..2).for_each(|kind| self.weights[node][kind] -= group.weight[kind]);
         }
         for node in &group.on {
-            self.held[*node].insert(at);
+            self.hosted[*node].insert(at);
             (0..2).for_each(|kind| self.weights[*node][kind] += group.weight[kind]);
         }
     }
@@ -139,12 +139,12 @@ impl<'a> Planner<'a> {
 
     /// The marginal cost of adding a replica to a node.
     fn next_cost(&self, node: usize) -> u64 {
-        self.nodes[node].cost(self.held[node].len())
+        self.nodes[node].cost(self.hosted[node].len())
     }
 
     /// The marginal cost of a node's last replica. The node must have one.
     fn last_cost(&self, node: usize) -> u64 {
-        self.nodes[node].cost(self.held[node].len() - 1)
+        self.nodes[node].cost(self.hosted[node].len() - 1)
     }
 
     /// A node's bytes or commit rate, normalized so that its fair share is 1.
@@ -162,7 +162,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans a group's mandatory moves: replication factor, zone spread and drains.
-    fn mend(&mut self, at: usize, copies: Option<usize>) -> Result<(), String> {
+    fn plan_required_moves(&mut self, at: usize, copies: Option<usize>) -> Result<(), String> {
         let (nodes, was, on) = (self.nodes, self.groups[at].was, self.groups[at].on.clone());
         let is_free = was.policy.is_none_or(|policy| policy == Policy::Free);
         let has_witness = on.iter().any(|node| nodes[*node].witness);
@@ -220,12 +220,12 @@ impl<'a> Planner<'a> {
     }
 
     fn movable(&self, node: usize) -> Vec<usize> {
-        self.held[node].iter().copied().filter(|at| !self.groups[*at].fixed).collect()
+        self.hosted[node].iter().copied().filter(|at| !self.groups[*at].fixed).collect()
     }
 
     /// Balances replica counts. The fullest node gives first, so no move has to be undone. Returns whether anything
     /// moved.
-    fn even_replicas(&mut self) -> bool {
+    fn balance_replicas(&mut self) -> bool {
         let mut untried: Vec<Vec<usize>> = (0..self.nodes.len()).map(|node| self.movable(node)).collect();
         // Prefer replicas that are being moved anyway.
         for (of, groups) in self.nodes.iter().zip(&mut untried) {
@@ -245,7 +245,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Swaps heavy groups of overloaded nodes for light ones. Returns whether anything moved.
-    fn even_loads(&mut self) -> bool {
+    fn balance_loads(&mut self) -> bool {
         let mut moved = false;
         for (from, kind) in (0..self.nodes.len()).flat_map(|node| [(node, 0), (node, 1)]) {
             while self.load(from, kind) > TOLERANCE
@@ -282,7 +282,7 @@ impl<'a> Planner<'a> {
         })
     }
 
-    fn even_leaders(&mut self) {
+    fn balance_leaders(&mut self) {
         let mut leads = vec![0_usize; self.nodes.len()];
         self.groups.iter().for_each(|group| leads[group.on[0]] += 1);
         let mut changed = true;

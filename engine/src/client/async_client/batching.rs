@@ -165,7 +165,7 @@ impl Batcher {
             let error = match submission.run(&self.router, deadline).await {
                 Ok(Answered { committed, answers }) => {
                     self.with_queue(group, |queue| queue.observe(&answers));
-                    hand_out(&mut calls, committed, answers);
+                    complete_calls(&mut calls, committed, answers);
                     break;
                 }
                 Err(error) => error,
@@ -229,7 +229,7 @@ fn positions(calls: &mut [Call], batch: Committed) -> impl Iterator<Item = (&mut
     })
 }
 
-fn hand_out(calls: &mut [Call], batch: Committed, answers: Vec<Answer>) {
+fn complete_calls(calls: &mut [Call], batch: Committed, answers: Vec<Answer>) {
     let mut answers = answers.into_iter();
     for (call, committed) in positions(calls, batch) {
         call.finish(Ok(Answered { committed, answers: answers.by_ref().take(committed.count as usize).collect() }));

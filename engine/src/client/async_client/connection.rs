@@ -23,7 +23,7 @@ use crate::client::error::{lost, older_release};
 use crate::client::message::Response;
 use crate::client::protocol::{ReplyV1, Request};
 use crate::client::submissions::{RESPONSE_BYTES_MAX, SubmitRequest, SubmitResponse, Terms};
-use crate::client::{ANSWER_TIME, CONNECT_TIME, Connector, ErrorKind};
+use crate::client::{CONNECT_TIMEOUT, Connector, ErrorKind, RESPONSE_TIMEOUT};
 use crate::clock::now_ns;
 use crate::codec::wire::{CLIENT_REPLY, CLIENT_REQUEST};
 use crate::config::Member;
@@ -81,11 +81,11 @@ struct Waiter {
     due: Instant,
     request_bytes: usize,
     /// Held until the response arrives, even if the caller was cancelled.
-    _room: Room,
+    _reservation: Reservation,
 }
 
 /// A reservation in a connection's window.
-pub(super) struct Room {
+pub(super) struct Reservation {
     _permit: OwnedSemaphorePermit,
 }
 
@@ -128,24 +128,24 @@ impl Connection {
     }
 
     /// Waits until the connection is open, and has room for a request or a response of this size.
-    pub(super) async fn reserve(&self, bytes: usize) -> Result<Room, CallError> {
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<Reservation, CallError> {
         let _ = self.state.clone().wait_for(|state| !matches!(state, State::Connecting)).await;
         let bytes = (bytes + OVERHEAD_BYTES).min(WINDOW_BYTES) as u32;
         let permit = Arc::clone(&self.window).acquire_many_owned(bytes).await.expect("it is never closed");
         let is_open = matches!(*self.state.borrow(), State::Open(_));
-        if is_open { Ok(Room { _permit: permit }) } else { Err(self.failure()) }
+        if is_open { Ok(Reservation { _permit: permit }) } else { Err(self.failure()) }
     }
 
     /// The node's terms; `clock_ns` is a lower bound on the node's current clock.
     pub(super) fn terms(&self) -> Result<Terms, CallError> {
-        let State::Open(Some((terms, heard_ns))) = *self.state.borrow() else { return Err(self.failure()) };
-        Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - heard_ns), ..terms })
+        let State::Open(Some((terms, received_ns))) = *self.state.borrow() else { return Err(self.failure()) };
+        Ok(Terms { clock_ns: terms.clock_ns.saturating_add(now_ns() - received_ns), ..terms })
     }
 
     /// Sends a request; `wait` is its node-side timeout.
-    pub(super) async fn send(&self, room: Room, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
-        let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + ANSWER_TIME);
-        let waiter = Waiter { respond, due, request_bytes: body.len(), _room: room };
+    pub(super) async fn send(&self, reservation: Reservation, body: Vec<u8>, wait: Duration) -> Result<Response, Lost> {
+        let ((respond, response), due) = (oneshot::channel(), Instant::now() + wait + RESPONSE_TIMEOUT);
+        let waiter = Waiter { respond, due, request_bytes: body.len(), _reservation: reservation };
         self.requests.send(Outgoing { body, waiter }).map_err(|_| Lost::Unsent(self.failure()))?;
         response.await.unwrap_or_else(|_| Err(Lost::InFlight(self.failure())))
     }
@@ -182,7 +182,7 @@ async fn dial(
     group: GroupId,
     purpose: Purpose,
 ) -> Result<AsyncSocket, CallError> {
-    let dialled = tokio::task::spawn_blocking(move || connector.knock(member, group, CONNECT_TIME)).await;
+    let dialled = tokio::task::spawn_blocking(move || connector.dial(member, group, CONNECT_TIMEOUT)).await;
     match dialled.map_err(|error| lost(member, error))?? {
         Ok(socket) => Ok(AsyncSocket::new(socket).map_err(|error| lost(member, error))?),
         // `Denied` is final for a submission, so report it only for lookups, which go on to try the other nodes.

@@ -6,19 +6,19 @@ use futures_util::{StreamExt, stream};
 
 use super::CallError;
 use super::connection::{Connection, Purpose};
-use super::routing::{ATTEMPT_TIME, Attempted, Router};
+use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
 use crate::api::batch::Entries;
 use crate::api::limits::{BATCH_ENTRIES_MAX, LARGE_ENTRY_BYTES_MAX, PART_BYTES_MAX, PARTS_MAX, READ_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency};
 use crate::client::message::Response;
-use crate::client::node_client::PARTS_FLYING;
+use crate::client::node_client::PARTS_IN_FLIGHT;
 use crate::client::protocol::{ReplyV1, Request};
 use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::{ClientError, ErrorKind, milliseconds};
 
 /// A subscription's long-poll timeout. An abandoned poll stays on the node for this long.
-const TAIL_WAIT: Duration = Duration::from_secs(2);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a read response: the entries and their end offsets.
 const RESPONSE_BYTES_MAX: usize = READ_BYTES_MAX + 4 * BATCH_ENTRIES_MAX;
 
@@ -28,7 +28,7 @@ pub(super) async fn read_index(
     consistency: Consistency,
     deadline: Deadline,
 ) -> Result<u64, CallError> {
-    let attempt = |connection| async move { point(&connection, group, consistency, deadline.left()).await };
+    let attempt = |connection| async move { fetch_read_index(&connection, group, consistency, deadline.left()).await };
     router.call(group, Purpose::Reads, deadline, attempt).await
 }
 
@@ -41,7 +41,7 @@ pub(super) async fn read(
 ) -> Result<CommittedEntries, CallError> {
     let attempt = |connection| async move {
         if consistency != Consistency::Stale {
-            point(&connection, group, consistency, deadline.left()).await?;
+            fetch_read_index(&connection, group, consistency, deadline.left()).await?;
         }
         entries(&connection, group, from_index).await
     };
@@ -70,9 +70,11 @@ impl Cursor {
             let Self { group, next_index, is_at_end } = *self;
             let deadline = Deadline::after(timeout);
             let attempt = |connection| async move {
-                let wait = deadline.left().min(TAIL_WAIT);
+                let wait = deadline.left().min(LONG_POLL_TIMEOUT);
                 // An error is usually the poll's timeout. The read reports other errors; the sleep avoids a busy loop.
-                if is_at_end && point(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err() {
+                if is_at_end
+                    && fetch_read_index(&connection, group, Consistency::AtLeast(next_index), wait).await.is_err()
+                {
                     tokio::time::sleep(PAUSE / 10).await;
                 }
                 entries(&connection, group, next_index).await
@@ -87,8 +89,13 @@ impl Cursor {
     }
 }
 
-async fn point(connection: &Connection, group: GroupId, consistency: Consistency, wait: Duration) -> Attempted<u64> {
-    let wait = wait.min(ATTEMPT_TIME);
+async fn fetch_read_index(
+    connection: &Connection,
+    group: GroupId,
+    consistency: Consistency,
+    wait: Duration,
+) -> Attempted<u64> {
+    let wait = wait.min(ATTEMPT_TIMEOUT);
     match query(connection, Request::ReadPoint { group, consistency, wait_ms: milliseconds(wait) }, 0, wait).await? {
         ReplyV1::Point { index, .. } => Ok(index),
         reply => Err(unexpected(connection, reply)),
@@ -113,7 +120,7 @@ async fn entries(connection: &Connection, group: GroupId, from_index: u64) -> At
 /// Fetches a large entry; `None` if the parts exceed the entry size limit.
 async fn large_entry(connection: &Connection, group: GroupId, index: u64, parts: u32) -> Attempted<Option<Entries>> {
     let fetch = |part| query(connection, Request::ReadPart { group, index, part }, PART_BYTES_MAX, Duration::ZERO);
-    let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_FLYING), Vec::new());
+    let (mut replies, mut entry) = (stream::iter(0..parts).map(fetch).buffered(PARTS_IN_FLIGHT), Vec::new());
     while let Some(reply) = replies.next().await {
         match reply? {
             ReplyV1::Part { bytes, .. } if entry.len() + bytes.len() > LARGE_ENTRY_BYTES_MAX => return Ok(None),

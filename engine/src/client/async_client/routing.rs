@@ -19,9 +19,9 @@ use crate::client::{Connector, ErrorKind};
 use crate::config::SHARDS_MAX;
 
 /// A route's time to live, so that calls follow leader changes and leave a partitioned node.
-const ROUTE_TIME: Duration = Duration::from_secs(5);
+const ROUTE_TTL: Duration = Duration::from_secs(5);
 /// The timeout for one attempt at one node.
-pub(super) const ATTEMPT_TIME: Duration = Duration::from_secs(5);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The route cache is cleared when it reaches this size.
 const ROUTES_MAX: usize = 1 << 16;
 /// The estimated size of a response that lists nodes.
@@ -59,7 +59,7 @@ enum View {
     /// The group is on these nodes, or is moving there.
     Elsewhere(Vec<NodeId>),
     /// The node knows no such group. Only the catalog's leader is certain to know a new group.
-    Missing { directory_leader: Option<NodeId> },
+    Missing { catalog_leader: Option<NodeId> },
 }
 
 impl Router {
@@ -103,11 +103,11 @@ impl Router {
     }
 
     async fn next_node(&self, group: GroupId, route: &Route) -> Attempted<NodeId> {
-        if let Some(node) = route.best(ROUTE_TIME) {
+        if let Some(node) = route.best(ROUTE_TTL) {
             return Ok(node);
         }
         let _lookup = route.lookup.lock().await;
-        if let Some(node) = route.best(ROUTE_TIME) {
+        if let Some(node) = route.best(ROUTE_TTL) {
             return Ok(node);
         }
         let nodes = Box::pin(self.look_up(group, route.best(Duration::MAX))).await?;
@@ -120,14 +120,14 @@ impl Router {
     async fn look_up(&self, group: GroupId, previous: Option<NodeId>) -> Attempted<Vec<NodeId>> {
         let mut known = self.pool.nodes();
         known.sort_by_key(|node| (self.pool.failed_at(*node), Some(*node) != previous));
-        let (mut queue, mut asked) = (VecDeque::from(known.clone()), Vec::new());
+        let (mut queue, mut queried) = (VecDeque::from(known.clone()), Vec::new());
         let (mut found, mut holders, mut missing, mut errors) = (Vec::new(), Vec::new(), 0, Vec::new());
         while let Some(node) = queue.pop_front() {
             let is_needless = !found.is_empty() && !self.is_usable(node, group);
-            if asked.contains(&node) || is_needless {
+            if queried.contains(&node) || is_needless {
                 continue;
             }
-            asked.push(node);
+            queried.push(node);
             match self.view(node, group).await {
                 Ok(View::Replica { leader }) => {
                     found.insert(0, node);
@@ -141,12 +141,12 @@ impl Router {
                     nodes.iter().rev().for_each(|holder| queue.push_front(*holder));
                     holders = nodes;
                 }
-                Ok(View::Missing { directory_leader }) if directory_leader == Some(node) && found.is_empty() => {
+                Ok(View::Missing { catalog_leader }) if catalog_leader == Some(node) && found.is_empty() => {
                     return Err(CallError::no_group(group).into());
                 }
-                Ok(View::Missing { directory_leader }) => {
+                Ok(View::Missing { catalog_leader }) => {
                     missing += 1;
-                    directory_leader
+                    catalog_leader
                         .filter(|of| self.is_usable(*of, group))
                         .into_iter()
                         .for_each(|of| queue.push_front(of));
@@ -180,7 +180,7 @@ impl Router {
             None => view_without_replica(&connection, group).await?,
         };
         let named = match &view {
-            View::Replica { leader } | View::Missing { directory_leader: leader } => leader.as_slice(),
+            View::Replica { leader } | View::Missing { catalog_leader: leader } => leader.as_slice(),
             View::Elsewhere(nodes) => nodes,
         };
         if named.iter().any(|other| self.pool.lacks_address(*other))
@@ -207,14 +207,14 @@ async fn view_without_replica(connection: &Connection, group: GroupId) -> Result
         Ok(Response::Log(LogReply::Layout { layout })) => layout,
         Ok(response) => return Err(connection.unexpected(&response)),
         // The first release has every group on every node.
-        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::Missing { directory_leader: None }),
+        Err(error) if error.kind() == ErrorKind::NeedsUpgrade => return Ok(View::Missing { catalog_leader: None }),
         Err(error) => return Err(error),
     };
     if let Some(of) = layout.group(group).filter(|of| !of.is_dropped()) {
         return Ok(View::Elsewhere([&of.nodes[..], &of.leaving].concat()));
     }
     let directory = directory_group(group % layout.directories.clamp(1, SHARDS_MAX as u64));
-    Ok(View::Missing { directory_leader: leader_known_to(connection, directory).await?.flatten() })
+    Ok(View::Missing { catalog_leader: leader_known_to(connection, directory).await?.flatten() })
 }
 
 /// The error when no node could locate the group: `missing` nodes do not know it, and the others failed.

@@ -8,7 +8,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use super::connection::{Connection, Lost, Purpose};
-use super::routing::{ATTEMPT_TIME, Attempted, Router};
+use super::routing::{ATTEMPT_TIMEOUT, Attempted, Router};
 use super::{CallError, lock};
 use crate::api::batch::Entries;
 use crate::api::outcome::{Committed, GroupId, Overload, Rejection};
@@ -71,7 +71,8 @@ impl Submission {
 
     async fn attempt(&self, connection: Connection, deadline: Deadline) -> Attempted<Answered> {
         let answers_bytes = self.entries.len() * self.answer_bytes;
-        let room = connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
+        let reservation =
+            connection.reserve(self.entries.body_bytes().max(answers_bytes)).await.map_err(not_connected)?;
         // Read the node's clock before ours, so that a process pause in between can only shorten the wait.
         let Terms { clock_ns, repeat_ns } = connection.terms().map_err(not_connected)?;
         let (sent_ns, earlier) = (now_ns(), lock(&self.progress).open_since_ns);
@@ -79,13 +80,13 @@ impl Submission {
             let text = "no node has given the outcome within half of `request_id_seconds`";
             return Err(CallError::new(ErrorKind::Unavailable, text).into());
         };
-        let wait = deadline.left().min(ATTEMPT_TIME).min(Duration::from_nanos(left_ns));
+        let wait = deadline.left().min(ATTEMPT_TIMEOUT).min(Duration::from_nanos(left_ns));
         let deadline_ns = clock_ns.saturating_add(wait.as_nanos() as u64);
         let request =
             SubmitRequest::Submit { group: self.group, id: self.id, deadline_ns, entries: self.entries.clone() };
 
         lock(&self.progress).open_since_ns = earlier.or(Some(sent_ns));
-        let response = connection.send(room, request.encode(), wait).await;
+        let response = connection.send(reservation, request.encode(), wait).await;
         if has_no_effect(&response) {
             lock(&self.progress).open_since_ns = earlier;
         }

@@ -14,7 +14,7 @@ use super::message::Response;
 use super::nodes::membership;
 use super::protocol::{MadeGroupV1, RejectionV1, ReplyV1, Request};
 use super::retry::{Deadline, Failure, PAUSE};
-use super::{ANSWER_TIME, Client, ClientError, ErrorKind, milliseconds};
+use super::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
 use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
 
@@ -40,14 +40,14 @@ impl Client {
             let (leader, _) = leader.map_err(|error| if lost { unknown() } else { error })?;
             let left = deadline.left();
             let request = Request::ChangeMembership { group, version, change, wait_ms: milliseconds(left) };
-            match self.call(leader, &request, left.saturating_add(ANSWER_TIME)) {
+            match self.call(leader, &request, left.saturating_add(RESPONSE_TIMEOUT)) {
                 Ok(ReplyV1::Rejected { rejection: RejectionV1::NotLeader | RejectionV1::Stopping, .. }) => {}
                 Ok(ReplyV1::Failed { text }) => match ErrorKind::of_text(&text) {
                     ErrorKind::OutcomeUnknown => lost = true,
                     ErrorKind::Busy if lost => {}
                     _ if lost => {
                         let now = self.membership(group).ok().filter(|now| now.version > version && has(now, change));
-                        return now.ok_or_else(|| after_lost_answer(text).into());
+                        return now.ok_or_else(|| after_lost_response(text).into());
                     }
                     _ => return Err(ClientError::Failed(text).into()),
                 },
@@ -74,7 +74,7 @@ impl Client {
             let (leader, _) = first_leader.take().map_or_else(|| self.leader(group), Ok)?;
             let left = deadline.left();
             let request = Request::Transfer { group, to, timeout_ms: milliseconds(left) };
-            match self.call(leader, &request, left.saturating_add(ANSWER_TIME))? {
+            match self.call(leader, &request, left.saturating_add(RESPONSE_TIMEOUT))? {
                 ReplyV1::Done => Ok(()),
                 ReplyV1::Failed { text } => Err(ClientError::Failed(format!("node {leader}: {text}")).into()),
                 ReplyV1::Rejected { rejection: RejectionV1::NotLeader, .. } => {
@@ -96,7 +96,7 @@ impl Client {
         let mut dropping = Dropping { group, uid: 0, may_be_done: false };
         let deadline = Deadline::after(self.timeout);
         deadline.retry(|_| {
-            match self.order_by(group, deadline, |client, node, left| dropping.ask(client, node, left)) {
+            match self.catalog_command_with(group, deadline, |client, node, left| dropping.send(client, node, left)) {
                 Err(error) if error.is_outcome_unknown() && dropping.may_be_done => Err(Failure::transient(error)),
                 outcome => Ok(outcome?),
             }
@@ -110,7 +110,7 @@ impl Client {
     /// If no leader responds in time, or the command is rejected: the text says why.
     #[doc(alias("migrate_group", "move_to_shard"))]
     pub fn place_group(&mut self, group: GroupId, shard: u32) -> Result<MadeGroupV1, ClientError> {
-        self.order(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
+        self.catalog_command(group, |wait_ms| Request::PlaceGroup { group, shard, wait_ms }).map_err(|error| {
             let is_busy = error.kind() == ErrorKind::Busy;
             match self.locate(group) {
                 Ok(Some(of)) if of.policy.is_some() => ClientError::Failed(format!(
@@ -147,27 +147,31 @@ impl Client {
     }
 
     /// Sends a command to the leader of a group's catalog, trying each node in turn.
-    fn order(&mut self, group: GroupId, request: impl Fn(u32) -> Request) -> Result<MadeGroupV1, ClientError> {
-        self.order_by(group, Deadline::after(self.timeout), |client, node, left| {
-            client.call(node, &request(milliseconds(left)), left.saturating_add(ANSWER_TIME))
+    fn catalog_command(
+        &mut self,
+        group: GroupId,
+        request: impl Fn(u32) -> Request,
+    ) -> Result<MadeGroupV1, ClientError> {
+        self.catalog_command_with(group, Deadline::after(self.timeout), |client, node, left| {
+            client.call(node, &request(milliseconds(left)), left.saturating_add(RESPONSE_TIMEOUT))
         })
     }
 
     /// The same, with a closure that sends the command to one node, given the remaining time.
-    fn order_by(
+    fn catalog_command_with(
         &mut self,
         group: GroupId,
         deadline: Deadline,
-        mut ask: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
+        mut send: impl FnMut(&mut Self, NodeId, Duration) -> Result<ReplyV1, ClientError>,
     ) -> Result<MadeGroupV1, ClientError> {
         let mut last = String::from("the catalog has no leader");
         let mut lost = false;
         deadline.retry(|_| {
             for member in self.cluster.members.clone() {
-                match ask(self, member.node, deadline.left()) {
+                match send(self, member.node, deadline.left()) {
                     Ok(ReplyV1::Groups { groups }) if groups.len() == 1 => return Ok(groups[0]),
                     Ok(ReplyV1::Failed { text }) if ErrorKind::of_text(&text) == ErrorKind::Superseded => last = text,
-                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_answer(text).into()),
+                    Ok(ReplyV1::Failed { text }) if lost => return Err(after_lost_response(text).into()),
                     Ok(ReplyV1::Failed { text }) => return Err(ClientError::Failed(text).into()),
                     Ok(ReplyV1::Rejected { leader: 0, .. }) => {}
                     Ok(ReplyV1::Rejected { leader, .. }) => drop(self.cluster.find(leader)),
@@ -191,11 +195,11 @@ struct Dropping {
 
 impl Dropping {
     /// Sends the command to one node. A response that lists a group means that the group is dropped.
-    fn ask(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
+    fn send(&mut self, client: &mut Client, node: NodeId, left: Duration) -> Result<ReplyV1, ClientError> {
         let (group, uid) = (self.group, self.uid);
-        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
-        let asked = LogRequest::DropGroup { group, uid, wait_ms };
-        let reply = match client.exchange(node, &asked, limit) {
+        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
+        let request = LogRequest::DropGroup { group, uid, wait_ms };
+        let reply = match client.exchange(node, &request, limit) {
             Ok(Response::V1(reply)) => reply,
             Ok(response) => ReplyV1::Failed { text: unexpected(node, &response).to_string() },
             Err(error) if error.is_older_release() => {
@@ -214,7 +218,7 @@ impl Dropping {
             ReplyV1::Groups { groups } => match groups[..] {
                 [found] if uid == 0 && found.uid != 0 => {
                     self.uid = found.uid;
-                    return self.ask(client, node, left);
+                    return self.send(client, node, left);
                 }
                 [found] if found.uid != uid => gone(),
                 _ => reply,
@@ -241,7 +245,7 @@ fn has(now: &Membership, change: MembershipChange) -> bool {
     }
 }
 
-fn after_lost_answer(refusal: String) -> ClientError {
+fn after_lost_response(refusal: String) -> ClientError {
     ClientError::Failed(format!(
         "{refusal} (the response to an earlier attempt was lost: it may have been carried out)"
     ))

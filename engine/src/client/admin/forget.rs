@@ -12,7 +12,7 @@ use crate::client::nodes::membership;
 use crate::client::protocol::{Request, SHARDS};
 use crate::client::retry::{Deadline, Failure, PAUSE};
 use crate::client::texts::OUTCOME_UNKNOWN;
-use crate::client::{ANSWER_TIME, CONNECT_TIME, Client, ClientError, milliseconds};
+use crate::client::{CONNECT_TIMEOUT, Client, ClientError, RESPONSE_TIMEOUT, milliseconds};
 use crate::random::random_u128;
 
 /// The maximum number of groups listed in an error.
@@ -75,7 +75,7 @@ impl Client {
     /// The nodes in `others` that do not confirm having forgotten `node`.
     fn unaware_of(&mut self, node: NodeId, others: &[NodeId]) -> Vec<NodeId> {
         let is_unaware =
-            |other: &NodeId| !self.forgotten(*other, CONNECT_TIME).is_ok_and(|nodes| nodes.contains(&node));
+            |other: &NodeId| !self.forgotten(*other, CONNECT_TIMEOUT).is_ok_and(|nodes| nodes.contains(&node));
         others.iter().copied().filter(is_unaware).collect()
     }
 
@@ -88,8 +88,8 @@ impl Client {
         self.check_unused(node, deadline)?;
         let (mut stored, mut is_sent, mut refusal) = (Vec::new(), false, None);
         for other in forgetting.fenced.keys().copied() {
-            let outcome = Deadline::after(ANSWER_TIME).retry(|_| {
-                match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, ANSWER_TIME)? {
+            let outcome = Deadline::after(RESPONSE_TIMEOUT).retry(|_| {
+                match self.admin(other, SHARDS, AdminRequest::Forget { node, token }, RESPONSE_TIMEOUT)? {
                     AdminReply::Done => Ok(()),
                     reply => {
                         is_sent = true;
@@ -116,13 +116,15 @@ impl Client {
     /// Fences the node on all shards of `other`, unless `other` is down.
     fn fence_at(&mut self, other: NodeId, forgetting: &mut Forgetting) -> Result<(), ClientError> {
         let Forgetting { node, token, deadline, .. } = *forgetting;
-        let hold_ms = milliseconds(self.timeout.saturating_add(ANSWER_TIME));
+        let hold_ms = milliseconds(self.timeout.saturating_add(RESPONSE_TIMEOUT));
         deadline.retry(|_| {
-            let obstacle = self.shards(other, CONNECT_TIME).and_then(|shards| {
+            let obstacle = self.shards(other, CONNECT_TIMEOUT).and_then(|shards| {
                 forgetting.fenced.insert(other, shards);
                 for shard in 0..shards {
                     let request = AdminRequest::Fence { node, token, hold_ms };
-                    if let AdminReply::Retry { reason } = self.admin(other, SHARDS + shard, request, ANSWER_TIME)? {
+                    if let AdminReply::Retry { reason } =
+                        self.admin(other, SHARDS + shard, request, RESPONSE_TIMEOUT)?
+                    {
                         return Ok(Some(reason));
                     }
                 }
@@ -150,8 +152,8 @@ impl Client {
     fn lift_fences(&mut self, Forgetting { node, token, fenced, .. }: &Forgetting) {
         for (other, shards) in fenced {
             let lift = || AdminRequest::Fence { node: *node, token: *token, hold_ms: 0 };
-            let _ =
-                (0..*shards).try_for_each(|shard| self.admin(*other, SHARDS + shard, lift(), CONNECT_TIME).map(drop));
+            let _ = (0..*shards)
+                .try_for_each(|shard| self.admin(*other, SHARDS + shard, lift(), CONNECT_TIMEOUT).map(drop));
         }
     }
 
@@ -173,7 +175,7 @@ impl Client {
     fn uses_of(&mut self, node: NodeId) -> Result<Vec<String>, ClientError> {
         let mut directories = Vec::new();
         // Check the catalogs before listing the groups: a new group inherits its catalog's voters.
-        for number in 0..self.directory_count()? {
+        for number in 0..self.catalog_count()? {
             if self.membership(directory_group(number))?.voters.contains(&node) {
                 directories.push(number);
             }
@@ -188,7 +190,7 @@ impl Client {
             }
             let voters = match leaders.get(&of.group) {
                 Some(&(_, leader)) => {
-                    let reply = self.call(leader, &Request::Membership { group: of.group }, ANSWER_TIME)?;
+                    let reply = self.call(leader, &Request::Membership { group: of.group }, RESPONSE_TIMEOUT)?;
                     membership(leader, reply).or_else(|_| self.membership(of.group))?.voters
                 }
                 None => self.membership(of.group)?.voters,
@@ -206,14 +208,16 @@ impl Client {
             ("has a replica of", ["group", "groups"], replicas, format!("synod balance --drain {node}")),
         ];
         let uses = uses.into_iter().filter(|(_, _, numbers, _)| !numbers.is_empty());
-        Ok(uses.map(|(verb, noun, numbers, cure)| format!("it {verb} {} (`{cure}`)", named(noun, &numbers))).collect())
+        Ok(uses
+            .map(|(verb, noun, numbers, remedy)| format!("it {verb} {} (`{remedy}`)", named(noun, &numbers)))
+            .collect())
     }
 
     /// Each group's newest epoch and its leader, collected per node: a leader search per group would be too slow.
     fn leaders_among(&mut self, layout: &Layout) -> BTreeMap<GroupId, (u64, NodeId)> {
         let mut leaders = BTreeMap::new();
         for node in layout.nodes.iter().filter(|of| of.up).map(|of| of.node) {
-            let groups = self.info(node, CONNECT_TIME).map(|info| info.groups).unwrap_or_default();
+            let groups = self.info(node, CONNECT_TIMEOUT).map(|info| info.groups).unwrap_or_default();
             for info in groups.into_iter().filter(|info| info.leader == node && info.epoch > 0) {
                 let newest = leaders.entry(info.group).or_default();
                 *newest = (info.epoch, node).max(*newest);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::after_lost_answer;
+use super::after_lost_response;
 use crate::api::groups::GroupError;
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, NodeId};
@@ -13,7 +13,7 @@ use crate::client::log_requests::{AdminReply, AdminRequest, LogRequest};
 use crate::client::message::Response;
 use crate::client::protocol::{MadeGroupV1, ReplyV1, Request};
 use crate::client::retry::{Deadline, Failure, PAUSE};
-use crate::client::{ANSWER_TIME, Client, ClientError, ErrorKind, milliseconds};
+use crate::client::{Client, ClientError, ErrorKind, RESPONSE_TIMEOUT, milliseconds};
 use crate::random::random_u128;
 
 /// The result of creating a group.
@@ -58,17 +58,17 @@ impl Client {
         let MadeGroupV1 { group, uid, .. } = made;
         Deadline::after(self.timeout).retry(|_| {
             let request = AdminRequest::Keep { uid, keep };
-            let last = match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, ANSWER_TIME))
-            {
-                Ok(AdminReply::Done) => return Ok(()),
-                Ok(AdminReply::Retry { reason }) => reason,
-                Ok(_) => GroupError::Unknown.to_string(),
-                Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
-                Err(error @ ClientError::Connection { .. }) => error.to_string(),
-                // The group's nodes may not know about the new group yet.
-                Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
-                Err(error) => return Err(error.into()),
-            };
+            let last =
+                match self.leader(group).and_then(|(leader, _)| self.admin(leader, group, request, RESPONSE_TIMEOUT)) {
+                    Ok(AdminReply::Done) => return Ok(()),
+                    Ok(AdminReply::Retry { reason }) => reason,
+                    Ok(_) => GroupError::Unknown.to_string(),
+                    Err(error) if error.is_older_release() => return Ok(self.keep_log(group, keep)?),
+                    Err(error @ ClientError::Connection { .. }) => error.to_string(),
+                    // The group's nodes may not know about the new group yet.
+                    Err(error @ ClientError::Unknown(_)) if self.exists(group) => error.to_string(),
+                    Err(error) => return Err(error.into()),
+                };
             Err(Failure::no_leader(group, last, PAUSE))
         })
     }
@@ -88,18 +88,19 @@ impl Client {
             false => Failure::no_leader(group, obstacle, PAUSE),
         };
         Deadline::after(self.timeout).retry(|left| {
-            let (directory, leader) = match self.directory_leader(group) {
+            let (directory, leader) = match self.catalog_leader(group) {
                 Ok(found) => found,
                 // Nodes of the first release do not report the number of catalogs.
                 Err(error) if error.is_older_release() && !lost && replicas.is_none() => {
-                    let made = self.order(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })?;
+                    let made =
+                        self.catalog_command(group, |wait_ms| Request::CreateGroup { group, phase_2, wait_ms })?;
                     return Ok(Created { uid: Some(made.uid), version: 0 });
                 }
                 Err(error @ ClientError::Connection { .. }) => return Err(transient(lost, error.to_string())),
                 Err(_) if lost => return Err(unknown().into()),
                 Err(error) => return Err(error.into()),
             };
-            let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
+            let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
             let request = AdminRequest::Create { group, phase_2, replicas: replicas.cloned(), token, wait_ms };
             let mut response = self.admin(leader, directory, request, limit);
             let has_token = !response.as_ref().is_err_and(ClientError::is_older_release);
@@ -111,11 +112,11 @@ impl Client {
                 Ok(AdminReply::Exists { is_foreign }) => {
                     let text = GroupError::Exists(group).to_string();
                     let is_certain = !lost || is_foreign && !lost_without_token;
-                    Err(if is_certain { ClientError::Failed(text) } else { after_lost_answer(text) }.into())
+                    Err(if is_certain { ClientError::Failed(text) } else { after_lost_response(text) }.into())
                 }
                 Ok(AdminReply::Retry { reason }) => Err(transient(lost, format!("node {leader}: {reason}"))),
                 Err(error @ ClientError::Failed(_)) if !error.is_outcome_unknown() => {
-                    Err(if lost && !has_token { after_lost_answer(error.to_string()) } else { error }.into())
+                    Err(if lost && !has_token { after_lost_response(error.to_string()) } else { error }.into())
                 }
                 Ok(_) | Err(_) => {
                     (lost, lost_without_token) = (true, lost_without_token || !has_token);
@@ -132,7 +133,7 @@ impl Client {
         (group, phase_2, replicas): (GroupId, u16, Option<&Replicas>),
         left: Duration,
     ) -> Result<AdminReply, ClientError> {
-        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(ANSWER_TIME));
+        let (wait_ms, limit) = (milliseconds(left), left.saturating_add(RESPONSE_TIMEOUT));
         let reply = match replicas.cloned() {
             None => self.call(leader, &Request::CreateGroup { group, phase_2, wait_ms }, limit)?,
             Some(replicas) => {
@@ -160,14 +161,14 @@ impl Client {
         if let Some(uid) = created.uid {
             return Ok(MadeGroupV1 { group, uid, ending: false });
         }
-        let (_, leader) = self.directory_leader(group)?;
-        let made = self.made_groups(leader, ANSWER_TIME)?.into_iter().find(|made| made.group == group);
+        let (_, leader) = self.catalog_leader(group)?;
+        let made = self.made_groups(leader, RESPONSE_TIMEOUT)?.into_iter().find(|made| made.group == group);
         made.ok_or_else(|| ClientError::Failed(format!("group {group} was created, and has been dropped since")))
     }
 
     /// Whether the catalog's leader lists the group.
     fn exists(&mut self, group: GroupId) -> bool {
-        self.informant = self.directory_leader(group).ok().map(|(_, leader)| leader);
+        self.last_contact = self.catalog_leader(group).ok().map(|(_, leader)| leader);
         matches!(self.locate(group), Ok(Some(_)))
     }
 }
