@@ -533,11 +533,11 @@ impl Shard {
         self.guard_record(at, record, received);
         let group = &mut self.groups[at as usize];
         debug_assert!(seq > group.durable, "a new record cannot be durable already");
-        let (header, mut own) = match record {
+        let (header, mut encoded) = match record {
             synod_core::Record::Installed { .. } => group.summary(),
             _ => (record_header(group.names.uid, chosen, record), Vec::new()),
         };
-        let held = match record {
+        let stored = match record {
             synod_core::Record::Accept { slot, ballot, value, .. } => {
                 self.catch_up_limit.stir(self.now_ns);
                 Some((*slot, *ballot, value))
@@ -547,14 +547,14 @@ impl Shard {
                 None
             }
         };
-        let payload = held.and_then(|(_, _, value)| match &value.body {
+        let payload = stored.and_then(|(_, _, value)| match &value.body {
             Body::Batch(_) if value.is_stub() => {
-                own = wire::stub_body(value).expect("the value is a stub").into();
+                encoded = wire::stub_body(value).expect("the value is a stub").into();
                 None
             }
             Body::Batch(payload) => Some(payload),
             Body::Configuration(configuration) => {
-                own = configuration::encode(configuration);
+                encoded = configuration::encode(configuration);
                 None
             }
             Body::Noop | Body::EpochStart => None,
@@ -573,7 +573,7 @@ impl Shard {
                 (filling.id, span)
             }),
             None => {
-                let (filling, span) = self.frames.push(&header, &[&own]);
+                let (filling, span) = self.frames.push(&header, &[&encoded]);
                 (filling.id, span)
             }
         };
@@ -589,7 +589,7 @@ impl Shard {
             let state = group.anchor();
             back.tracked.push((at, state, span));
         }
-        if let Some((slot, ballot, _)) = held {
+        if let Some((slot, ballot, _)) = stored {
             let counts = is_of_users(header.flags, header.numbers[5]);
             back.held.push(Held { group: at, slot, ballot, span, counts });
             let frame = back.id;
@@ -601,7 +601,7 @@ impl Shard {
             }
         }
         match back.waits.marks.last_mut() {
-            Some((of, last)) if *of == at => *last = seq,
+            Some((marked, last)) if *marked == at => *last = seq,
             _ => back.waits.marks.push((at, seq)),
         }
         group.appended = seq;
@@ -664,8 +664,8 @@ impl Shard {
             RECORDS => self.on_records(at, body),
             ACKS => self.on_acks(at, body),
             HEARTBEAT => self.on_heartbeat(at, body, Way::Connection),
-            HEARTBEAT_ACK => Heartbeat::decode(body).map(|answer| {
-                self.note_support(at, answer.support, answer.sent_ns);
+            HEARTBEAT_ACK => Heartbeat::decode(body).map(|ack| {
+                self.note_support(at, ack.support, ack.sent_ns);
                 self.note_silent_lane(at);
             }),
             LANE => self.on_lane_offer(at, body),
@@ -829,7 +829,7 @@ impl Shard {
             match event {
                 WalEvent::Durable { through } => self.on_durable(through),
                 WalEvent::Rolled { generation } => {
-                    let filled = self.writer.segments().rev().nth(1).map_or(0, |of| of.bytes_used);
+                    let filled = self.writer.segments().rev().nth(1).map_or(0, |segment| segment.bytes_used);
                     self.cleaning.segment_filled(filled, self.writer.bytes_live());
                     self.schedule_summaries();
                     self.rolled = true;

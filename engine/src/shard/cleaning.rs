@@ -107,8 +107,8 @@ impl Cleaning {
 
     /// Drops the pending copies of a removed group.
     pub(super) fn forget(&mut self, at: u32) {
-        self.queue.retain(|of| of.at != at);
-        self.placed.retain(|(of, ..)| *of != at);
+        self.queue.retain(|copy| copy.at != at);
+        self.placed.retain(|(group, ..)| *group != at);
     }
 }
 
@@ -128,14 +128,14 @@ impl Shard {
     }
 
     /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
-    pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, stay: &[u32], window: Window) {
+    pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, retaining: &[u32], window: Window) {
         assert!(oldest.sealed, "only sealed segments are compacted");
         if self.cleaning.is_any() || self.now_ns < self.cleaning.again_ns || self.moves.is_any() || self.stopping {
             return;
         }
         let plan: VecDeque<Copying> =
-            stay.iter().filter_map(|at| self.plan_copy(*at, oldest.generation, window)).collect();
-        if plan.len() == stay.len() && self.is_worth_copying(oldest, &plan, window) {
+            retaining.iter().filter_map(|at| self.plan_copy(*at, oldest.generation, window)).collect();
+        if plan.len() == retaining.len() && self.is_worth_copying(oldest, &plan, window) {
             mark(Mark::SegmentCleaned);
             (self.cleaning.generation, self.cleaning.queue) = (oldest.generation, plan);
         }
@@ -145,13 +145,13 @@ impl Shard {
         let group = &self.groups[at as usize];
         let (uid, durable) = (group.names.uid, self.writer.durable_through());
         let to = self.begin_uncopied(group, generation)?;
-        let may_begin = |of: &Anchor| {
-            (group.gone..to).contains(&of.slot)
-                && of.sequence <= durable
-                && (of.slot == group.gone || self.needs(at as usize, of, window).is_none())
+        let may_begin = |anchor: &Anchor| {
+            (group.gone..to).contains(&anchor.slot)
+                && anchor.sequence <= durable
+                && (anchor.slot == group.gone || self.needs(at as usize, anchor, window).is_none())
         };
-        let base = match group.last_states(may_begin).max_by_key(|of| of.slot) {
-            Some(of) => (of.slot, of.next_index, of.written),
+        let base = match group.last_states(may_begin).max_by_key(|anchor| anchor.slot) {
+            Some(anchor) => (anchor.slot, anchor.next_index, anchor.written),
             // The group has no summary at the start of its log.
             None => (group.gone, group.first_index(), group.beginning().1),
         };
@@ -159,25 +159,26 @@ impl Shard {
         let next = base.0.next();
         let has_copies = self.index.get(uid, next.0).is_some_and(|place| place.generation > generation);
         let from = if has_copies { group.kept_to.max(base.0) } else { base.0 };
-        let written_at = |slot: Slot| group.anchors.last_that(|of| of.slot <= slot).map_or(base.2, |of| of.written);
+        let written_at =
+            |slot: Slot| group.anchors.last_that(|anchor| anchor.slot <= slot).map_or(base.2, |anchor| anchor.written);
         let bytes = group.copy_bytes((from, written_at(from)), (to, written_at(to)));
         Some(Copying { at, uid, base, next, to, begun: false, bytes })
     }
 
     /// Whether freeing the oldest segment is worth these copies.
     fn is_worth_copying(&self, oldest: SegmentInfo, plan: &VecDeque<Copying>, window: Window) -> bool {
-        let bytes: u64 = plan.iter().map(|of| of.bytes).sum();
+        let bytes: u64 = plan.iter().map(|copy| copy.bytes).sum();
         let total = self.writer.bytes_live();
         // These bytes are copied once per full turnover of the WAL.
-        let stays: u64 = plan.iter().map(|of| self.groups[of.at as usize].live_bytes(|_| false)).sum();
-        let is_replaced = 4 * stays <= total && 0 <= self.cleaning.credit;
+        let live: u64 = plan.iter().map(|copy| self.groups[copy.at as usize].live_bytes(|_| false)).sum();
+        let is_replaced = 4 * live <= total && 0 <= self.cleaning.credit;
         let is_full =
             total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some() || self.is_shrinking();
         let fits = self.writer.starved().is_none() || bytes + bytes / 8 <= self.writer.room_bytes();
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
         let is_awaited =
-            plan.iter().any(|of| of.base.0 > self.groups[of.at as usize].gone && self.has_trim_order(of.at));
+            plan.iter().any(|copy| copy.base.0 > self.groups[copy.at as usize].gone && self.has_trim_order(copy.at));
         fits && (is_little
             || is_awaited
             || (is_full || self.trim_is_ordered(oldest.generation)) && self.compaction_frees(window))
@@ -202,9 +203,9 @@ impl Shard {
             return;
         }
         let lot = self.cleaning.lot.take().expect("a batch is in flight");
-        for (at, noted, place, sequence) in std::mem::take(&mut self.cleaning.placed) {
+        for (at, tracked, place, sequence) in std::mem::take(&mut self.cleaning.placed) {
             let group = &mut self.groups[at as usize];
-            match noted {
+            match tracked {
                 Tracked::Copy { slot, ballot } => {
                     let RecordPlace { generation, offset, bytes } = place;
                     let place = IndexPlace { generation, offset, bytes, ballot: ballot.pack() };
@@ -234,23 +235,23 @@ impl Shard {
         assert!(self.cleaning.lot.is_none(), "one compaction batch at a time");
         let generation = self.cleaning.generation;
         let (mut items, mut places, mut ended, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
-        while let Some(mut of) = self.cleaning.queue.pop_front() {
-            let Copying { at, uid, base, to, .. } = of;
+        while let Some(mut copy) = self.cleaning.queue.pop_front() {
+            let Copying { at, uid, base, to, .. } = copy;
             if !self.is_copied(at, uid) || self.groups[at as usize].gone > base.0 {
                 // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
             }
             let group = &self.groups[at as usize];
-            if !of.begun {
-                of.begun = true;
+            if !copy.begun {
+                copy.begun = true;
                 let anchor = group.anchor_at(base.0);
                 bytes += anchor.map_or(0, |anchor| u64::from(anchor.place.bytes));
                 places.extend(anchor.map(|anchor| anchor.place));
                 items.push(Item::Base { at, uid, base, is_read: anchor.is_some() });
             }
-            while of.next <= to && bytes < LOT_BYTES && items.len() < LOT_RECORDS {
-                let slot = of.next;
-                of.next = slot.next();
+            while copy.next <= to && bytes < LOT_BYTES && items.len() < LOT_RECORDS {
+                let slot = copy.next;
+                copy.next = slot.next();
                 let Some(place) = self.index.get(uid, slot.0) else {
                     return self.cleaning_failed(at, &format!("slot {slot} is missing from the WAL index"));
                 };
@@ -260,15 +261,15 @@ impl Shard {
                     items.push(Item::Value { at, uid, slot, first_index: group.index_at(slot) });
                 }
                 // Copy intermediate states too, so that a prefix of the copies can be trimmed later.
-                let passed = group.anchor_at(slot).filter(|of| slot < to && of.place.generation <= generation);
-                if let Some(of) = passed {
-                    bytes += u64::from(of.place.bytes);
-                    places.push(of.place);
-                    items.push(Item::Base { at, uid, base: (slot, of.next_index, of.written), is_read: true });
+                let passed = group.anchor_at(slot).filter(|anchor| slot < to && anchor.place.generation <= generation);
+                if let Some(Anchor { place, next_index, written, .. }) = passed.copied() {
+                    bytes += u64::from(place.bytes);
+                    places.push(place);
+                    items.push(Item::Base { at, uid, base: (slot, next_index, written), is_read: true });
                 }
             }
-            if of.next <= to {
-                self.cleaning.queue.push_front(of);
+            if copy.next <= to {
+                self.cleaning.queue.push_front(copy);
                 break;
             }
             ended.push((at, uid, to));
@@ -329,7 +330,7 @@ impl Shard {
 
     /// Appends the copy of one record, and returns the id of its WAL frame.
     fn copy(&mut self, item: Item, record: Option<&[u8]>) -> Result<u64, String> {
-        let (at, header, body, noted) = match item {
+        let (at, header, body, tracked) = match item {
             Item::Base { at, uid, base: (slot, next_index, written), .. } => {
                 let read = record.map(|record| {
                     let (header, body) = record_of(record).filter(|(header, _)| header.uid == uid)?;
@@ -352,27 +353,27 @@ impl Shard {
             }
         };
         let (filling, span) = self.frames.push(&header, &[&body]);
-        filling.tracked.push((at, noted, span));
+        filling.tracked.push((at, tracked, span));
         Ok(filling.id)
     }
 
     /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
     pub(super) fn note_places(
         &mut self,
-        noted: &[(u32, Tracked, synod_wal::frame::RecordSpan)],
+        tracked: &[(u32, Tracked, synod_wal::frame::RecordSpan)],
         (generation, offset): (u64, u64),
         sequence: u64,
     ) {
-        for (at, noted, span) in noted {
+        for (at, tracked, span) in tracked {
             let place =
                 RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
-            match *noted {
+            match *tracked {
                 Tracked::State { slot, next_index, written } => {
                     self.groups[*at as usize].anchors.insert(Anchor { slot, next_index, written, place, sequence });
                     self.retention.looked.anchored = sequence;
                 }
                 Tracked::Base { .. } | Tracked::Copy { .. } => {
-                    self.cleaning.placed.push((*at, *noted, place, sequence))
+                    self.cleaning.placed.push((*at, *tracked, place, sequence))
                 }
             }
         }

@@ -100,7 +100,7 @@ impl Shard {
     /// The peer index for a shard that has just connected.
     pub(super) fn peer_for(&mut self, node: NodeId, shard: ShardOf) -> Option<usize> {
         let place = self.nodes.place(node)?;
-        if self.peers_on(node).any(|peer| peer.shard.is_some_and(|of| of.shards != shard.shards)) {
+        if self.peers_on(node).any(|peer| peer.shard.is_some_and(|known| known.shards != shard.shards)) {
             if self.peers.len() + shard.shards > PEERS_MAX {
                 tracing::error!(node, "too many connections: use shard counts that divide each other");
                 return None;

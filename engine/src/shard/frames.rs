@@ -189,12 +189,12 @@ impl Frames {
     pub(crate) fn forget_group(&mut self, at: u32) {
         self.filling.iter_mut().for_each(|filling| {
             filling.held.retain(|held| held.group != at);
-            filling.tracked.retain(|(of, ..)| *of != at);
+            filling.tracked.retain(|(group, ..)| *group != at);
         });
         let waits = self.filling.iter_mut().map(|f| &mut f.waits).chain(self.flying.iter_mut().map(|f| &mut f.waits));
         for waits in waits {
-            waits.marks.retain(|(of, _)| *of != at);
-            waits.votes.retain(|(_, of, _)| *of != at);
+            waits.marks.retain(|(group, _)| *group != at);
+            waits.votes.retain(|(_, group, _)| *group != at);
         }
     }
 

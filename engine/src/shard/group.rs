@@ -580,7 +580,10 @@ impl Group {
     /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
     /// index.
     pub(crate) fn expect_answers(&mut self, slot: Slot, origin: Ballot, first: u64) {
-        let Some(pending) = self.pending.front().filter(|of| (of.slot, of.origin) == (slot, origin)) else { return };
+        let Some(pending) = self.pending.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
+        else {
+            return;
+        };
         let mut index = first;
         for run in &pending.runs {
             if matches!(run.reply, Reply::Executed(_) | Reply::ExecutedBatch(_)) {

@@ -137,8 +137,9 @@ impl Shard {
     pub(super) fn send_state(&mut self, at: u32, peer: u16) {
         let group = &self.groups[at as usize];
         let is_kept = self.keep_of(group).is_some() && !self.replica_of(at, peer as usize).is_witness();
-        let begin = group.anchor_at(group.gone).filter(|of| is_kept && of.sequence <= self.writer.durable_through());
-        match begin.map(|of| of.place) {
+        let begin =
+            group.anchor_at(group.gone).filter(|anchor| is_kept && anchor.sequence <= self.writer.durable_through());
+        match begin.map(|anchor| anchor.place) {
             Some(place) => self.read_disk(vec![place], Purpose::Begin { group: at, peer }),
             None => self.send_newest_state(at, peer),
         }
@@ -186,7 +187,7 @@ impl Shard {
             if lacking.from != begins {
                 *lacking = Lacking { from: begins, since_ns: now_ns, without: Default::default(), nearest: u64::MAX };
             }
-            let is_news = lacking.without.insert(peer);
+            let is_new_report = lacking.without.insert(peer);
             lacking.nearest = lacking.nearest.min(state.next_index);
             let is_nearest = lacking.nearest == state.next_index;
             let (without, since_ns) = (&lacking.without, lacking.since_ns);
@@ -197,7 +198,7 @@ impl Shard {
                 }
                 if group.placed.is_some() && !group.replica.votes() {
                     // Not fatal: the group continues on its current nodes, and this node's other groups are unaffected.
-                    if is_news {
+                    if is_new_report {
                         tracing::error!(
                             group = group.names.id,
                             "cannot move a replica to this node: its log is trimmed, and its state machine takes no checkpoints"

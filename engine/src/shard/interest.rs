@@ -32,7 +32,9 @@ impl Interest {
     pub(super) fn expire(&mut self, now_ns: u64) {
         if now_ns >= self.sweep_ns {
             self.sweep_ns = now_ns + INTEREST_NS;
-            [&mut self.followers, &mut self.leaders].into_iter().for_each(|of| of.retain(|_, until| *until > now_ns));
+            [&mut self.followers, &mut self.leaders]
+                .into_iter()
+                .for_each(|periods| periods.retain(|_, until| *until > now_ns));
         }
     }
 }

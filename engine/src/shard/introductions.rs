@@ -36,12 +36,12 @@ impl Introduced {
 impl Shard {
     /// Applies the node's complete, persisted list of registrations.
     pub(crate) fn introduce(&mut self, list: Vec<Introduction>) {
-        let configured = |of: &&Introduction| self.introduced.configured.contains(&of.node);
+        let configured = |entry: &&Introduction| self.introduced.configured.contains(&entry.node);
         let others: Vec<Introduction> =
-            list.iter().filter(|of| !configured(of) && !of.is_tombstone()).copied().collect();
+            list.iter().filter(|entry| !configured(entry) && !entry.is_tombstone()).copied().collect();
         self.introduced.list = list;
         let peers = self.peers.len();
-        others.into_iter().for_each(|of| self.take_in(of));
+        others.into_iter().for_each(|entry| self.take_in(entry));
         let mut has_changed = self.peers.len() > peers;
         for node in self.forgotten().collect::<Vec<_>>() {
             has_changed |= self.forget(node);
@@ -55,12 +55,12 @@ impl Shard {
 
     /// All registrations, excluding forgotten nodes.
     pub(crate) fn introductions(&self) -> Vec<Introduction> {
-        self.introduced.list.iter().filter(|of| !of.is_tombstone()).copied().collect()
+        self.introduced.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
     }
 
     /// Adds a registered node as a member, or updates its address and role.
-    fn take_in(&mut self, of: Introduction) {
-        let Introduction { node, address, witness, .. } = of;
+    fn take_in(&mut self, entry: Introduction) {
+        let Introduction { node, address, witness, .. } = entry;
         let config = &mut self.made.maker.config;
         config.witnesses.retain(|other| *other != node);
         if witness {
@@ -112,10 +112,10 @@ impl Shard {
 
     /// Handles a peer's registrations. They take effect only after the node has persisted them.
     pub(super) fn on_introductions(&mut self, body: &[u8]) -> Result<(), Malformed> {
-        let heard = introductions::decode(body)?;
-        let known = |of: &Introduction| self.introduced.list.contains(of);
-        if !heard.iter().all(known) {
-            self.notices.push(Notice::Heard(heard));
+        let received = introductions::decode(body)?;
+        let known = |entry: &Introduction| self.introduced.list.contains(entry);
+        if !received.iter().all(known) {
+            self.notices.push(Notice::Heard(received));
         }
         Ok(())
     }

@@ -84,7 +84,7 @@ impl Shard {
 
     /// Datagram counters, and the number of peers currently reachable by UDP.
     pub(crate) fn datagrams(&self) -> Datagrams {
-        let carries = |peer: &&super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.carries());
+        let carries = |peer: &&super::Peer| peer.lane.as_ref().is_some_and(|udp| udp.lane.carries());
         Datagrams { peers: self.peers.iter().filter(carries).count(), ..self.lanes.counts }
     }
 
@@ -103,8 +103,8 @@ impl Shard {
     pub(super) fn on_lane_offer(&mut self, peer: usize, body: &[u8]) -> Result<(), Malformed> {
         let offer = LaneOffer::decode(body).ok_or(Malformed("a UDP heartbeat offer"))?;
         self.offer_lane(peer);
-        if let Some(of) = &mut self.peers[peer].lane {
-            of.lane.open(offer);
+        if let Some(udp) = &mut self.peers[peer].lane {
+            udp.lane.open(offer);
         }
         Ok(())
     }
@@ -121,11 +121,11 @@ impl Shard {
 
     /// Returns `None` if the token is unknown or the datagram is malformed, and `Some(false)` if it is stale.
     fn take_datagram(&mut self, datagram: &Datagram<'_>) -> Option<bool> {
-        let of_peer = |peer: &super::Peer| peer.lane.as_ref().is_some_and(|of| of.lane.token() == datagram.token);
-        let peer = self.peers.iter().position(of_peer)?;
+        let has_token = |peer: &super::Peer| peer.lane.as_ref().is_some_and(|udp| udp.lane.token() == datagram.token);
+        let peer = self.peers.iter().position(has_token)?;
         debug_assert!(self.peers[peer].connection.is_some(), "a UDP channel ends with its connection");
-        let of = self.peers[peer].lane.as_mut().expect("the peer was found by its token");
-        if !of.lane.take(datagram.sequence) {
+        let udp = self.peers[peer].lane.as_mut().expect("the peer was found by its token");
+        if !udp.lane.take(datagram.sequence) {
             mark(Mark::DatagramStale);
             self.lanes.counts.stale += 1;
             return Some(false);
@@ -133,9 +133,9 @@ impl Shard {
         match datagram.kind {
             HEARTBEAT => self.on_heartbeat(peer, datagram.body, Way::Datagram).ok()?,
             HEARTBEAT_ACK => {
-                let answer = Heartbeat::decode(datagram.body).ok()?;
-                of.lane.answered();
-                self.note_support(peer, answer.support, answer.sent_ns);
+                let ack = Heartbeat::decode(datagram.body).ok()?;
+                udp.lane.answered();
+                self.note_support(peer, ack.support, ack.sent_ns);
             }
             _ => return None,
         }
@@ -145,18 +145,18 @@ impl Shard {
 
     /// Sends a heartbeat by UDP if possible, and by TCP unless UDP alone suffices.
     pub(super) fn push_question(&mut self, peer: usize, body: &[u8]) {
-        let asked = self.push_datagram(peer, HEARTBEAT, body);
+        let sent = self.push_datagram(peer, HEARTBEAT, body);
         let now_ns = self.now_ns;
-        if let Some(of) = &mut self.peers[peer].lane {
-            let carried = of.lane.carries();
-            let enough = asked && of.lane.ask();
+        if let Some(udp) = &mut self.peers[peer].lane {
+            let carried = udp.lane.carries();
+            let enough = sent && udp.lane.ask();
             if carried && !enough {
                 mark(Mark::LaneFellSilent);
             }
-            if enough && now_ns < of.streamed_ns + STREAM_NS {
+            if enough && now_ns < udp.streamed_ns + STREAM_NS {
                 return;
             }
-            of.streamed_ns = now_ns;
+            udp.streamed_ns = now_ns;
         }
         self.push_frame(peer, HEARTBEAT, body);
     }
@@ -171,8 +171,8 @@ impl Shard {
     /// Queues a datagram. Returns false if the peer has no UDP channel.
     fn push_datagram(&mut self, peer: usize, kind: u8, body: &[u8]) -> bool {
         let peer = &mut self.peers[peer];
-        let (Some(connection), Some(of)) = (peer.connection, &mut peer.lane) else { return false };
-        let Some((port, bytes)) = of.lane.next(kind, body) else { return false };
+        let (Some(connection), Some(udp)) = (peer.connection, &mut peer.lane) else { return false };
+        let Some((port, bytes)) = udp.lane.next(kind, body) else { return false };
         self.lanes.counts.sent += 1;
         self.lanes.outgoing.push(Parcel { connection, port, bytes });
         true
@@ -182,9 +182,9 @@ impl Shard {
     /// through.
     pub(super) fn note_silent_lane(&mut self, peer: usize) {
         let peer = &mut self.peers[peer];
-        if let Some(of) = &mut peer.lane
-            && of.lane.is_silent()
-            && !std::mem::replace(&mut of.told, true)
+        if let Some(udp) = &mut peer.lane
+            && udp.lane.is_silent()
+            && !std::mem::replace(&mut udp.told, true)
         {
             tracing::warn!(peer = peer.node, "UDP heartbeats are not acknowledged: also sending them over TCP");
         }

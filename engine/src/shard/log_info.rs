@@ -19,8 +19,8 @@ const _: () = assert!(
 
 impl Shard {
     /// Handles a request that needs neither the disk nor another node.
-    pub(super) fn tell_of_logs(&mut self, asked: &LogRequest) -> Result<LogReply, ReadError> {
-        Ok(match *asked {
+    pub(super) fn tell_of_logs(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
+        Ok(match *request {
             LogRequest::Logs { group, after } => {
                 let places = if group >= SHARDS { self.places_after(after) } else { self.place_of(group)? };
                 self.logs_reply(places)

@@ -100,8 +100,8 @@ impl Shard {
     pub(super) fn peer_lives(&mut self, at: usize) {
         let peer = &mut self.peers[at];
         let node = peer.node;
-        let is_news = std::mem::take(&mut peer.lost) || !peer.met;
-        if is_news && self.peers_on(node).all(|peer| !peer.lost) {
+        let was_down = std::mem::take(&mut peer.lost) || !peer.met;
+        if was_down && self.peers_on(node).all(|peer| !peer.lost) {
             self.tell_event(Event::PeerConnected { shard: self.shard.0, node });
         }
     }
@@ -110,10 +110,10 @@ impl Shard {
     pub(super) fn lose_peer(&mut self, at: usize) {
         assert!(!self.peers[at].lost, "a peer is marked down once per outage");
         mark(Mark::PeerLost);
-        let was_whole = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
+        let node_was_up = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
         self.peers[at].lost = true;
         self.peers[at].well_ns = self.now_ns;
-        if was_whole && self.peers[at].met && self.peers[at].needed {
+        if node_was_up && self.peers[at].met && self.peers[at].needed {
             self.tell_event(Event::PeerLost { shard: self.shard.0, node: self.peers[at].node });
         }
         self.peer_lost(at);

@@ -47,11 +47,11 @@ impl Shard {
     /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
     pub(super) fn pinned_below(&self, at: u32, before: u64) -> Option<String> {
         let group = &self.groups[at as usize];
-        let (id, of) = (group.names.id, &group.checkpoints);
-        if of.trimming_paused {
+        let (id, checkpoints) = (group.names.id, &group.checkpoints);
+        if checkpoints.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
         }
-        let (name, pin) = of.pins.iter().find(|(_, pin)| pin.index < before)?;
+        let (name, pin) = checkpoints.pins.iter().find(|(_, pin)| pin.index < before)?;
         if pin.is_hold {
             let index = pin.index;
             return Some(format!(
@@ -210,12 +210,12 @@ impl Shard {
         let group = &mut self.groups[at as usize];
         let id = group.names.id;
         group.checkpoints.pins.retain(|name, pin| {
-            let stays = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
+            let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
             if pin.is_hold {
                 debug_assert!(pin.until_ns.is_some(), "every hold expires");
-                return stays && has_room;
+                return is_valid && has_room;
             }
-            if !stays {
+            if !is_valid {
                 mark(Mark::PinExpired);
                 tracing::warn!(
                     group = id,
@@ -224,7 +224,7 @@ impl Shard {
                     "a reader's pin expired because it was not renewed"
                 );
             }
-            stays
+            is_valid
         });
     }
 

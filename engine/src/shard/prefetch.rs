@@ -77,11 +77,11 @@ impl Shard {
         if self.groups.len() < self.prefetch_min {
             return;
         }
-        for of in held {
-            self.groups[of.group as usize].fetch_fields(offset_of!(Group, names), offset_of!(Group, ending));
+        for value in held {
+            self.groups[value.group as usize].fetch_fields(offset_of!(Group, names), offset_of!(Group, ending));
         }
-        for of in held {
-            self.index.visit_place(self.groups[of.group as usize].names.uid, of.slot.0, fetch);
+        for value in held {
+            self.index.visit_place(self.groups[value.group as usize].names.uid, value.slot.0, fetch);
         }
     }
 

@@ -55,9 +55,9 @@ impl Shard {
             self.offer_lane(peer);
         }
         if !self.wal_stuck() {
-            let mut answer = self.heartbeat_of(peer, heartbeat.sent_ns);
-            answer.support = self.grant_support(peer);
-            self.push_answer(peer, &answer.encode(), way);
+            let mut ack = self.heartbeat_of(peer, heartbeat.sent_ns);
+            ack.support = self.grant_support(peer);
+            self.push_answer(peer, &ack.encode(), way);
         }
         // Piggyback a heartbeat that is due soon on the acknowledgement.
         if self.started && self.now_ns + HEARTBEAT_NS / 2 >= self.peers[peer].heartbeat_due_ns {

@@ -382,7 +382,7 @@ impl RecoveredGroup {
     fn take_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
         for (first, slots, index) in readable_runs(body)? {
             let last = first.0.checked_add(slots)?.checked_sub(1)?;
-            let behind = self.indexes.back().is_none_or(|(of, before)| *of < first && *before < index);
+            let behind = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
             if slots == 0 || first <= gone || last > self.apply.slot.0 || index >= self.apply.next_index || !behind {
                 return None;
             }

@@ -80,13 +80,13 @@ pub(crate) struct Unread {
 
 impl Group {
     /// The last summary anchor and the last compaction base that satisfy a predicate.
-    pub(super) fn last_states(&self, is_right: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
-        [self.anchors.last_that(&is_right), self.bases.last_that(&is_right)].into_iter().flatten()
+    pub(super) fn last_states(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
+        [self.anchors.last_that(&predicate), self.bases.last_that(&predicate)].into_iter().flatten()
     }
 
     /// The newest record of the group's state after a slot.
     pub(super) fn anchor_at(&self, slot: Slot) -> Option<&Anchor> {
-        self.bases.at(slot).into_iter().chain(self.anchors.at(slot)).max_by_key(|of| of.sequence)
+        self.bases.at(slot).into_iter().chain(self.anchors.at(slot)).max_by_key(|anchor| anchor.sequence)
     }
 
     /// The last slot that neither readers nor peers catching up from a checkpoint need.
@@ -149,8 +149,8 @@ impl Shard {
     pub(super) fn look_through_log(&mut self) {
         let Looked { at_ns, durable: before, anchored } = self.retention.looked;
         let durable = self.writer.durable_through();
-        let is_news = before < anchored && anchored <= durable || self.cleaning.has_rested(at_ns, self.now_ns);
-        let times = if is_news {
+        let has_changed = before < anchored && anchored <= durable || self.cleaning.has_rested(at_ns, self.now_ns);
+        let times = if has_changed {
             1
         } else if before < durable {
             LOOK_IDLE_TIMES
@@ -189,7 +189,7 @@ impl Shard {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
             for at in 0..self.groups.len() {
-                if let Some(begin) = self.begin_without(at, generation).filter(|of| *of > self.groups[at].gone) {
+                if let Some(begin) = self.begin_without(at, generation).filter(|begin| *begin > self.groups[at].gone) {
                     self.forget_entries(at as u32, begin);
                 }
             }
@@ -296,7 +296,7 @@ impl Shard {
     /// removed slot.
     fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
         debug_assert!(group.gone < to && to <= group.kept_to);
-        if let Some(found) = group.old_copy.get().filter(|(of, up_to, _)| (*of, *up_to) == (generation, to)) {
+        if let Some(found) = group.old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to)) {
             return found.2;
         }
         let is_old =
@@ -325,20 +325,20 @@ impl Shard {
     /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
     pub(super) fn needs(&self, at: usize, up_to: &Anchor, window: Window) -> Option<Keeps> {
         let (group, slot) = (&self.groups[at], up_to.slot);
-        let of = &group.checkpoints;
+        let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
         // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
         // checkpoints are exempt: they are taken for that replica.
-        let uncovered = of.is_periodic() && slot > of.slot();
+        let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
         if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
             return Some(Keeps::Machine);
         }
         // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
         // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
         let has_machine = group.has_machine();
-        let tells = group.replica.is_witness() && !self.writer.bytes_over_limit();
-        let asked_for = has_machine && !of.taken && !is(Bug::SegmentsGoUnasked) || tells;
-        if asked_for && slot > group.replica.low() {
+        let informs_voters = group.replica.is_witness() && !self.writer.bytes_over_limit();
+        let serves_voters = has_machine && !checkpoints.taken && !is(Bug::SegmentsGoUnasked) || informs_voters;
+        if serves_voters && slot > group.replica.low() {
             return Some(Keeps::Voter);
         }
         let hold_entries = self.checkpoints.policy.hold(self.writer.bytes_live());
@@ -386,17 +386,17 @@ impl Shard {
             .filter_map(|at| Some((at as u32, self.keeps(at, oldest.generation, window)?)))
             .collect();
         self.tell_what_keeps(&keeps);
-        let mut stay = Vec::new();
+        let mut retaining = Vec::new();
         for (at, keeps) in &keeps {
             match keeps {
                 Keeps::Machine if self.groups[*at as usize].checkpoints.is_periodic() => self.want_checkpoint(*at),
                 Keeps::Unchosen => self.rewrite_unchosen(*at, oldest.generation),
                 Keeps::Summary => {}
-                Keeps::Machine | Keeps::Voter | Keeps::Reader | Keeps::Promise => stay.push(*at),
+                Keeps::Machine | Keeps::Voter | Keeps::Reader | Keeps::Promise => retaining.push(*at),
             }
         }
-        if !stay.is_empty() && stay.len() == keeps.len() {
-            self.begin_cleaning(oldest, &stay, window);
+        if !retaining.is_empty() && retaining.len() == keeps.len() {
+            self.begin_cleaning(oldest, &retaining, window);
         }
     }
 
@@ -422,10 +422,10 @@ impl Shard {
         let log = group.replica.log();
         let old: Vec<Slot> = (log.chosen().0 + 1..=log.last().0).map(Slot).filter(|slot| !moved(*slot)).collect();
         // The index does not yet reflect records in flight, which may be a value's newest location.
-        let on_its_way = group.durable != group.appended;
+        let in_flight = group.durable != group.appended;
         if group.checkpoints.rewritten_for == generation
             || old.is_empty()
-            || on_its_way
+            || in_flight
             || self.writer.starved().is_some()
         {
             return;

@@ -90,7 +90,7 @@ impl Shard {
         let begin = self.begin_without(order.at as usize, generation).unwrap_or(last);
         let to = group.last_slot_before(order.before);
         // After compaction, the log can begin at such an anchor.
-        let is_beginning = |of: &Anchor| group.gone < of.slot && of.slot <= to;
+        let is_beginning = |anchor: &Anchor| group.gone < anchor.slot && anchor.slot <= to;
         group.first_index() < order.before && (begin <= to || group.last_states(is_beginning).next().is_some())
     }
 

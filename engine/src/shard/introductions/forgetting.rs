@@ -12,7 +12,7 @@ use crate::shard::{Notice, Shard};
 impl Shard {
     /// The ids of the forgotten nodes.
     pub(in crate::shard) fn forgotten(&self) -> impl Iterator<Item = NodeId> {
-        self.introduced.list.iter().filter(|of| of.is_tombstone()).map(|of| of.node)
+        self.introduced.list.iter().filter(|entry| entry.is_tombstone()).map(|entry| entry.node)
     }
 
     /// Whether a node must get no vote and no replica.
@@ -43,7 +43,7 @@ impl Shard {
             return Err(format!("node {} has no peer {node}", self.node));
         };
         let list = &self.introduced.list;
-        if list.len() >= INTRODUCED_MAX && list.iter().all(|of| of.node != node) {
+        if list.len() >= INTRODUCED_MAX && list.iter().all(|entry| entry.node != node) {
             return Err(format!("a forgotten node counts as introduced, and {}", IntroduceError::TooMany));
         }
         self.notices.push(Notice::Heard(vec![Introduction::tombstone(*member, config.is_witness(node))]));
