@@ -82,8 +82,7 @@ pub struct Config {
     /// How a small WAL frame is written when the shard has no other work.
     #[serde(default)]
     pub lone_write: LoneWrite,
-    /// How long an idle shard busy-polls before it sleeps, in microseconds. Use it only if each shard has a dedicated
-    /// core.
+    /// How long an idle shard busy-polls before it sleeps, in microseconds. Only for shards with a dedicated core.
     #[serde(default)]
     pub spin_us: u64,
     /// The node that should lead all groups; without it, leaders are spread evenly.
@@ -158,15 +157,13 @@ pub struct Config {
     /// so the node always catches up.
     #[serde(default = "defaults::learn_mib_per_second")]
     pub learn_mib_per_second: u64,
-    /// This node's failure domain, such as a rack. The replicas of a [placed](crate::placement) group go to different
-    /// zones.
+    /// This node's failure domain, such as a rack. A [placed](crate::placement) group's replicas span different zones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// This node's relative weight: nodes get placed groups in proportion to it. 100 by default.
     #[serde(default = "defaults::capacity")]
     pub capacity: u16,
-    /// The interval of automatic rebalancing of placed groups, in seconds; 0 disables it. Takes effect on the node that
-    /// leads a catalog.
+    /// How often to rebalance placed groups, in seconds; 0 means never. Takes effect on nodes that lead a catalog.
     #[serde(default)]
     pub balance_seconds: u64,
     /// Reject placement commands, for applications that need every group on every node.

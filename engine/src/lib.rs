@@ -21,8 +21,7 @@
 //! ```
 //!
 //! [`Handle::submit`] works on any node: it waits for a leader and forwards the entry. On the leader,
-//! [`Handle::propose`] is faster, and a [`Producer`] on the shard's own thread is fastest. [`client`] connects to nodes
-//! in other processes.
+//! [`Handle::propose`] is faster, and a [`Producer`] on the shard's thread is fastest. Remote callers use [`client`].
 //!
 //! Committed entries are delivered in order to a [`StateMachine`], on the group's shard or on
 //! [apply threads](Options::apply_threads); to a [`Subscription`] on any thread; or through [`Handle::read`].

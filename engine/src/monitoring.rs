@@ -1,8 +1,7 @@
 //! A node's metrics and health: returned by [`Node::metrics`](crate::Node::metrics), and served over HTTP with
 //! [`MetricsConfig`](crate::MetricsConfig).
 //!
-//! Shards only update counters and return snapshots. All other work runs on other threads, so it continues if a shard
-//! is stuck.
+//! Shards only update counters and return snapshots. The rest runs on other threads, even if a shard is stuck.
 
 #[cfg(feature = "metrics")]
 mod chart;
@@ -108,16 +107,14 @@ pub struct ShardMetrics {
     pub log_bytes_max: u64,
     /// Whether a WAL write is stalled.
     pub log_stuck: bool,
-    /// Set while this disk is far slower than the peers', which then take over leadership: its typical sync time, and
-    /// theirs.
+    /// The typical sync times of this disk and of the peers', while this one is so slow that they take over leadership.
     pub slow_disk: Option<(Duration, Duration)>,
     /// The exhausted resource, if proposals are being rejected.
     pub lacks_room: Option<Overload>,
     /// The number of groups that reject proposals because this node or their leader is out of space.
     pub groups_refusing_writes: u64,
-    /// The number of groups and catalogs in which this node votes that have lost their quorum, or would with one more
-    /// failure. Groups [configured with one or two replicas](FaultTolerance::FewCopies) count only while a voter is
-    /// unavailable.
+    /// How many groups and catalogs with a voter on this shard have lost their quorum, or would with one more failure.
+    /// Groups with [one or two replicas by design](FaultTolerance::FewCopies) count only while a voter is unavailable.
     pub groups_at_risk: u64,
     /// A description of the first group at risk.
     pub first_risk: Option<String>,

@@ -20,8 +20,7 @@ pub enum CallError {
     /// The node received the request but has no [handler](crate::Handle::on_call).
     #[error("the node has no call handler")]
     NoHandler,
-    /// The request may have been handled: the call timed out, the connection broke, or the handler produced no response
-    /// that could be sent.
+    /// The request may have been handled: the call timed out, the connection broke, or no response could be sent.
     #[error("the node has not responded")]
     NoResponse,
 }

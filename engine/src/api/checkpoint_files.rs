@@ -9,12 +9,10 @@ use crate::api::machine::Checkpoint;
 /// [`StateMachine::checkpoint`](crate::StateMachine::checkpoint); replicas receive it in
 /// [`StateMachine::restore_files`](crate::StateMachine::restore_files).
 ///
-/// The node hard-links the files and deletes the directory, so nothing is copied unless the directory is on a different
-/// file system than the data directory. The files must be immutable: a change is detected and triggers a new
-/// checkpoint.
+/// The node hard-links the files and deletes the directory, so nothing is copied if it is on the data directory's file
+/// system. The files must be immutable: a change is detected and triggers a new checkpoint.
 ///
-/// File names must be UTF-8, symbolic links are rejected, and a [`Router`](crate::Router) does not support such
-/// checkpoints.
+/// File names must be UTF-8, and symbolic links are rejected. Not supported within a [`Router`](crate::Router).
 #[derive(Debug)]
 pub struct CheckpointFiles {
     directory: PathBuf,
@@ -58,9 +56,8 @@ impl<'a> ReceivedFiles<'a> {
         Self { install }
     }
 
-    /// Durably creates `directory` with the files under their original names. They are hard links, unless `directory`
-    /// is on a different file system than the data directory. Afterwards, switch to it atomically, for example by a
-    /// rename.
+    /// Durably creates `directory` with the files under their original names, as hard links if it is on the data
+    /// directory's file system. Afterwards, switch to it atomically, for example by a rename.
     ///
     /// # Errors
     /// On I/O errors, or if `directory` exists. As after a crash, a partial directory may be left behind.

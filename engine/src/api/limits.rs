@@ -43,8 +43,7 @@ pub const SHARD_QUEUE_BYTES_MAX: usize = 128 << 20;
 pub const WINDOW_SLOTS: u64 = 64;
 /// Maximum bytes in flight (proposed but not yet chosen) per group.
 pub const WINDOW_BYTES: u64 = 4 << 20;
-/// Maximum bytes proposed but not yet applied, per shard. Bounds the work that a new leader inherits from a failed
-/// node.
+/// Maximum bytes proposed but not yet applied, per shard. Bounds the work that a new leader inherits.
 pub const SHARD_WINDOW_BYTES: usize = 32 << 20;
 /// Memory, in addition to the cache, for values not yet applied. When it is full, the shard accepts neither proposals
 /// nor values that extend a log.
@@ -101,8 +100,7 @@ pub const GROUPS_PLACED_MAX: usize = 1024;
 pub const DIRECTORY_BYTES_MAX: usize = 768 << 10;
 /// Maximum length of a zone name.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Maximum groups dropped on a shard since it started. Each one retains a little memory; at this limit a leader creates
-/// no more groups.
+/// Maximum groups dropped on a shard since startup; each retains some memory. At this limit, creating groups fails.
 pub const GROUPS_DROPPED_MAX: usize = 1 << 16;
 /// Maximum create and drop commands in progress per shard.
 #[doc(alias = "GROUP_COMMANDS_MAX")]

@@ -17,8 +17,7 @@ pub type MachineError = Box<dyn std::error::Error + Send + Sync>;
 /// Entries that were committed together, in order.
 #[derive(Clone, Copy, Debug)]
 pub struct CommittedBatch<'a> {
-    /// The slot that holds the entries. An entry above 1 MiB is delivered alone and spans several slots; this is the
-    /// last.
+    /// The slot that holds the entries. An entry above 1 MiB comes alone and spans several slots; this is the last.
     pub slot: u64,
     /// The index of the first entry; the others follow consecutively.
     pub first_index: u64,
@@ -153,9 +152,8 @@ pub trait StateMachine: std::any::Any + Send {
             .into())
     }
 
-    /// Reports that the entries since the last applied one, up to `index`, went to other state machines in a
-    /// [`Router`](crate::Router). An on-disk state machine should persist `index` with its next write, so that the log
-    /// can be trimmed.
+    /// Reports that the entries up to `index` went to other state machines in a [`Router`](crate::Router). An on-disk
+    /// state machine should persist `index` with its next write, so that the log can be trimmed.
     #[doc(alias = "skipped")]
     fn passed(&mut self, index: u64) {
         let _ = index;

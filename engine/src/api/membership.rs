@@ -35,8 +35,7 @@ pub enum MembershipChange {
     /// changes. Both must be witnesses, or neither.
     Replace(NodeId, NodeId),
     /// Sets the phase 2 quorum; 0 means a majority. If q of n voters choose a value, electing a leader takes n + 1 - q,
-    /// so that the quorums intersect. The quorum determines durability: with 1, an entry is on a single disk when it is
-    /// reported as committed.
+    /// so that the quorums intersect. Beware: with q = 1, a committed entry may be on a single disk.
     Quorum(u16),
 }
 

@@ -71,9 +71,8 @@ pub enum Overload {
     Group,
     /// The shard's memory for queued proposals or unapplied values is full.
     Memory,
-    /// The WAL has reached `wal_mib_max`, and trimming is blocked by an unreachable replica, a reader's pin or a
-    /// missing checkpoint. Also returned for a new session when the sessions of all groups take a fifth of
-    /// `wal_mib_max`.
+    /// The WAL has reached `wal_mib_max`, and an unreachable replica, a reader's pin or a missing checkpoint blocks
+    /// trimming. Also returned for a new session when all groups' sessions take a fifth of `wal_mib_max`.
     Log,
     /// The WAL index has reached twice `index_mib`.
     Index,
@@ -191,8 +190,7 @@ pub enum ProposeError {
     /// once: treat this as success. (Retrying a recently committed batch returns `Ok` with its position.)
     #[error("already committed in this session, at a position that is no longer remembered: treat it as success")]
     Duplicate,
-    /// The sequence number is not the next one in the session, so the entry has no effect. Retry the earlier entries
-    /// first.
+    /// The sequence number is not the session's next, so the entry has no effect. Retry the earlier entries first.
     #[error("the sequence number is not the session's next: retry the earlier entries first")]
     OutOfSession,
     /// The session was closed, timed out or was evicted. This attempt has no effect, but an earlier one may have. Check

@@ -29,8 +29,7 @@ pub use balance::{Load, Plan, plan};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Replicas {
-    /// On this many nodes, in distinct zones. Prefers nodes that already host the group, then those with the fewest
-    /// groups.
+    /// On this many nodes, in distinct zones. Prefers the group's current nodes, then those with the fewest groups.
     Copies(usize),
     /// One replica in each of these zones. Repeat a zone to get several replicas there.
     Zones(Vec<String>),
@@ -93,8 +92,7 @@ pub enum Order {
     },
     /// Executes one step of a [`Plan`]. The group keeps its [`Policy`].
     Move(Move),
-    /// Marks a node as drained, or clears the mark. A drained node gets no new replicas, and a [`Plan`] moves all
-    /// replicas off it.
+    /// Marks a node as drained, or clears the mark. A drained node gets no new replicas, and a [`Plan`] empties it.
     Drain {
         /// The catalog. Send the command to each one: see [`Layout::directories`].
         directory: u64,

@@ -16,8 +16,7 @@ pub enum Consistency {
     /// The read sees at least the entry with this index. Pass the index from an earlier write or read to get
     /// read-your-writes or monotonic reads.
     AtLeast(u64),
-    /// The read sees whatever this node has applied. It waits only while the state machine is being restored from a
-    /// checkpoint.
+    /// The read sees whatever this node has applied. It waits only while the state machine restores a checkpoint.
     Stale,
 }
 

@@ -40,8 +40,7 @@ pub enum SubmitError {
     /// The entry has no effect: its request id was already used for different entries.
     #[error("the request id was used for other entries")]
     IdReused,
-    /// The same client's request with a higher sequence has taken effect. This request either took effect earlier or
-    /// never will.
+    /// A later request of this client has taken effect. This request either took effect before it, or never will.
     #[error("a later request of this client has taken effect, and the outcome of this one is no longer known")]
     IdOutdated,
 }

@@ -19,8 +19,7 @@ use crate::api::membership::{Membership, MembershipChange, MembershipError};
 use crate::api::outcome::{GroupId, NodeId};
 
 impl Client {
-    /// Changes a group's membership, provided that it is still at `version`. Retries across leader changes until the
-    /// client's timeout.
+    /// Changes a group's membership if it is still at `version`. Retries across leader changes until the timeout.
     ///
     /// # Errors
     /// If no leader responds in time, or the leader rejects the change: the text says why.
@@ -103,8 +102,7 @@ impl Client {
         })
     }
 
-    /// Migrates a group to another shard on every node. Once the command is committed, each node migrates
-    /// independently.
+    /// Migrates a group to another shard on every node. Once the command is committed, each node acts on its own.
     ///
     /// # Errors
     /// If no leader responds in time, or the command is rejected: the text says why.

@@ -68,8 +68,7 @@ impl AsyncClient {
         Ok(Self { router, batcher, background: Arc::new(Background(Some(runtime))), timeout: DEFAULT_TIMEOUT })
     }
 
-    /// Returns a clone whose calls retry for `timeout` instead of 30 s. A call may take up to a second longer to learn
-    /// its outcome.
+    /// Returns a clone whose calls retry for `timeout` instead of 30 s, plus up to a second to learn the outcome.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
@@ -128,8 +127,7 @@ impl AsyncClient {
 
     /// Streams a group's committed entries from `from_index` on, in order and once each, in non-empty chunks.
     ///
-    /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica responded within
-    /// the timeout.
+    /// The stream ends after its first error: the log was trimmed, the group is gone, or no replica responded in time.
     pub fn subscribe(
         &self,
         group: GroupId,

@@ -14,8 +14,7 @@ use crate::api::outcome::{GroupId, NodeId};
 use crate::api::reads::{CommittedEntries, Consistency};
 
 impl Client {
-    /// Reads the entries that `node` has applied in a group, starting at `from_index`. Waits up to `wait` for the
-    /// first.
+    /// Reads a group's entries that `node` has applied, starting at `from_index`. Waits up to `wait` for the first.
     ///
     /// # Errors
     /// If the node does not respond, or has trimmed these entries.
@@ -29,8 +28,7 @@ impl Client {
         self.read_within(node, group, from_index, wait, RESPONSE_TIMEOUT)
     }
 
-    /// Like [`Client::read`], with a custom response timeout: the call fails if the node is silent for `answer` beyond
-    /// `wait`.
+    /// Like [`Client::read`], with a custom response timeout: fails if the node is silent for `wait` plus `answer`.
     ///
     /// # Errors
     /// As for [`Client::read`].

@@ -50,8 +50,7 @@ impl NodeClient {
         lost(self.member, reason)
     }
 
-    /// Creates a second handle to the connection, for use on another thread. One handle must do all the receiving, and
-    /// one all the sending.
+    /// Clones the connection for another thread. One handle must do all the receiving, and one all the sending.
     ///
     /// # Errors
     /// If the handle cannot be duplicated.

@@ -131,9 +131,8 @@ impl Client {
         }
     }
 
-    /// Registers `member` with `node`, which propagates the registration to the other nodes. Returns the registration
-    /// now in effect. The call is idempotent and may be sent to several nodes. A host name is resolved once, by this
-    /// client.
+    /// Registers `member` with `node`, which propagates the registration to its peers. Returns the registration now in
+    /// effect. The call is idempotent and may be sent to several nodes. A host name is resolved once, by this client.
     ///
     /// # Errors
     /// If `node` does not respond, or rejects the registration: the text says why.

@@ -64,8 +64,7 @@ impl Client {
         })
     }
 
-    /// Checks the phase 2 quorum here: the catalog's leader may not host the group, and would accept an impossible
-    /// move.
+    /// Checks the phase 2 quorum, which the catalog's leader cannot do if it does not host the group.
     fn check_quorum(&mut self, order: &Order) -> Result<(), String> {
         let (group, copies) = match order {
             Order::Place { group, replicas, .. } => (*group, replicas.copies()),

@@ -7,8 +7,7 @@ use crate::api::outcome::GroupId;
 
 /// The default delay between attempts.
 pub(super) const PAUSE: Duration = Duration::from_millis(50);
-/// How long an async attempt may outlast its deadline. Nodes get the same deadline, and need time to report the
-/// outcome.
+/// How long an async attempt may outlast its deadline, so that the node has time to report the outcome.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
 
 /// Why an attempt failed. `?` converts an error to `Final`.

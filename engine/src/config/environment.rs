@@ -124,8 +124,7 @@ impl Settings {
             let key = key.ok_or_else(|| invalid(format!("unknown variable: {}", suggestion(suffix, variable))))?;
             let text = text.to_str().ok_or_else(|| invalid("the value is not UTF-8".into()))?.trim();
             if text.is_empty() {
-                // Probably an unset template variable. Falling back to a default, such as `keep = "window"`, could lose
-                // data.
+                // Probably an unset template variable. A default, such as `keep = "window"`, could lose data.
                 return Err(invalid("the value is empty: set one, or remove the variable".into()));
             }
             let value = parse(leaf(key), text).map_err(invalid)?;
@@ -219,8 +218,7 @@ fn typed(key: &str, value: Value) -> Result<Value, String> {
     })
 }
 
-/// Variables to ignore: those of `synod kv` and `synod lock`, and those that Kubernetes sets for services named
-/// `synod*`.
+/// Variables to ignore: those of `synod kv`, `synod lock`, and Kubernetes services named `synod*`.
 fn is_foreign(suffix: &str) -> bool {
     ["KV_", "LOCK_"].iter().any(|prefix| suffix.starts_with(prefix))
         || suffix.split('_').any(|word| word == "SERVICE" || word == "PORT")

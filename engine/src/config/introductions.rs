@@ -129,8 +129,7 @@ impl Introductions {
         &self.list
     }
 
-    /// Registers `member` with the node that has this config. A no-op if it is already registered or configured
-    /// identically.
+    /// Registers `member` with the node that has this config. A no-op if that node already knows it as given.
     ///
     /// # Errors
     /// If the registration is invalid or conflicts with another node.

@@ -7,8 +7,7 @@ use super::Config;
 use crate::api::groups::directory_number;
 use crate::api::outcome::GroupId;
 
-/// Multiplying by an odd constant is a bijection: it keeps one cluster's uids distinct, and scatters different
-/// clusters'.
+/// An odd factor is invertible: it keeps one cluster's uids distinct, and scatters those of different clusters.
 const SCATTER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 impl Config {
@@ -27,8 +26,7 @@ impl Config {
         self.uid_of(u128::from(slot) << 64 | u128::from(directory))
     }
 
-    /// The uid of any group. `made` is the catalog slot that created a dynamic group; 0 for a static group or a
-    /// catalog.
+    /// The uid of any group. `made` is the catalog slot that created a dynamic group, and otherwise 0.
     pub(crate) fn uid_of_group(&self, group: GroupId, made: Slot) -> u128 {
         let slot = if is(Bug::UidsAreUsedAgain) { group } else { made.0 };
         match directory_number(group) {

@@ -101,8 +101,7 @@ impl CheckedDisk {
         }
     }
 
-    /// Reports a violation as a write error, which is what the WAL checks: replaces the first write completion, or else
-    /// fails a write in flight.
+    /// Reports a violation as a write error, which the WAL checks: fails the first completed write, or one in flight.
     fn report_violation(&mut self, wrong: &str, done: &mut Vec<DiskDone>) {
         tracing::error!(wrong, "the log store breaks its contract");
         let error = DiskError::invalid("trust", "the log store", format!("it breaks its contract: {wrong}"));

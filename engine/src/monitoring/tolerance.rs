@@ -10,8 +10,7 @@ pub enum FaultTolerance {
     Survives,
     /// The group becomes unavailable, by design: it was configured with one or two replicas.
     FewCopies,
-    /// The group becomes unavailable: it is down to one or two voters, although this node has a replica that could
-    /// vote.
+    /// The group becomes unavailable: it is down to one or two voters, although this node's replica could vote.
     UnusedReplica(NodeId),
     /// The group becomes unavailable: it has three or more voters, but one of its quorums needs all of them.
     QuorumOfAll,

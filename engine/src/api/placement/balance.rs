@@ -223,8 +223,7 @@ impl<'a> Planner<'a> {
         self.hosted[node].iter().copied().filter(|at| !self.groups[*at].fixed).collect()
     }
 
-    /// Balances replica counts. The fullest node gives first, so no move has to be undone. Returns whether anything
-    /// moved.
+    /// Balances replica counts, fullest node first, so that no move has to be undone. Returns whether anything moved.
     fn balance_replicas(&mut self) -> bool {
         let mut untried: Vec<Vec<usize>> = (0..self.nodes.len()).map(|node| self.movable(node)).collect();
         // Prefer replicas that are being moved anyway.

@@ -49,8 +49,7 @@ impl Client {
         self.describe(group, &created)
     }
 
-    /// Like [`Client::keep_log`], but never affects a later group with the same id, unless the leader runs an older
-    /// release.
+    /// Like [`Client::keep_log`], but spares a later group with the same id, unless the leader runs an older release.
     ///
     /// # Errors
     /// If no leader responds in time, or the group was dropped.

@@ -28,9 +28,8 @@ struct Forgetting {
 }
 
 impl Client {
-    /// Permanently removes a node from the cluster, whether or not it is running. The other nodes stop dialing it,
-    /// reject it and its certificate, and no longer report it as missing. Its id cannot be reused. The call is
-    /// idempotent.
+    /// Permanently removes a node, running or not, from the cluster. The other nodes stop dialing it, reject it and its
+    /// certificate, and no longer report it as missing. Its id cannot be reused. The call is idempotent.
     ///
     /// The node must not vote in any group or catalog, nor host a replica of a placed group. Returns the nodes that are
     /// down or have not persisted the removal yet; they learn of it from the others.
