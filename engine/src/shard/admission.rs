@@ -138,10 +138,16 @@ impl Shard {
 
     fn reject_from(&mut self, at: u32, from: usize, rejection: Rejection) {
         let group = &mut self.groups[at as usize];
+        debug_assert!(
+            !group.open.iter().skip(1).any(OpenBatch::has_begun),
+            "only the first batch can be partly proposed"
+        );
         let refused: Vec<OpenBatch> = group.open.drain(from..).collect();
         let weight: usize = refused.iter().map(OpenBatch::weight).sum();
         group.open_bytes -= weight;
         self.proposals.dirty_bytes -= weight;
+        debug_assert_eq!(group.open_bytes, group.open.iter().map(OpenBatch::weight).sum::<usize>());
+        assert!(group.open_bytes <= self.proposals.dirty_bytes);
         for batch in refused {
             let error = if batch.has_begun() {
                 mark(Mark::LargeCutShort);

@@ -55,7 +55,8 @@ impl Shard {
         let now_ns = self.now_ns;
         let group = &mut self.groups[at as usize];
         let slot = group.apply.slot.next();
-        let entry = group.replica.log().get(slot).expect("what is chosen and not applied is in memory");
+        debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
+        let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
         let value: Value<Payload> = entry.value.clone();
         let made = group.apply.directory.len();
         let request = match &value.body {
@@ -123,11 +124,12 @@ impl Shard {
             && pending.slot <= slot
         {
             let queue = &mut self.groups[at as usize].pending;
-            let pending = queue.pop_front().expect("it is the front");
+            let pending = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
             self.note_unanswered(at, &pending);
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
+            debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
             pending.times.record(&mut self.phases, now_ns, u64::from(pending.entries));
             self.proposals.rounds.end(&pending.times);
             self.admission.note_slot(now_ns.saturating_sub(pending.times.closed));

@@ -98,7 +98,7 @@ impl Shard {
                 self.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() });
                 self.notices.push(Notice::Close(connection));
             }
-            Some(asked) if self.denies(connection, request, asked.needs()) => {}
+            Some(decoded) if self.denies(connection, request, decoded.needs()) => {}
             Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
                 self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
             }
@@ -109,13 +109,13 @@ impl Shard {
                 let terms = SubmitResponse::Terms(Terms { clock_ns: self.now_ns, repeat_ns });
                 self.send_reply(connection, request, &terms.encode());
             }
-            Some(asked) => {
-                let target = self.target_of(&asked);
-                if self.placement.shard_for(target) != self.shard.0 || needs_callback(&asked) {
-                    return self.notices.push(Notice::Forward(connection, request, asked));
+            Some(decoded) => {
+                let target = self.target_of(&decoded);
+                if self.placement.shard_for(target) != self.shard.0 || needs_callback(&decoded) {
+                    return self.notices.push(Notice::Forward(connection, request, decoded));
                 }
-                match self.request_of(asked, Caller { connection, request, back: None }) {
-                    Ok(asked) => self.on_request(target.number(), asked),
+                match self.request_of(decoded, Caller { connection, request, back: None }) {
+                    Ok(decoded) => self.on_request(target.number(), decoded),
                     Err(rejection) => self.reply(connection, request, &rejected(rejection)),
                 }
             }
@@ -148,7 +148,7 @@ impl Shard {
         }
         let upload = self.clients.uploads.get_mut(&connection);
         let Some(upload) = upload.filter(|upload| upload.entry == entry && upload.bytes.len() == offset) else {
-            let text = "a part does not follow the ones before it, or came too late: begin again".into();
+            let text = "upload part is out of order or timed out: restart the upload".into();
             return self.reply(connection, request, &ReplyV1::Failed { text });
         };
         upload.bytes.extend_from_slice(bytes);
@@ -156,7 +156,9 @@ impl Shard {
         if upload.bytes.len() < total as usize {
             return self.reply(connection, request, &ReplyV1::Done);
         }
-        let Upload { bytes, permit, .. } = self.clients.uploads.remove(&connection).expect("it was just there");
+        let Upload { bytes, permit, .. } =
+            self.clients.uploads.remove(&connection).expect("the upload was found above");
+        debug_assert_eq!(bytes.len(), total as usize, "the decoder rejects parts that end beyond the total");
         let entries = Entries { ends: smallvec::smallvec![total], bytes };
         if self.placement.shard(group) == self.shard.0 {
             let (permit, reply, submitted_ns) = (Some(permit), Reply::Client(connection, request), now_ns);
@@ -232,9 +234,8 @@ impl Shard {
         let mut body = reply.encode();
         if body.len() > FRAME_BODY_BYTES_MAX as usize {
             // Unbounded replies are paged, so this is a bug, but not worth stopping the node for.
-            tracing::error!(connection, request, bytes = body.len(), "a reply to a client is longer than a frame");
-            let text =
-                format!("the answer is longer than the {FRAME_BODY_BYTES_MAX} bytes that a reply holds: ask for less");
+            tracing::error!(connection, request, bytes = body.len(), "client reply exceeds the wire frame limit");
+            let text = format!("the response is longer than the limit of {FRAME_BODY_BYTES_MAX} bytes: request less");
             body = ReplyV1::Failed { text }.encode();
         }
         self.send_reply(connection, request, &body);
@@ -247,7 +248,7 @@ impl Shard {
         match outbox.push_control(encode_frame(CLIENT_REPLY, request, body), now_us) {
             Ok(()) => self.clients.ready.push(connection),
             Err(full) => {
-                tracing::warn!(connection, %full, "a client does not take its replies");
+                tracing::warn!(connection, %full, "closing a client that is not reading its replies");
                 self.notices.push(Notice::Close(connection));
             }
         }

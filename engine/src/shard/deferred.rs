@@ -42,14 +42,16 @@ impl Deferred {
     }
 
     /// Takes the group's oldest request if `is_ready` accepts its submission time.
-    fn pop(&mut self, group: GroupId, may_go: impl Fn(u64) -> bool) -> Option<ShardRequest> {
+    fn pop(&mut self, group: GroupId, is_ready: impl Fn(u64) -> bool) -> Option<ShardRequest> {
         let (requests, group_bytes) = self.groups.get_mut(&group)?;
-        let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| may_go(*submitted_ns))?;
+        let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
         let request = requests.pop_front();
         (*group_bytes, self.bytes) = (*group_bytes - bytes, self.bytes - bytes);
         if requests.is_empty() {
+            assert_eq!(*group_bytes, 0);
             self.groups.remove(&group);
         }
+        assert!(!self.groups.is_empty() || self.bytes == 0);
         request
     }
 }
@@ -69,6 +71,7 @@ impl Shard {
         let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
         if !self.awaits_preparation(group) {
             self.resume_group(group);
+            debug_assert!(self.deferred.of(group).next().is_none(), "no request overtakes a deferred one");
             return Some(request);
         }
         let group_bytes = self.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
@@ -85,6 +88,7 @@ impl Shard {
 
     /// Dispatches deferred requests whose state machine is back, or that have timed out.
     pub(super) fn resume_deferred(&mut self) {
+        debug_assert_eq!(self.deferred.bytes, self.deferred.groups.values().map(|(_, bytes)| bytes).sum::<usize>());
         for group in Vec::from_iter(self.deferred.groups.keys().copied()) {
             self.resume_group(group);
         }

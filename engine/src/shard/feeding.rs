@@ -134,6 +134,7 @@ impl Shard {
         if group.machine.is_none() && !group.is_machine_lent() || self.fatal.is_some() {
             return;
         }
+        debug_assert!(group.machine.is_none() || !group.is_machine_lent(), "a state machine has one owner");
         let entries = delivery.entries();
         let next = delivery.first_index + entries.len() as u64;
         // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
@@ -165,6 +166,7 @@ impl Shard {
 
     /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
     pub(super) fn queue_query(&mut self, at: u32, query: Query) {
+        debug_assert!(self.feeding.has_threads() && self.groups[at as usize].machine.is_some());
         self.queue_of(at).push_query(query);
     }
 
@@ -210,11 +212,14 @@ impl Shard {
             let job = queue.as_mut().and_then(|queue| queue.lend((at, names.id), machine, answers, *machine_next));
             self.feeding.loans += usize::from(job.is_some());
             self.feeding.jobs.extend(job);
+            debug_assert!(self.feeding.jobs.len() <= self.feeding.loans);
         }
     }
 
     /// Takes back a state machine from a finished job.
     pub(crate) fn on_applied_job(&mut self, ApplyDone { at, machine, result }: ApplyDone) {
+        assert!(self.feeding.loans > 0, "a job finishes once");
+        assert!(self.groups[at as usize].machine.is_none(), "a state machine has one owner");
         self.feeding.loans -= 1;
         self.feeding.ended += 1;
         let number = self.feeding.ended;
@@ -250,7 +255,8 @@ impl Shard {
         self.cancel_queued_checkpoint(at);
         self.feeding.starved.remove(&at);
         if let Some(queue) = self.groups[at as usize].queue.take() {
-            assert!(!queue.is_lent(), "a group stays until its machine is back");
+            assert!(!queue.is_lent(), "a group cannot leave during an apply job");
+            assert!(queue.bytes() <= self.feeding.bytes);
             self.feeding.bytes -= queue.bytes();
             self.feed_starved();
         }

@@ -90,6 +90,7 @@ impl Forwarding {
 
     /// Schedules all active submitters, to check for timeouts and leader changes.
     pub(super) fn tick(&mut self) {
+        debug_assert_eq!(self.bytes, self.submitters.values().map(Submitter::bytes).sum::<usize>());
         self.due.extend(&self.active);
     }
 
@@ -131,6 +132,7 @@ impl Forwarding {
         self.number += 1;
         submitter.note_moved();
         self.bytes += submitter.bytes();
+        assert!(!self.submitters.contains_key(&(group, self.number)));
         self.submitters.insert((group, self.number), submitter);
         self.active.insert((group, self.number));
     }
@@ -190,6 +192,7 @@ impl Shard {
                 continue;
             }
             self.step_submitter(group, &mut submitter);
+            debug_assert!(!submitter.is_idle() || submitter.bytes() == 0);
             if submitter.is_idle() {
                 self.forwarding.active.remove(&key);
             }

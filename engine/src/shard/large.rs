@@ -212,6 +212,7 @@ impl Shard {
         run: Run,
         permit: Option<LargePermit>,
     ) -> Result<(), (Run, Rejection)> {
+        assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
         let Cutting { part_bytes, .. } = self.large.cutting;
         let refused = match self.admit(at, part_bytes, run.submitted_ns) {
             Err(rejection) => Some(rejection),
@@ -280,10 +281,13 @@ impl Shard {
     pub(super) fn close_part(&mut self, at: u32) {
         let now_ns = self.now_ns;
         let group = &mut self.groups[at as usize];
-        let origin = group.replica.epoch().expect("the caller has seen that it may propose");
-        let batch = group.open.front_mut().expect("the caller has seen it");
-        let large = batch.large.as_mut().expect("the caller has seen it");
+        let origin = group.replica.epoch().expect("only a leader proposes");
+        let batch = group.open.front_mut().expect("a large entry is first in the queue");
+        let large = batch.large.as_mut().expect("a large entry is first in the queue");
         let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
+        assert!(part.number < part.count && !range.is_empty());
+        assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
+        assert!(group.pending.len() < PARTS_IN_FLIGHT_MAX);
         large.next += 1;
         large.origin = Some(origin);
         let (client, sequence) = batch.session.unwrap_or((0, 0));
@@ -363,9 +367,10 @@ impl Shard {
 
     // ---- reassembly ----
 
-    /// Starts reassembling the entry at `position` in the group's `indexes`, for the state machine.
+    /// Starts reassembling the entry at position `place` in the group's `indexes`, for the state machine.
     pub(super) fn gather_for_machine(&mut self, at: u32, place: usize) {
         let group = &mut self.groups[at as usize];
+        assert!(!group.feeding, "a group has one replay at a time");
         group.feeding = true;
         group.gathers_from = Some(group.indexes[place].0);
         self.gather(at, place, Goal::Machine);
@@ -385,6 +390,7 @@ impl Shard {
         let group = &self.groups[at as usize];
         let (first, index) = group.indexes[place];
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
+        debug_assert!(first < last, "a large entry has several parts");
         let number = self.large.next_gather;
         self.large.next_gather += 1;
         let (bytes, reading) = (Vec::new(), false);
@@ -416,7 +422,9 @@ impl Shard {
                 }
                 Step::Done => self.gathered(gather),
                 Step::Gone => self.give_up(gather, None),
-                Step::Lost => self.give_up(gather, Some("the log's index lacks a part of an entry".into())),
+                Step::Lost => {
+                    self.give_up(gather, Some("a part of a large entry is missing from the WAL index".into()))
+                }
             }
             if self.fatal.is_some() {
                 return;
@@ -437,7 +445,7 @@ impl Shard {
             }
             let log = group.replica.log();
             if gather.next > log.floor() {
-                let entry = log.get(gather.next).expect("what is chosen and above the floor is in memory");
+                let entry = log.get(gather.next).expect("chosen slots above the floor are in memory");
                 let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
                 payload.with_body(|body| gather.bytes.extend_from_slice(body));
                 gather.next = gather.next.next();
@@ -462,10 +470,11 @@ impl Shard {
     pub(super) fn on_gather_read(&mut self, number: u64, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some(place) = self.large.gathers.iter().position(|gather| gather.number == number) else { return };
         let gather = &mut self.large.gathers[place];
+        assert!(gather.reading);
         gather.reading = false;
         for record in result {
             let part = record.map_err(|error| error.to_string()).and_then(|record| {
-                part_of(&record, gather.next).map(<[u8]>::to_vec).ok_or("a record is not what the index says".into())
+                part_of(&record, gather.next).map(<[u8]>::to_vec).ok_or("a record does not match the WAL index".into())
             });
             match part {
                 Ok(part) => {
@@ -473,7 +482,7 @@ impl Shard {
                     gather.next = gather.next.next();
                 }
                 Err(reason) => {
-                    let gather = self.large.gathers.remove(place).expect("it is there");
+                    let gather = self.large.gathers.remove(place).expect("the position is valid");
                     return self.give_up(gather, Some(reason));
                 }
             }
@@ -482,6 +491,7 @@ impl Shard {
 
     /// Delivers a reassembled entry.
     fn gathered(&mut self, gather: Gather) {
+        assert!(!gather.reading && gather.next > gather.last, "only complete entries are delivered");
         let Gather { group: at, index, last, bytes, goal, .. } = gather;
         let group = &mut self.groups[at as usize];
         match goal {
@@ -552,7 +562,7 @@ impl Shard {
         let place = group.indexes.partition_point(|(_, first)| *first < index);
         let large = group.indexes.get(place).filter(|(_, first)| *first == index);
         let Some((first, slots)) = large.map(|(first, _)| (*first, group.indexes.slots(*first))) else {
-            return self.answer(reply, failed("no entry in parts begins at this index"));
+            return self.answer(reply, failed("there is no large entry at this index"));
         };
         if u64::from(part) >= slots || slots == 1 {
             return self.answer(reply, failed("the entry has no such part"));
@@ -561,7 +571,7 @@ impl Shard {
         let answer = |bytes| ReplyV1::Part { index, part, parts: slots as u32, next_index, bytes };
         let log = group.replica.log();
         if slot > log.floor() {
-            let entry = log.get(slot).expect("what is chosen and above the floor is in memory");
+            let entry = log.get(slot).expect("chosen slots above the floor are in memory");
             let Body::Batch(payload) = &entry.value.body else { unreachable!("parts are batches") };
             let answer = answer(payload.with_body(<[u8]>::to_vec));
             return self.answer(reply, answer);
@@ -583,7 +593,7 @@ impl Shard {
         reply: ReplyTo<ReplyV1>,
         result: Vec<Result<Vec<u8>, DiskError>>,
     ) {
-        let wrong = || ReadError::Disk("a record is not what the index says".into());
+        let wrong = || ReadError::Disk("a record does not match the WAL index".into());
         let body = match result.into_iter().next() {
             Some(Ok(record)) => part_of(&record, slot).map(<[u8]>::to_vec).ok_or_else(wrong),
             Some(Err(error)) => Err(ReadError::Disk(error.to_string())),

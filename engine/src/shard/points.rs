@@ -122,6 +122,7 @@ impl Shard {
             self.points.groups.push(at);
         }
         reads.push(read);
+        debug_assert!(self.points.waiting < POINT_READS_MAX);
         self.points.waiting += 1;
         self.show_interest(at);
     }
@@ -135,6 +136,7 @@ impl Shard {
                 self.points.groups.push(at);
             }
         }
+        debug_assert_eq!(self.points.groups.is_empty(), self.points.waiting == 0);
     }
 
     /// On the leader, assigns a read index to reads covered by the lease or a confirmed round. Returns whether any read
@@ -167,6 +169,7 @@ impl Shard {
     fn serve_points_of(&mut self, at: u32) {
         let now_ns = self.now_ns;
         let mut reads = std::mem::take(&mut self.groups[at as usize].points);
+        debug_assert!(reads.len() <= self.points.waiting);
         let by_lease = self.set_targets(at, &mut reads);
         let group = &self.groups[at as usize];
         let applied = group.apply.next_index - 1;
@@ -178,7 +181,7 @@ impl Shard {
         let holds_queries = group.is_machine_lent() || group.still && self.feeding.has_threads();
         let away = group.checkpoints.away;
         let point = |index, ballot: Option<Ballot>| ReadPoint { index, epoch: ballot.map(Epoch) };
-        let vouched = |read: &PointRead| match (&read.reply, read.consistency) {
+        let servable = |read: &PointRead| match (&read.reply, read.consistency) {
             // The follower waits for its own state machine.
             (PointReply::Peer(..), _) => read.target.map(|(index, ballot)| point(index, Some(ballot))),
             // A checkpoint is being restored, so the state machine's data is unreadable, even in external storage.
@@ -191,14 +194,15 @@ impl Shard {
         let mut answered = Vec::new();
         let mut expired = Vec::new();
         let is_over = |read: &PointRead| read.until_ns <= now_ns || read.asker.is_gone();
-        for read in reads.extract_if(.., |read| vouched(read).is_some() || is_over(read)) {
-            match vouched(&read) {
+        for read in reads.extract_if(.., |read| servable(read).is_some() || is_over(read)) {
+            match servable(&read) {
                 Some(point) => answered.push((read.reply, point)),
                 None => expired.push(read),
             }
         }
         self.points.waiting -= answered.len() + expired.len();
         self.ask_point(at, &mut reads, by_lease);
+        debug_assert!(self.groups[at as usize].points.is_empty(), "no read arrives while reads are served");
         self.groups[at as usize].points = reads;
         for (reply, point) in answered {
             self.answer_point(Some(at), reply, Ok(point));
@@ -462,6 +466,7 @@ impl Shard {
                 self.answer_point(None, read.reply, Err(ReadError::Stopping));
             }
         }
+        debug_assert_eq!(self.points.waiting, 0);
     }
 }
 

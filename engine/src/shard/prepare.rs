@@ -26,7 +26,7 @@ impl Shard {
             }
             Err(reason) => {
                 mark(Mark::EntryRefused);
-                tracing::debug!(group = group.names.id, %reason, "a state machine refuses an entry");
+                tracing::debug!(group = group.names.id, %reason, "before_propose rejected an entry");
                 Err(Rejection::Refused)
             }
         }
@@ -43,11 +43,11 @@ impl Shard {
     /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
     pub(super) fn prepare(&mut self, at: u32, entries: &Entries) -> Result<Option<Entries>, Rejection> {
         let mut prepared: Option<Entries> = None;
-        for (place, entry) in entries.iter().enumerate() {
+        for (position, entry) in entries.iter().enumerate() {
             let entry = self.prepare_one(at, entry)?;
             if prepared.is_none() && matches!(entry, Cow::Owned(_)) {
                 let mut before = Entries::new();
-                entries.iter().take(place).for_each(|entry| before.append_one(entry));
+                entries.iter().take(position).for_each(|entry| before.append_one(entry));
                 prepared = Some(before);
             }
             if let Some(prepared) = &mut prepared {

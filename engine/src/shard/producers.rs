@@ -52,7 +52,7 @@ impl LocalShard<'_> {
     /// # Panics
     /// If called outside [`Producer::wake`].
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
-        let producer = self.producer.expect("only a producer proposes through its shard");
+        let producer = self.producer.expect("LocalShard::propose must be called from Producer::wake");
         let at = self.shard.group_at(group).ok_or_else(|| self.shard.not_here(group));
         let proposed = at.and_then(|at| self.shard.propose_one(at, entry, producer, tag));
         proposed.inspect_err(|rejection| self.shard.measures.count(1, Some((*rejection).into())))

@@ -82,6 +82,7 @@ impl Shard {
         self.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
         let size = (entries.ends.len(), entries.bytes.len());
         let batch = self.batch_for(at, size, session);
+        debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
         batch.entries.append(entries);
         batch.runs.push(run);
         self.note_dirty(at, bytes);
@@ -134,6 +135,7 @@ impl Shard {
 
     pub(super) fn note_dirty(&mut self, at: u32, bytes: usize) {
         let group = &mut self.groups[at as usize];
+        debug_assert!(!group.open.is_empty());
         group.open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
         if !group.dirty {
@@ -165,6 +167,7 @@ impl Shard {
         }
         if !self.proposals.closed_handles.contains(&handle) {
             self.proposals.closed_handles.push_back(handle);
+            assert!(self.proposals.closed_handles.len() <= CLOSED_HANDLES_MAX);
         }
     }
 
@@ -274,6 +277,7 @@ impl Shard {
             let quorum_is_leaving = self.quorum_is_leaving(*at);
             let group = &mut self.groups[*at as usize];
             let Some(batch) = group.open.front() else {
+                debug_assert_eq!(group.open_bytes, 0);
                 group.dirty = false;
                 return false;
             };
@@ -303,7 +307,7 @@ impl Shard {
                 parts += 1;
                 self.close_part(*at);
             } else {
-                let batch = group.open.pop_front().expect("it is the front");
+                let batch = group.open.pop_front().expect("the queue is not empty");
                 let session = batch.session;
                 self.close_batch(*at, batch);
                 self.close_neighbours(*at, session);
@@ -320,6 +324,7 @@ impl Shard {
         dirty.append(&mut again);
         dirty.append(&mut self.proposals.dirty);
         self.proposals.dirty = dirty;
+        debug_assert!(!self.proposals.dirty.is_empty() || self.proposals.dirty_bytes == 0);
     }
 
     /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
@@ -336,13 +341,14 @@ impl Shard {
             if next.large.is_some() || !fits || !group.replica.can_propose() {
                 return;
             }
-            let batch = group.open.pop_front().expect("it is the front");
+            let batch = group.open.pop_front().expect("the queue is not empty");
             previous = batch.session;
             self.close_batch(at, batch);
         }
     }
 
     fn close_batch(&mut self, at: u32, batch: OpenBatch) {
+        debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
         let group = &mut self.groups[at as usize];
         group.open_bytes -= entries.body_bytes() - 4;
@@ -357,7 +363,7 @@ impl Shard {
             // Local producers append directly to the batch, so their queueing time is 0.
             self.phases.queue.record_weighted(0, local);
         }
-        let origin = group.replica.epoch().expect("the caller has seen that it may propose");
+        let origin = group.replica.epoch().expect("only a leader proposes");
         let slot = group.replica.log().last().next();
         let times = SlotTimes { opened: opened_ns, closed: self.now_ns, ..SlotTimes::default() };
         let bytes = entries.body_bytes();
@@ -386,6 +392,7 @@ impl Shard {
             };
             pending.runs.into_iter().for_each(|run| self.note_failure(at, run, error));
         }
+        assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
         let ending = self.groups[at as usize].ending;
         let leader = self.leader_of(at);
         self.reject_open(at, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } });

@@ -77,7 +77,7 @@ impl Shard {
             ShardRequest::ChangeMembership { version, change, wait_ns, reply } => {
                 self.change_membership(group, version, change, until(wait_ns), reply);
             }
-            ShardRequest::Introduce { .. } => unreachable!("the driver takes it"),
+            ShardRequest::Introduce { .. } => unreachable!("handled by the driver"),
             ShardRequest::Introductions { reply } => {
                 let list = self.introductions();
                 self.answer(reply, list);

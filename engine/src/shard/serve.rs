@@ -65,7 +65,7 @@ impl Shard {
         }
         let mut records = Vec::new();
         for slot in (from.0..=through.0).map(Slot) {
-            let value = self.kept_by(at, peer, &log.get(slot).expect("it is in memory").value);
+            let value = self.kept_by(at, peer, &log.get(slot).expect("slots above the floor are in memory").value);
             wire::append_learned(&mut records, group.names.uid, slot, through, log.chosen(), &value);
         }
         self.send_records(peer, records);
@@ -113,7 +113,7 @@ impl Shard {
             let record = match record {
                 Ok(record) => record,
                 Err(error) => {
-                    tracing::error!(%error, "a chosen value cannot be read back");
+                    tracing::error!(%error, "cannot read a chosen value from the WAL");
                     break;
                 }
             };
@@ -158,6 +158,7 @@ impl Shard {
                 }
                 self.reads.waiters += 1;
                 group.waiters.push(request);
+                debug_assert!(group.waiters.len() <= self.reads.waiters);
                 self.reads.waiting.push(at);
                 self.show_interest(at);
             } else {
@@ -226,6 +227,7 @@ impl Shard {
     /// Takes the reads that are waiting for a group's new entries.
     pub(super) fn take_waiters(&mut self, at: u32) -> Vec<ReadRequest> {
         let waiters = std::mem::take(&mut self.groups[at as usize].waiters);
+        assert!(waiters.len() <= self.reads.waiters);
         self.reads.waiters -= waiters.len();
         waiters
     }
@@ -295,8 +297,8 @@ impl Shard {
                     group = id,
                     next,
                     first,
-                    "the log no longer has what the state machine needs, and there is no intact checkpoint: the other \
-                     nodes are asked for one"
+                    "entries that the state machine needs were trimmed, and there is no intact checkpoint: \
+                     requesting one from the other nodes"
                 );
                 group.checkpoints.lacks = true;
             } else {
@@ -334,7 +336,7 @@ impl Shard {
             if group.indexes.slots(slot) > 1 {
                 return self.gather_for_machine(at, place);
             }
-            let value = group.replica.log().get(slot).expect("it is above the floor").value.clone();
+            let value = group.replica.log().get(slot).expect("slots above the floor are in memory").value.clone();
             let Body::Batch(payload) = &value.body else { unreachable!("only batches have indexes") };
             payload.with_body(|body| self.hand_over(at, slot, first, body));
         }
@@ -406,7 +408,7 @@ fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> CommittedE
         }
         let skip = request.from_index.saturating_sub(*first) as usize;
         payload.with_body(|body| {
-            let batch = Batch::decode(body).expect("a batch is checked when it comes in");
+            let batch = Batch::decode(body).expect("batches are validated on arrival");
             batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
         });
     }
@@ -424,7 +426,7 @@ fn collect(
     for (record, first) in result.into_iter().zip(firsts) {
         let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
         let batch = read_back(&record).and_then(|(_, body)| Batch::decode(body).ok());
-        let batch = batch.ok_or_else(|| ReadError::Disk("a record is not what the index says".into()))?;
+        let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
         let skip = request.from_index.saturating_sub(*first) as usize;
         batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
     }

@@ -129,10 +129,12 @@ impl Periods {
         self.forget(at);
         self.noted.insert(at, noted);
         self.due.insert((noted.due_ns, at));
+        assert_eq!(self.noted.len(), self.due.len());
     }
 
     fn forget(&mut self, at: u32) {
         if let Some(noted) = self.noted.remove(&at) {
+            debug_assert!(self.due.contains(&(noted.due_ns, at)));
             self.due.remove(&(noted.due_ns, at));
         }
     }
@@ -158,7 +160,7 @@ impl Shard {
             Ask::Close(session) => Command::Close { session: session ^ self.groups[at as usize].kind.session_mark() },
             Ask::Keep(keep) => Command::Keep(keep),
         };
-        self.propose(at, &Entries::one(b"").expect("nothing fits everywhere"), Some(command.header()), run)
+        self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
     }
 
     /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
@@ -192,7 +194,8 @@ impl Shard {
         if self.epoch_of(at).is_some() {
             let reply = Reply::Callback(Box::new(|_| ()));
             let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
-            let _ = self.propose(at, &Entries::one(b"").expect("nothing fits everywhere"), Some(command.header()), run);
+            let _ =
+                self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run);
         }
     }
 }

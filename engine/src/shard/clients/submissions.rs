@@ -58,7 +58,7 @@ impl Clients {
         let outbox = self.outbox(connection)?;
         for body in response.encode_in_parts() {
             let frame = Chunk::Owned(encode_frame(CLIENT_REPLY, request, &body));
-            outbox.push_bulk([frame], now_us).expect("the lane has room for these answers and their frames");
+            outbox.push_bulk([frame], now_us).expect("the bulk queue has room for this response");
         }
         self.ready.push(connection);
         None

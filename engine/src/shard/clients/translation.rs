@@ -103,7 +103,7 @@ impl Shard {
                 let reply = SubmitReply::Batch(caller.callback_with(submissions::response));
                 Ok(ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(Some(id))))
             }
-            ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("it is answered where it comes in"),
+            ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("handled on the connection's shard"),
         }
     }
 
@@ -120,7 +120,7 @@ impl Shard {
                 let reply = caller.outcome();
                 ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
             }
-            Request::AppendPart { .. } => unreachable!("parts are gathered where they come in"),
+            Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
             Request::OpenSession { .. } => {
                 ShardRequest::Session { ask: Ask::Open, submitted_ns, reply: caller.outcome() }
             }

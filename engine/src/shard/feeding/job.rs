@@ -28,7 +28,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
     pub(super) fn entries(&self) -> Batch<'_> {
         match &self.large {
             Some(end) => Batch::of_one(end, self.bytes.as_ref()),
-            None => Batch::decode(self.bytes.as_ref()).expect("a batch is checked when it comes in"),
+            None => Batch::decode(self.bytes.as_ref()).expect("batches are validated on arrival"),
         }
     }
 
@@ -40,7 +40,7 @@ impl<B: AsRef<[u8]>> Delivery<B> {
         answers: &'a Answers,
     ) -> Result<CommittedBatch<'a>, MachineError> {
         if self.needed_index > self.first_index && !machine.skips_what_it_holds() {
-            return Err(format!("it holds index {}, within a batch", self.needed_index - 1).into());
+            return Err(format!("its durable index {} is in the middle of a batch", self.needed_index - 1).into());
         }
         Ok(CommittedBatch::new(self.slot.0, self.first_index, entries).with_answers(answers))
     }

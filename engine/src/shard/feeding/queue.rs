@@ -95,17 +95,19 @@ impl ApplyQueue {
         (at, group): (u32, GroupId),
         home: &mut Option<Box<dyn StateMachine>>,
         answers: &Arc<Answers>,
-        handed_next: u64,
+        delivered_next: u64,
     ) -> Option<ApplyJob> {
         let end = self.checkpoint.as_ref().map_or(u64::MAX, |state| state.next_index);
-        let takes_checkpoint = end <= handed_next;
+        let takes_checkpoint = end <= delivered_next;
         let machine = home.take_if(|_| self.is_busy() || takes_checkpoint)?;
+        assert!(self.loan.is_none(), "a group has one job at a time");
         let count = self.batches.partition_point(|batch| batch.first_index < end);
         let batches: Vec<_> = self.batches.drain(..count).collect();
         let bytes = batches.iter().map(|batch| batch.bytes.len() + OVERHEAD_BYTES).sum();
         self.bytes -= bytes;
+        assert_eq!(self.batches.is_empty(), self.bytes == 0);
         let durable_index =
-            if is_any(AnyBug::TrimsOutrunApplyThreads) { handed_next - 1 } else { machine.durable_index() };
+            if is_any(AnyBug::TrimsOutrunApplyThreads) { delivered_next - 1 } else { machine.durable_index() };
         self.loan = Some(Loan { needed_index: batches.first().map(|batch| batch.needed_index), durable_index, bytes });
         let (answers, queries) = (Arc::clone(answers), std::mem::take(&mut self.queries));
         let checkpoint = self.checkpoint.take_if(|_| takes_checkpoint);
@@ -119,7 +121,7 @@ impl ApplyQueue {
     /// Records that the job finished as the shard's `number`th. Returns the bytes charged for the job.
     pub(super) fn end_loan(&mut self, number: u64) -> usize {
         self.last_job = number;
-        self.loan.take().expect("a job is done once").bytes
+        self.loan.take().expect("a job finishes once").bytes
     }
 
     /// Charges `bytes` to the backlog until the state machine has applied `index`.
@@ -133,6 +135,7 @@ impl ApplyQueue {
         while let Some((_, bytes)) = self.unanswered.front().filter(|(index, _)| *index < next_index) {
             self.unanswered_bytes -= bytes;
             self.unanswered.pop_front();
+            debug_assert!(!self.unanswered.is_empty() || self.unanswered_bytes == 0);
         }
     }
 

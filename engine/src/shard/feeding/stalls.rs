@@ -39,7 +39,7 @@ impl Stalls {
                 tracing::warn!(
                     group,
                     took = time_text(Duration::from_nanos(end_ns - begin_ns)),
-                    "a state machine has held up all groups of its shard: set `Options::apply_threads` if it must block"
+                    "a slow apply blocked all groups of its shard: set `Options::apply_threads` if the state machine blocks"
                 );
             }
         }

@@ -56,6 +56,7 @@ impl Identified {
     }
 
     pub(super) fn push(&mut self, key: RequestKey, submission: Submission) {
+        debug_assert!(submission.reply.is_some());
         self.obstacle.take_if(|_| self.requests.is_empty());
         self.bytes += submission.bytes();
         self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
@@ -108,6 +109,7 @@ impl Identified {
         let is_meant = |request: &mut Request| request.attempt.0 == attempt && request.outcome.is_none();
         let Some(at) = self.in_flight().position(is_meant) else { return false };
         let request = &mut self.requests[at];
+        debug_assert!(request.open_attempts > 0 && request.attempt.1 <= request.highest_epoch);
         let is_latest_epoch = std::mem::take(&mut request.attempt).1 == request.highest_epoch;
         request.due_ns = now_ns + RETRY_NS;
         match verdict {
@@ -127,8 +129,9 @@ impl Identified {
     }
 
     fn remove(&mut self, at: usize) -> Request {
-        let request = self.requests.remove(at).expect("the caller has found it");
+        let request = self.requests.remove(at).expect("the position is valid");
         self.bytes -= request.submission.bytes();
+        debug_assert!(!self.requests.is_empty() || self.bytes == 0);
         request
     }
 
@@ -156,9 +159,11 @@ impl Identified {
         loop {
             let Some(at) = self.in_flight().position(is_done) else { return };
             let Request { mut submission, outcome, .. } = self.remove(at);
-            let (committed, answers) = outcome.expect("it is done");
+            let (committed, answers) = outcome.expect("the request is committed");
             match answers.or_else(|| recall(committed)) {
-                Some(answers) => submission.reply.expect("it is answered once").succeed(committed, answers.into_iter()),
+                Some(answers) => {
+                    submission.reply.expect("a submission completes once").succeed(committed, answers.into_iter())
+                }
                 None => submission.fail(SubmitError::AnswerLost(Some(committed))),
             }
         }
@@ -195,5 +200,6 @@ impl Identified {
             request.submission.fail(error);
             false
         });
+        debug_assert_eq!(self.bytes, self.requests.iter().map(|request| request.submission.bytes()).sum::<usize>());
     }
 }

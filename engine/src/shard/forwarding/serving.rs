@@ -76,6 +76,7 @@ impl Shard {
     /// entries.
     fn obstacle_to_request(&mut self, at: u32, standing: Standing) -> Option<Obstacle> {
         let apply = &self.groups[at as usize].apply;
+        debug_assert!(matches!(standing, Standing::First | Standing::Follows(_)));
         let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
         let replicas = self.sharers(at);
         let node_that_is = |upgraded| {
@@ -148,7 +149,7 @@ impl Shard {
         let group = &self.groups[at as usize];
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
-            self.session_here(at, Some((attempt.session, attempt.sequence))).expect("it was given");
+            self.session_here(at, Some((attempt.session, attempt.sequence))).expect("a session was passed");
         let is_settled = match attempt.request() {
             Some(key) => !matches!(group.apply.standing(key), Standing::First | Standing::Follows(_)),
             None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),

@@ -198,6 +198,7 @@ impl Submitter {
             }
         }
         let Some(Session { id, .. }) = self.session else {
+            debug_assert!(self.flying.is_empty(), "batches are in flight only within a session");
             let is_due = !self.queue.is_empty() && now_ns >= self.paused_until_ns;
             return is_due.then(|| {
                 (self.opening, self.paused_until_ns) = (number, now_ns + timeout_ns);
@@ -247,6 +248,8 @@ impl Submitter {
             Batch { sequence, count, submissions, made_ns: now_ns, attempt: 0, open_attempts: 0, due_ns: 0, progress };
         let bytes = batch.bytes();
         (self.queued_bytes, self.flying_bytes) = (self.queued_bytes - bytes, self.flying_bytes + bytes);
+        debug_assert_eq!(self.queue.is_empty(), self.queued_bytes == 0);
+        debug_assert!(self.flying.back().is_none_or(|last| last.sequence + u64::from(last.count) <= sequence));
         self.flying.push_back(batch);
         Some(self.flying.len() - 1)
     }
@@ -263,6 +266,7 @@ impl Submitter {
         }
         let is_open = |batch: &Batch| batch.progress == Progress::Open;
         let Some(at) = self.flying.iter().position(|batch| batch.attempt == attempt && is_open(batch)) else { return };
+        debug_assert!(self.flying[at].open_attempts > 0);
         let is_latest_epoch = self.session.zip(self.route).is_some_and(|(of, route)| of.highest_epoch == route.epoch);
         match verdict {
             Verdict::Committed(position) => self.note_progress(at, Progress::Committed(*position, now_ns)),
@@ -281,6 +285,7 @@ impl Submitter {
     }
 
     fn on_opened(&mut self, verdict: &Verdict, now_ns: u64) {
+        assert!(self.session.is_none() && self.flying.is_empty());
         (self.opening, self.paused_until_ns) = (0, now_ns + RETRY_NS);
         match verdict {
             Verdict::Committed(Some((id, _))) => {
@@ -301,6 +306,7 @@ impl Submitter {
 
     /// Handles a definite rejection: the batch at `at` will never take effect, and so neither will later batches.
     fn on_rejected(&mut self, at: usize, obstacle: &Obstacle, now_ns: u64) {
+        debug_assert!(self.flying.iter().position(|batch| batch.progress == Progress::Open) == Some(at));
         mark(Mark::SubmissionRejected);
         let submissions = &mut self.flying[at].submissions;
         match (obstacle, &mut submissions[..]) {
@@ -349,6 +355,8 @@ impl Submitter {
                 self.queue.push_front(submission);
             }
         }
+        debug_assert_eq!(self.flying_bytes, self.flying.iter().map(Batch::bytes).sum::<usize>());
+        debug_assert_eq!(self.queued_bytes, self.queue.iter().map(Submission::bytes).sum::<usize>());
     }
 
     /// Fails all batches in flight. Their sequence numbers cannot be reused, so this also discards the session.
@@ -398,12 +406,14 @@ impl Submitter {
                 None => own.for_each(drop),
             }
         }
+        debug_assert!(batch.submissions.iter().all(|submission| submission.reply.is_none()));
         Some((batch.submissions.len() as u32, batch.made_ns))
     }
 
     fn remove(&mut self, at: usize) -> Batch {
-        let batch = self.flying.remove(at).expect("the caller has found it");
+        let batch = self.flying.remove(at).expect("the position is valid");
         self.flying_bytes -= batch.bytes();
+        debug_assert!(!self.flying.is_empty() || self.flying_bytes == 0);
         batch
     }
 
@@ -454,5 +464,6 @@ impl Submitter {
         self.fail_queue(error);
         self.abandon_flying();
         self.identified.give_up(|_| true);
+        assert!(self.is_idle() && self.bytes() == 0);
     }
 }
