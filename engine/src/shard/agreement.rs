@@ -1,13 +1,14 @@
-//! Whether replicas have applied the same values: they compare the chained checksums of their apply states.
+//! Divergence detection: replicas compare the chained checksums of the slots that they have applied.
 //!
-//! The checksum of each record reveals what a disk has changed. This reveals what nothing else does: that two replicas hold
-//! different values in one slot, because of a memory fault or a bug in this program. A leader sends the others its chained
-//! checksum at every [`EVERY_SLOTS`]th slot, and when its group falls silent. A replica with the same checksum stays silent;
-//! one that differs sends its own to all, and so does any replica that differs from that one. So each learns what most have,
-//! and a replica that differs from most voters stops before it serves more of what the others do not have.
+//! Record checksums detect disk corruption, but not two replicas with different values in one slot, as a memory fault
+//! or a bug can cause. So the leader broadcasts its chained checksum every [`CHECKSUM_INTERVAL_SLOTS`] slots and when
+//! the group quiesces. A replica responds only on a mismatch, by broadcasting its own checksum. A replica that differs
+//! from the majority of voters stops before it serves more diverged data.
 //!
-//! Invariants: a checksum that is sent is that of an applied slot, and so of a chosen one; a replica stops only if more than
-//! half of the voters have sent the same checksum for a slot that it has applied, and its own is different.
+//! Invariants:
+//! - Only checksums of applied, and therefore chosen, slots are sent.
+//! - A replica stops only if a majority of voters sent one checksum for a slot that it has applied, and its own
+//!   differs.
 
 use synod_core::Slot;
 use synod_core::planted::{Bug, is};
@@ -16,9 +17,8 @@ use super::Shard;
 use super::events::Event;
 use crate::codec::wire;
 
-/// How often a leader sends its checksum, in slots.
 const EVERY_SLOTS: u64 = 1024;
-/// How many of its own checksums a replica remembers, as it may have applied more than its leader had when it sent one.
+/// Own checksums to retain: by the time a checksum arrives, this replica may have applied further slots.
 const KEPT: usize = 2;
 
 /// The chained checksum after a slot.
@@ -28,23 +28,23 @@ struct Sum {
     chain: u32,
 }
 
-/// A checksum that another replica has sent, and that has not been found to match this one's.
+/// A peer's checksum that has not been matched locally.
 #[derive(Clone, Copy, Debug)]
 struct Claim {
     peer: usize,
     sum: Sum,
-    /// It was reported that they differ.
+    /// The mismatch has been logged.
     reported: bool,
 }
 
-/// What a group's replica knows about checksums.
+/// A replica's state for divergence detection.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
-    /// Its own last ones.
+    /// This replica's latest checksums, newest first.
     own: [Sum; KEPT],
-    /// For each other replica, its last one if that differs, or if its slot is not applied here yet.
+    /// Each peer's latest checksum, if it mismatches or its slot is not applied here yet.
     claims: Vec<Claim>,
-    /// The last slot whose checksum was sent to all.
+    /// The last slot whose checksum was broadcast.
     told: Slot,
 }
 
@@ -54,7 +54,7 @@ impl Agreement {
         slot.0.is_multiple_of(EVERY_SLOTS) || self.claims.iter().any(|claim| claim.sum.slot == slot)
     }
 
-    /// How many checksums of others have not been found to match.
+    /// The number of unmatched peer checksums.
     #[cfg(feature = "simulation")]
     pub(super) fn claims(&self) -> usize {
         self.claims.len()
@@ -67,10 +67,9 @@ impl Agreement {
         }
     }
 
-    /// Keeps the claims that differ from this replica's checksums, and those for slots after `applied`. Returns this replica's
-    /// checksum of the last slot in which one differs.
+    /// Discards matching peer checksums. Returns this replica's checksum for the highest slot with a mismatch.
     fn compare(&mut self, applied: Slot) -> Option<Sum> {
-        // A slot that was applied here but is no longer remembered is too old to compare.
+        // A slot that is applied, but whose checksum is no longer retained, is too old to compare.
         self.claims
             .retain(|Claim { sum, .. }| at_slot(&self.own, sum.slot).map_or(sum.slot > applied, |own| own != *sum));
         if is(Bug::ChainsAreNotCompared) {
@@ -85,7 +84,7 @@ fn at_slot(sums: &[Sum], slot: Slot) -> Option<Sum> {
 }
 
 impl Shard {
-    /// A slot was applied.
+    /// Called after each applied slot.
     pub(super) fn note_chain(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
@@ -98,7 +97,7 @@ impl Shard {
         }
     }
 
-    /// A group that this node leads falls silent.
+    /// Broadcasts the leader's checksum when its group quiesces.
     pub(super) fn tell_last_chain(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
@@ -108,7 +107,7 @@ impl Shard {
         }
     }
 
-    /// Sends a checksum to all peers that have the group, once.
+    /// Sends a checksum to the group's other replicas, at most once per slot.
     fn tell_sum(&mut self, at: u32, sum: Sum) {
         let now_us = self.now_us();
         let group = &mut self.groups[at as usize];
@@ -122,7 +121,7 @@ impl Shard {
         }
     }
 
-    /// Another replica has applied a slot, and has this checksum after it.
+    /// Handles a peer's checksum after `slot`.
     pub(super) fn on_applied(&mut self, at: u32, peer: usize, slot: Slot, chain: u32) {
         let group = &mut self.groups[at as usize];
         let agreement = &mut group.agreement;
@@ -135,7 +134,6 @@ impl Shard {
         self.compare_sums(at);
     }
 
-    /// Compares what others have sent with this replica's checksums.
     fn compare_sums(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         if let Some(own) = group.agreement.compare(group.apply.slot) {
@@ -144,7 +142,7 @@ impl Shard {
         }
     }
 
-    /// This replica differs from others. It stops if most voters agree with each other and not with it.
+    /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
     fn judge(&mut self, at: u32, own: Sum) {
         let mut claims = std::mem::take(&mut self.groups[at as usize].agreement.claims);
         let group = &self.groups[at as usize];

@@ -1,10 +1,12 @@
-//! A leader announces what is chosen until the logs of all voters say so. Then the group is *settled*, and silent.
+//! Commit index announcements. The leader of an idle group sends its commit index until every voter has persisted it.
+//! The group is then *quiescent* and sends nothing.
 //!
-//! Settling costs a record in each log, and three messages for each follower. Where many groups get an entry now and then, that
-//! would be more than the entries cost. So they send only a [`Hint`](synod_core::Hint) at first, and settle if the pause lasts.
+//! Quiescing costs one WAL record per replica and three messages per follower: more than the entries themselves, if
+//! many groups are rarely written. Such groups first send only a [`Hint`](synod_core::Hint), and quiesce if they stay
+//! idle.
 //!
-//! While a node is down, none of its groups settles. If there are many, they *linger*: they take turns to repeat their
-//! announcements, so the cost does not grow with their number.
+//! While a node is down, none of its groups can quiesce. If there are many, they *linger*: they repeat their
+//! announcements round-robin, so the cost does not grow with their number.
 
 use synod_core::planted::{AnyBug, Bug, is, is_any};
 
@@ -13,17 +15,17 @@ use super::pulse::BEAT_NS;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
 
-/// Beats after which a group that is not settled is announced again.
+/// Maintenance ticks between announcements of a group that is not quiescent.
 const ANNOUNCE_AGAIN_BEATS: u32 = 25;
-/// Beats without a chosen slot after which a group's voters are told what is chosen.
+/// Maintenance ticks without a chosen slot before the leader sends its commit index.
 const PAUSE_BEATS: u32 = 2;
-/// Those after which one of many groups settles.
+/// Idle maintenance ticks before a group quiesces, on a shard with many active groups.
 const SETTLE_BEATS: u32 = 12;
-/// More groups that are not settled are many.
+/// A shard with more non-quiescent groups than this counts as having many.
 pub(super) const UNSETTLED_MAX: usize = 250;
 
 impl Shard {
-    /// Has the next beats look at this group until all its voters know everything that is chosen.
+    /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
     pub(super) fn beat(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         match &mut group.beats {
@@ -35,7 +37,7 @@ impl Shard {
         }
     }
 
-    /// Called on beats.
+    /// Called on each maintenance tick.
     pub(super) fn announce(&mut self) {
         let are_many = self.beating.len() + self.lingering.len() > self.unsettled_max;
         let settle_beats = if are_many && !is_any(AnyBug::PausesAreRecorded) { SETTLE_BEATS } else { PAUSE_BEATS };
@@ -52,10 +54,10 @@ impl Shard {
                 return false;
             }
             if beats < settle_beats {
-                // A busy group's Accepts carry what is chosen, but not what all voters have. Without that, the voters' logs
-                // only grow.
+                // A busy group's Accepts carry the commit index, but not the watermark that all voters have persisted.
+                // The voters need that watermark to trim their logs.
                 group.busy_beats += 1;
-                // Many take turns: all at once would hold up the commits.
+                // Staggered by group: announcing all at once would delay commits.
                 let turn = group.busy_beats.wrapping_add(if are_many { *at } else { 0 });
                 let due = rolled || turn.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
@@ -115,7 +117,7 @@ impl Shard {
             let Some(&(_, at)) = self.lingering.front().filter(|(due_ns, _)| *due_ns <= self.now_ns) else { return };
             self.lingering.pop_front();
             let group = &mut self.groups[at as usize];
-            // Another group may have its place by now, or it is busy again.
+            // The group was removed or is active again.
             if !std::mem::take(&mut group.lingers) || group.beats.is_some() {
                 continue;
             }
@@ -125,7 +127,7 @@ impl Shard {
         }
     }
 
-    /// A voter has answered. If a group has lingered only for that, it need not wait for its turn.
+    /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
     pub(super) fn end_lingering(&mut self, at: u32) {
         let group = &self.groups[at as usize];
         if group.lingers && group.beats.is_none() && group.replica.low() == group.replica.log().chosen() {

@@ -1,9 +1,14 @@
-//! Catching up by checkpoint: offering one to replicas that need trimmed slots, fetching one, and switching to it.
+//! Catch-up by checkpoint (Raft's InstallSnapshot): offering, fetching and installing a checkpoint when a replica needs
+//! trimmed slots.
 //!
-//! Invariants: at most one checkpoint per group is fetched, with a few messages in flight; it is checked as a whole and durable
-//! before a record says so, and that record is durable before the machine is restored; the promise and what is accepted above
-//! the checkpoint stay. If something is wrong with it, that is reported, and it is fetched again from the next peer that offers
-//! one. A replica that fetches a checkpoint says so at least once a second, so that it stays available until the end.
+//! A bad checkpoint is reported and fetched again from the next peer that offers one. The fetching replica contacts the
+//! sender at least once a second, so that the sender retains the checkpoint.
+//!
+//! Invariants:
+//! - A group fetches at most one checkpoint, with at most [`PULLS_MAX`] chunks in flight.
+//! - The checkpoint is verified and durable before the WAL records it; the record is durable before the state machine
+//!   is restored.
+//! - Installing a checkpoint preserves the promise and the values accepted above the checkpoint's slot.
 
 use std::collections::HashMap;
 
@@ -19,15 +24,15 @@ use crate::checkpoint::{Kept, Part, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::marks::{Mark, mark};
 
-/// Messages with bytes of one checkpoint that may be requested and not yet stored.
+/// Chunks of one checkpoint that may be requested but not yet stored.
 const PULLS_MAX: u64 = 4;
-/// Reads of checkpoints for peers that the store may have yet to answer.
+/// Checkpoint reads for peers that may be in flight at the store.
 const READS_MAX: usize = 64;
-/// A fetch that has received nothing for this long asks again.
+/// A fetch that receives nothing for this long repeats its request.
 const SILENT_NS: u64 = 1_000_000_000;
-/// How many times it asks again before it accepts another peer's offer.
+/// Retries before a fetch accepts another peer's offer.
 const TRIES_MAX: u32 = 3;
-/// How often a machine that lacks a checkpoint asks for one.
+/// How often to request a checkpoint for a state machine that needs one.
 const WANT_NS: u64 = 500_000_000;
 
 /// A checkpoint that is being fetched.
@@ -36,23 +41,23 @@ pub(crate) struct Fetch {
     peer: usize,
     offer: Kept,
     part: Part,
-    /// The store has said how much of it is already there.
+    /// The store has reported the offset to resume from.
     begun: bool,
-    /// Bytes that were requested, that were handed to the store, and that the store has written.
+    /// Bytes requested from the peer, submitted to the store, and written by the store.
     asked: u64,
     appended: u64,
     stored: u64,
     finishing: bool,
     heard_ns: u64,
     tries: u32,
-    /// When to ask again, or to say that the checkpoint is still needed.
+    /// When to retry, or to send the peer a keepalive.
     again_ns: u64,
 }
 
-/// Transfers of checkpoints from and to peers.
+/// A shard's checkpoint transfers, in both directions.
 #[derive(Debug)]
 pub(crate) struct Transfers {
-    /// Reads for peers: (peer, group, part, offset).
+    /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
     reads: HashMap<u64, (usize, u32, Part, u64)>,
     next_read: u64,
     /// Groups that are fetching a checkpoint.
@@ -71,7 +76,7 @@ impl Transfers {
 impl Shard {
     // ---- offering a checkpoint ----
 
-    /// Answers a replica that needs slots that were trimmed here.
+    /// Responds to a replica that needs trimmed slots: offers a checkpoint, or sends just the apply state.
     pub(super) fn offer_or_state(&mut self, at: u32, peer: u16, from: u64) {
         if self.is_witness() {
             return; // Nothing that a witness has would help.
@@ -83,8 +88,7 @@ impl Shard {
         if !self.demand_checkpoint(at, peer as usize, of.slot().0 >= from) {
             return;
         }
-        // A peer that is already reading one must not start over with a newer one while the log still continues from the old
-        // one.
+        // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
         let group = &self.groups[at as usize];
         let served = group.checkpoints.served_to(peer as usize, self.now_ns);
         match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.gone) {
@@ -102,7 +106,7 @@ impl Shard {
     fn offer(&mut self, at: u32, peer: usize, kept: Kept) {
         mark(Mark::CheckpointOffered);
         if self.groups[at as usize].checkpoints.served_to(peer, self.now_ns).is_none() {
-            // It must still be there when the peer asks for it.
+            // Retain the checkpoint until the peer requests it.
             self.note_served(at, peer, kept.slot());
         }
         self.send_checkpoint(at, peer, &CheckpointMessage::Offer(kept));
@@ -141,7 +145,7 @@ impl Shard {
         }
         let uid = group.names.uid;
         self.note_served(at, peer, Slot(part.slot));
-        // A peer that gets no answer asks again, even while the store is still checking a large file.
+        // Ignore duplicates: the peer retries even while the store is still verifying a large file.
         let (transfers, read) = (&mut self.checkpoints.transfers, (peer, at, part, offset));
         let is_new = bytes > 0 && !transfers.reads.values().any(|under_way| *under_way == read);
         if is_new && transfers.reads.len() < READS_MAX {
@@ -173,12 +177,13 @@ impl Shard {
         if !behind && !lacks {
             return;
         }
-        // This node's log ends with the offer. What the machine has applied counts only if a restart finds it without the log.
+        // Installing discards the log up to the offer, so applied entries count only if they survive a restart without
+        // the log.
         let durable = group.restored_index();
         let needs =
             group.machine_next <= offer.index() || durable < offer.index() && !is_any(AnyBug::AppliedCountsAsDurable);
         if !group.checkpoints.taken || !needs {
-            // The entries' effects are not needed, or are already there, or cannot be taken over.
+            // The state machine takes no checkpoints or already has these entries: install only the apply state.
             return self.install(at, peer, offer.state);
         }
         if group.checkpoints.away || group.checkpoints.restore.is_some() {
@@ -189,7 +194,7 @@ impl Shard {
             let silent = now_ns > fetch.heard_ns + SILENT_NS && !fetch.finishing;
             let same = (fetch.part, fetch.offer.bytes) == (part, offer.bytes);
             if silent && same && fetch.peer != peer {
-                // Another peer has exactly the same checkpoint.
+                // Resume from another peer that has the same checkpoint.
                 mark(Mark::FetchGoesOnElsewhere);
                 (fetch.peer, fetch.asked, fetch.heard_ns, fetch.tries) = (peer, fetch.appended, now_ns, 0);
             } else if silent && fetch.tries >= TRIES_MAX {
@@ -197,7 +202,7 @@ impl Shard {
                 let silent_peer = fetch.peer;
                 group.checkpoints.fetch = None;
                 if silent_peer == peer {
-                    // It makes offers but sends nothing: the next peer to offer one is preferred.
+                    // This peer makes offers but sends no data: wait for the next offer.
                     return;
                 }
             } else {
@@ -270,7 +275,7 @@ impl Shard {
         }
     }
 
-    /// Requests bytes, as long as few enough are in flight and the rate allows it.
+    /// Requests chunks, up to the in-flight limit and the rate limit.
     fn pull(&mut self, at: u32) {
         let (now_ns, policy) = (self.now_ns, self.checkpoints.policy);
         loop {
@@ -342,15 +347,15 @@ impl Shard {
         }
     }
 
-    /// A checkpoint from a peer is complete and durable: a record says so, and then the machine is restored.
+    /// Installs a complete, durable checkpoint from a peer: records it in the WAL, then restores the state machine.
     fn take_over(&mut self, at: u32, kept: Kept) {
         self.keep_checkpoint(at, kept);
         let group = &mut self.groups[at as usize];
-        // Machines are restored from the newest checkpoint. That may be one that was fetched just before a crash.
+        // Always restore from the newest checkpoint, which may be one fetched just before a crash.
         let Some(newest) = group.checkpoints.newest() else { return };
         let (state, index) = (newest.state.clone(), newest.index());
         let installs = group.replica.can_install(state.slot);
-        // What the log has brought in the meantime may have been enough.
+        // The state machine may have caught up from the log in the meantime.
         let needed = group.machine_next <= index;
         if installs {
             if !needed {
@@ -365,7 +370,7 @@ impl Shard {
         }
     }
 
-    /// At the start: takes over a checkpoint that was complete before a crash, but that the log does not mention yet.
+    /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
     pub(super) fn take_over_own(&mut self) {
         for at in 0..self.groups.len() as u32 {
             let group = &self.groups[at as usize];
@@ -380,7 +385,7 @@ impl Shard {
         }
     }
 
-    /// Hands a machine to the store for restoring, once the record that must come first is durable.
+    /// Sends the state machine to the store to be restored, once the checkpoint's WAL record is durable.
     pub(super) fn restore_machines(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let is_durable = |seq| group.durable >= seq || is(Bug::CheckpointsAreInstalledEarly);
@@ -422,7 +427,7 @@ impl Shard {
         }
     }
 
-    /// Asks again for what has not arrived. Called on ticks.
+    /// Retries stalled fetches and requests missing checkpoints. Called on ticks.
     pub(super) fn tick_transfers(&mut self) {
         let now_ns = self.now_ns;
         let mut fetching = std::mem::take(&mut self.checkpoints.transfers.fetching);
@@ -432,7 +437,7 @@ impl Shard {
             let lacks = group.checkpoints.lacks;
             let Some(fetch) = &mut group.checkpoints.fetch else { return false };
             if fetch.part.slot <= chosen.0 && !lacks && !fetch.finishing {
-                // The log has brought it in the meantime.
+                // The replica has caught up from the log in the meantime.
                 mark(Mark::FetchNotNeeded);
                 group.checkpoints.fetch = None;
                 return false;
@@ -440,7 +445,7 @@ impl Shard {
             let (part, end, peer) = (fetch.part, fetch.offer.bytes, fetch.peer);
             let busy = !fetch.begun || fetch.finishing || fetch.stored != fetch.appended;
             if busy && now_ns >= fetch.again_ns {
-                // The store here is busy. Meanwhile the peer must keep the checkpoint, and the log after it.
+                // The local store is busy. A keepalive makes the peer retain the checkpoint and the log after it.
                 (fetch.again_ns, fetch.heard_ns) = (now_ns + SILENT_NS, now_ns);
                 self.send_checkpoint(*at, peer, &CheckpointMessage::Pull { part, offset: end, bytes: 0 });
             } else if !busy && now_ns > fetch.heard_ns + SILENT_NS && now_ns >= fetch.again_ns {
@@ -471,13 +476,13 @@ impl Shard {
         }
     }
 
-    /// Reads for peers that are under way, for the census.
+    /// In-flight checkpoint reads for peers, for the simulator's bounds check.
     #[cfg(feature = "simulation")]
     pub(super) fn transfers_under_way(&self) -> usize {
         self.checkpoints.transfers.reads.len()
     }
 }
 
-/// Reads for peers that may be under way.
+/// The limit on in-flight checkpoint reads for peers.
 #[cfg(feature = "simulation")]
 pub(super) const TRANSFER_READS_MAX: usize = READS_MAX;

@@ -1,13 +1,16 @@
-//! How fast missing values are fetched from other nodes' logs.
+//! Throttles catch-up from other nodes' logs.
 //!
-//! A node that comes back may lack much, in many groups, while the cluster gets on without it. Its replicas' requests for
-//! chosen values take turns, first come first served. Few are under way at a time, and each is done only once what it brought
-//! is durable. While other values are being chosen, which the requests could hold up, all of them together are limited to
-//! `learn_mib_per_second`, but always bring more than what is newly chosen in the groups that lag.
+//! A returning node may lag far behind in many groups while the cluster keeps committing without it. Its replicas'
+//! learn requests share a FIFO queue. Few are in flight at a time, and each completes only when the received values are
+//! durable. While there are commits that catch-up could slow down, the requests are limited to `learn_mib_per_second`
+//! in total, unless the lagging replicas would then fail to outpace their groups.
 //!
-//! Invariants: a request waits only while its replica follows a leader or has no vote, and no longer once that leader says that
-//! nothing gets chosen: this very vote may be the one that is missing. A request under way ends whatever becomes of its answer:
-//! with the replica's next request, or once the replica asks for nothing more.
+//! Invariants:
+//! - A request is queued only while its replica follows a leader or is a learner. It skips the queue once the leader
+//!   reports a stall, since the quorum may need this replica's vote.
+//! - At most [`REQUESTS_MAX`] throttled requests are in flight.
+//! - A request completes even if its response is lost: at the replica's next request, or when the replica stops
+//!   requesting.
 
 use std::collections::VecDeque;
 
@@ -21,21 +24,21 @@ use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// Capacity that went unused for up to this long may still be used.
+/// Unused capacity accumulates for at most this long.
 const BURST_NS: u64 = 50_000_000;
-/// If nothing was chosen for this long, there is nothing to hold up. Longer than a request waits for its turn: if all replicas
-/// lag, only answers show what is being chosen.
+/// The rate limit is lifted after this long without a commit. Must exceed a request's queueing time: if all replicas
+/// lag, only responses reveal commits.
 const QUIET_NS: u64 = 1_000_000_000;
-/// What a value costs on top of its own bytes, in bytes.
+/// Per-value overhead, charged against the rate limit.
 const VALUE_BYTES: u64 = 1 << 10;
-/// Requests that may be under way.
+/// The limit on requests in flight.
 pub(super) const REQUESTS_MAX: usize = 8;
-/// No other request goes out once those under way may bring this much, judging by each group's previous answer.
+/// The limit on response bytes in flight, estimated from each group's previous response.
 const UNDER_WAY_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
-/// How much faster values must be learned than new ones are chosen: otherwise a replica would never catch up. A higher ratio
-/// would cost a busy cluster more than a tenth of its rate.
+/// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
+/// cost a busy cluster more than a tenth of its throughput.
 const GAIN: (i64, i64) = (5, 4);
-/// How many slots learning may be ahead of [`GAIN`] and still have them counted.
+/// The most credit, in slots, for learning faster than [`GAIN`] requires.
 const SURPLUS_SLOTS_MAX: i64 = 1 << 14;
 
 /// A limit in bytes per second.
@@ -63,13 +66,13 @@ impl Rate {
     }
 }
 
-/// How far learning is behind [`GAIN`] times the commit rate. No part of it is forgiven while a catch-up lasts: answers report a
-/// second of commits at once, so a moving average would lose much of each report.
+/// How far learning lags behind [`GAIN`] times the commit rate. It does not decay during a catch-up: a response reports
+/// up to a second of commits at once, and a moving average would lose much of each report.
 #[derive(Debug, Default)]
 struct Deficit {
     /// In slots, times `GAIN.1`. Negative for a surplus.
     scaled_slots: i64,
-    /// A catch-up gets an answer at least once per [`QUIET_NS`]. After this time it is over.
+    /// When the catch-up counts as over. An active one gets a response at least once per [`QUIET_NS`].
     expires_ns: u64,
 }
 
@@ -86,30 +89,30 @@ impl Deficit {
     }
 }
 
-/// How a group's replica asks for chosen values.
+/// The state of a replica's learn requests.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Asking {
     turn: Turn,
-    /// It has a place in the queue, even if it no longer waits.
+    /// The group is in the queue, possibly as a stale entry.
     queued: bool,
-    /// What its last answer brought.
+    /// The size of the previous response.
     last_bytes: usize,
-    /// How much its next answer may bring; zero for the usual amount.
+    /// The size limit for the next response; zero for the default.
     next_bytes: usize,
-    /// Up to where answers say that values are chosen, since something was missing here; zero if none has said so.
+    /// The highest commit index in a response during this catch-up; zero before the first.
     pub(super) known: Slot,
-    /// How many times in a row no answer has come.
+    /// Consecutive timeouts.
     pub(super) in_vain: u8,
 }
 
 impl Asking {
-    /// Its last answer was about as large as answers get, so there is more to come.
+    /// Whether the last response was close to full, which suggests a large backlog.
     fn lacks_much(&self) -> bool {
         self.last_bytes >= LEARN_BYTES / 2
     }
 
-    /// Chooses how much the next answer may bring. If the rate does not slow the replica down, the round trip and the time
-    /// until the values are durable do: the more an answer brings, the less these matter.
+    /// Sizes the next response. Without throttling, round trips and syncs limit the throughput, and larger responses
+    /// amortize both.
     fn resize(&mut self, held_up: bool) {
         let asked = self.next_bytes.max(LEARN_BYTES);
         let was_full = self.in_vain == 0 && self.last_bytes >= asked / 2;
@@ -121,41 +124,41 @@ impl Asking {
     }
 }
 
-/// When a request goes out.
+/// How a replica's learn requests are scheduled.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 enum Turn {
-    /// When its turn comes.
+    /// Requests are throttled; none is queued.
     #[default]
     Patient,
-    /// Its request is waiting.
+    /// A request is queued.
     Waits,
-    /// At once: its leader may be waiting for its vote.
+    /// Requests skip the queue: the leader may be waiting for this replica's vote.
     AtOnce,
 }
 
-/// A request that takes up one of the places.
+/// A learn request that counts towards [`REQUESTS_MAX`].
 #[derive(Clone, Copy, Debug)]
 struct UnderWay {
     at: u32,
-    /// How much the group's previous answer brought.
+    /// The size of the group's previous response.
     bytes: usize,
-    /// The group's last record when it was answered.
+    /// The group's last record when the request ended. The request completes once that record is durable.
     answered: Option<RecordSeq>,
 }
 
-/// The requests that are under way, and those that wait.
+/// A shard's queued and in-flight learn requests.
 #[derive(Debug)]
 pub(crate) struct CatchUpLimit {
-    /// Without a rate, values come as fast as they can be handled.
+    /// `None` for no rate limit.
     rate: Option<Rate>,
     under_way: Vec<UnderWay>,
-    /// Each group that [`Turn::Waits`], once, and some that no longer do.
+    /// Each group in [`Pacing::Queued`], once, plus stale entries.
     waiting: VecDeque<u32>,
-    /// Bytes received so far of the current answer.
+    /// Bytes of the current response received so far.
     coming_bytes: usize,
-    /// When something was last chosen that did not depend on these requests.
+    /// The time of the last commit that did not depend on these requests.
     stirred_ns: u64,
-    /// Of the groups that lack much.
+    /// Covers only groups with a large backlog.
     deficit: Deficit,
 }
 
@@ -171,30 +174,30 @@ impl CatchUpLimit {
         }
     }
 
-    /// Whether any request may wait.
+    /// Whether the queue is non-empty.
     pub(super) fn is_any(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Groups in the queue.
+    /// The queue's length.
     #[cfg(feature = "simulation")]
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Requests under way.
+    /// The number of requests in flight.
     #[cfg(feature = "simulation")]
     pub(super) fn under_way(&self) -> usize {
         self.under_way.len()
     }
 
-    /// A group no longer exists.
+    /// Drops the requests of a removed group.
     pub(super) fn forget(&mut self, at: u32) {
         self.waiting.retain(|of| *of != at);
         self.under_way.retain(|of| of.at != at);
     }
 
-    /// Whether a group's request may go now.
+    /// Whether a group's request may be sent now.
     fn has_room(&self, at: u32, now_ns: u64) -> bool {
         let idle = self.under_way.iter().all(|of| of.at != at);
         let bytes: usize = self.under_way.iter().map(|of| of.bytes).sum();
@@ -202,32 +205,32 @@ impl CatchUpLimit {
         idle && fits && !self.is_held_up(now_ns)
     }
 
-    /// Whether the rate allows nothing more at the moment.
+    /// Whether the rate limit currently blocks requests.
     fn is_held_up(&self, now_ns: u64) -> bool {
         self.is_limited(now_ns) && self.rate.is_some_and(|rate| !rate.is_free(now_ns))
     }
 
-    /// Something is being chosen.
+    /// Records commit activity, which keeps the rate limit in force.
     pub(super) fn stir(&mut self, now_ns: u64) {
         self.stirred_ns = now_ns;
     }
 
-    /// Whether the rate applies at the moment.
+    /// Whether the rate limit is in force.
     fn is_limited(&self, now_ns: u64) -> bool {
         self.deficit.at(now_ns) <= 0 && now_ns < self.stirred_ns + QUIET_NS
     }
 
-    /// The group's request, if one is under way, was answered or given up: it is done once the record `last` is durable.
+    /// Ends the group's in-flight request, if any. It counts towards the limits until record `last` is durable.
     fn end(&mut self, at: u32, last: RecordSeq) {
         if let Some(of) = self.under_way.iter_mut().find(|of| of.at == at) {
             of.answered.get_or_insert(last);
         }
     }
 
-    /// A value of `bytes` has arrived whose group had to wait its turn.
+    /// Charges a received value against the rate limit.
     fn pay(&mut self, bytes: usize, now_ns: u64) {
-        // What arrives without a limit is not charged. Until such a debt was paid off, nothing would be requested, and no
-        // answer would say how much more is chosen.
+        // Charge nothing while the limit is lifted. The debt would later block all requests, and with them the
+        // responses that reveal the commit rate.
         if self.is_limited(now_ns)
             && let Some(rate) = &mut self.rate
         {
@@ -235,23 +238,25 @@ impl CatchUpLimit {
         }
     }
 
-    /// A value of `bytes` has arrived. If it is the last of its answer, returns the size of that answer.
+    /// Adds a value to the current response. Returns the response's total size at its last value.
     fn answer_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
         self.coming_bytes += bytes;
         last.then(|| std::mem::take(&mut self.coming_bytes))
     }
 }
 
-/// What a message says about its group's progress.
+/// The catch-up information in a message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Progress {
-    /// Nothing.
     No,
-    /// A chosen value: whether it is the last of its answer, and what its sender knows to be chosen.
-    Learned { last: bool, chosen: Slot },
-    /// How far a peer has got.
+    /// A chosen value: whether it ends its response, and the sender's commit index.
+    Learned {
+        last: bool,
+        chosen: Slot,
+    },
+    /// A peer reports its progress.
     Behind,
-    /// Whether the leader is waiting for something to be chosen.
+    /// Whether the leader is stalled, waiting for a quorum.
     Stalled(bool),
 }
 
@@ -269,13 +274,13 @@ impl Progress {
 }
 
 impl Shard {
-    /// Whether a replica's requests wait their turn: they do if nobody is waiting for its vote.
+    /// Whether a replica's requests are throttled, which is the case if nobody is waiting for its vote.
     fn takes_turns(&self, at: u32) -> bool {
         let group = &self.groups[at as usize];
         (group.replica.leader().is_some() || !group.replica.votes()) && group.asking.turn != Turn::AtOnce
     }
 
-    /// A replica asks for chosen values: now, or when its turn comes.
+    /// Sends or queues a replica's request for chosen values.
     pub(super) fn ask_to_learn(&mut self, at: u32, to: MemberId) {
         let in_turn = self.takes_turns(at);
         let held_up = self.catch_up_limit.is_held_up(self.now_ns);
@@ -294,7 +299,7 @@ impl Shard {
         self.send_learn_request(at, to);
     }
 
-    /// Whether a group's request may go now.
+    /// Removes completed requests, then returns whether the group's request may be sent.
     fn may_ask(&mut self, at: u32) -> bool {
         let groups = &self.groups;
         self.catch_up_limit.under_way.retain_mut(|of| {
@@ -313,7 +318,8 @@ impl Shard {
             group.asking.turn = Turn::Patient;
         }
         let (bytes, next, chosen) = (group.asking.last_bytes, group.asking.next_bytes, group.replica.log().chosen());
-        // A replica without a vote asks its peers in turn, and gets no answer from those that have nothing new.
+        // A learner polls its peers, and a peer with nothing new does not respond: such polls do not count as in
+        // flight.
         let lacks = group.replica.votes() || group.asking.known > chosen;
         if lacks && self.takes_turns(at) {
             self.catch_up_limit.under_way.push(UnderWay { at, bytes, answered: None });
@@ -321,13 +327,13 @@ impl Shard {
         self.send_message(at, to, &Message::LearnRequest { from: chosen.next(), bytes: next as u32 });
     }
 
-    /// Whether the group's request is still waiting for its turn: then no peer has failed to answer it.
+    /// Whether the group's request is still queued, so that its timeout is no peer's fault.
     pub(super) fn learn_waits(&self, at: u32) -> bool {
         let group = &self.groups[at as usize];
         group.asking.turn == Turn::Waits && group.timer.0 == Timer::Learn
     }
 
-    /// A message of `bytes` has arrived, and is about to be handled.
+    /// Accounts for a message of `bytes`, before the replica handles it.
     pub(super) fn note_answer(&mut self, at: u32, progress: Progress, bytes: usize) {
         let Progress::Learned { last, chosen } = progress else { return };
         self.groups[at as usize].replica.sender_has(chosen);
@@ -350,7 +356,7 @@ impl Shard {
         }
     }
 
-    /// A message from `from` was handled.
+    /// Updates the throttling state after the replica has handled a message.
     pub(super) fn note_progress(&mut self, at: u32, from: MemberId, progress: Progress) {
         let group = &mut self.groups[at as usize];
         let turn = &mut group.asking.turn;
@@ -358,7 +364,7 @@ impl Shard {
             Progress::No => {}
             Progress::Behind => self.ask_who_tells(at, from),
             Progress::Learned { .. } if group.replica.asks().is_none() => {
-                // Nothing is missing any more.
+                // The replica has caught up.
                 let queued = group.asking.queued;
                 group.asking = Asking { queued, ..Asking::default() };
             }
@@ -381,7 +387,7 @@ impl Shard {
         }
     }
 
-    /// Sends the requests whose turn it is. Called when time has passed or something has become durable.
+    /// Sends queued requests as the limits allow. Called when time has passed or a WAL frame has become durable.
     pub(super) fn send_requests(&mut self) {
         while let Some(at) = self.catch_up_limit.waiting.front().copied() {
             let group = &self.groups[at as usize];

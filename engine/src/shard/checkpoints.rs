@@ -1,8 +1,9 @@
-//! When a group's state machine takes a checkpoint, and what becomes of it.
+//! Schedules state machine checkpoints (snapshots) and manages their retention.
 //!
-//! Invariants: a checkpoint is taken only while the machine has applied exactly what the apply state beside it has; a shard
-//! writes a few at a time, and fewer large ones; a group keeps two, and older ones that a peer is still reading. Checkpoints
-//! [on demand](demand) differ in the first and the last.
+//! Invariants ([on-demand](demand) checkpoints are exempt from the first and the last):
+//! - A checkpoint's state machine has applied exactly the entries of the apply state that is stored with it.
+//! - A shard writes at most [`WRITES_MAX`] checkpoints at a time, fewer if they are large, and one per group.
+//! - A group retains its newest [`KEPT_MAX`] checkpoints, plus older ones that a peer is still fetching.
 
 mod demand;
 
@@ -28,37 +29,37 @@ use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
 use crate::state::formats::EXTENDED_CHECKPOINTS;
 
-/// Checkpoints that may be written at a time, small ones aside: each is a frozen view that takes memory.
+/// The limit on concurrent writes of large checkpoints: each holds a frozen view in memory.
 const LARGE_WRITES_MAX: usize = 2;
-/// How many waiting large checkpoints a small one may overtake. It bounds the work of a tick.
+/// How many queued large checkpoints a small one may overtake. Bounds the work per tick.
 const OVERTAKEN_MAX: usize = 256;
-/// Checkpoints that a group keeps, besides those that peers read.
+/// Checkpoints retained per group, besides those that peers are fetching.
 pub(super) const KEPT_MAX: usize = 2;
-/// For this long after its last request, a peer counts as still fetching a checkpoint, or the log after it.
+/// A checkpoint and the log after it are retained for this long after a peer's last request.
 const SERVED_NS: u64 = 10_000_000_000;
-/// How long to wait after a checkpoint could not be written before the next try.
+/// The backoff after a failed checkpoint.
 const RETRY_NS: u64 = 5_000_000_000;
-/// How often to check which checkpoints are due by their age.
+/// How often to check for checkpoints that are due by age.
 const SWEEP_NS: u64 = 1_000_000_000;
-/// Callers that may wait for a group's checkpoint.
+/// The limit on callers waiting for a group's checkpoint.
 const WAITERS_MAX: usize = 64;
 
-/// The answer to a request for a checkpoint: the index that it covers, or why there is none.
+/// Receives the last index that a requested checkpoint covers, or an error.
 pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, String>) + Send>;
 
-/// When checkpoints are taken, and how fast those of peers are fetched.
+/// Checkpoint thresholds and transfer limits.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckpointPolicy {
     entries: u64,
     bytes: u64,
     age_ns: u64,
-    /// Entries that the log keeps although a checkpoint covers them.
+    /// Entries to retain in the log although a checkpoint covers them.
     hold_entries: u64,
-    /// They are kept only while the log has no more bytes than this.
+    /// `hold_entries` applies only while the WAL is at most this large.
     hold_bytes_max: u64,
-    /// How fast those of peers are fetched.
+    /// The rate limit for fetching checkpoints.
     fetch: Rate,
-    /// Bytes of a checkpoint in one message.
+    /// The chunk size for fetching checkpoints.
     pub(super) pull_bytes: u32,
 }
 
@@ -78,68 +79,65 @@ impl CheckpointPolicy {
 }
 
 impl CheckpointPolicy {
-    /// How many entries the log keeps although a checkpoint covers them, given the log's size.
+    /// How many checkpointed entries to retain, given the WAL's size.
     pub(super) fn hold(&self, log_bytes: u64) -> u64 {
         if self.has_room(log_bytes) { self.hold_entries } else { 0 }
     }
 
-    /// Whether a log is far from the size at which proposals are refused.
+    /// Whether the WAL is well below the size at which proposals are rejected.
     pub(super) fn has_room(&self, log_bytes: u64) -> bool {
         log_bytes <= self.hold_bytes_max
     }
 }
 
-/// A peer that catches up from a checkpoint.
+/// Retention for a peer that is catching up from a checkpoint.
 #[derive(Clone, Copy, Debug)]
 struct Served {
-    /// The slot of the checkpoint that it reads; once it has that, the slot before those that it asks for.
+    /// The slot of the checkpoint being fetched; afterwards, the slot before the first that the peer requests.
     slot: Slot,
     until_ns: u64,
 }
 
-/// A group's checkpoints, and what is under way with them.
+/// A group's checkpoints and the operations in progress on them.
 #[derive(Default)]
 #[repr(C)]
 pub(crate) struct GroupCheckpoints {
-    // First what each slot needs, in one cache line.
-    /// Its machine takes checkpoints.
+    // The fields used for every slot come first, in one cache line.
+    /// The state machine supports checkpoints.
     pub(crate) taken: bool,
-    /// Only when a replica needs one.
+    /// Checkpoints are taken only when a replica needs one.
     pub(super) on_demand: bool,
-    /// Applied since the last one was taken.
+    /// Entries and bytes applied since the last checkpoint.
     entries: u64,
     bytes: u64,
-    /// Scales all thresholds, in thousandths, so that groups with equal loads do not all write at once.
+    /// Jitter for all thresholds, in thousandths, so that equally loaded groups do not all write at once.
     scale: u64,
-    /// The machine is to be restored from the newest checkpoint once this record is durable.
+    /// Once this record is durable, restore the state machine from the newest checkpoint.
     pub(super) restore: Option<RecordSeq>,
 
-    /// Whole and durable, the newest last.
+    /// The complete, durable checkpoints, newest last.
     pub(crate) kept: VecDeque<Kept>,
-    /// One is being written.
     pub(super) writing: bool,
-    /// One is wanted, and the group is in the shard's queue for it.
+    /// The group is in the shard's `due` queue.
     wanted: bool,
     waiters: Vec<CheckpointReply>,
-    /// How many of the waiters, from the first on, asked before the checkpoint that is now being written was taken.
+    /// How many `waiters`, from the front, predate the checkpoint being written.
     asked_before: usize,
     taken_ns: u64,
-    /// When the newest became durable.
+    /// When the newest checkpoint became durable.
     kept_ns: u64,
     not_before_ns: u64,
-    /// The peers that catch up from one of them.
+    /// By peer index.
     served: BTreeMap<usize, Served>,
-    /// The store has the machine, to restore it.
+    /// The store holds the state machine and is restoring it.
     pub(crate) away: bool,
-    /// The log no longer has what the machine needs, and there is no checkpoint: a peer must provide one.
+    /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
     pub(crate) lacks: bool,
-    /// The checkpoint that is being fetched.
     pub(super) fetch: Option<Box<Fetch>>,
-    /// Readers that need the log from an index on.
+    /// Readers' pins, by name. Each retains the log from an index on.
     pub(super) pins: BTreeMap<String, Pin>,
-    /// Trimming of the group's log is paused.
     pub(super) trimming_paused: bool,
-    /// The segment that was the oldest when accepted but unchosen values were last appended again.
+    /// The oldest segment at the time when accepted but unchosen values were last rewritten.
     pub(super) rewritten_for: u64,
 }
 
@@ -152,26 +150,25 @@ impl std::fmt::Debug for GroupCheckpoints {
 }
 
 impl GroupCheckpoints {
-    /// When the last checkpoint was taken, or 0 if not since the start; `None` if nothing was applied since.
+    /// When the last checkpoint was taken (0 if before startup); `None` if nothing was applied since.
     pub(super) fn outdated_since_ns(&self) -> Option<u64> {
         (self.is_periodic() && self.entries > 0).then_some(self.taken_ns)
     }
 
-    /// Whether checkpoints are taken as entries come, so that the newest covers all that the log no longer has.
+    /// Whether checkpoints are taken regularly, so that the newest covers all trimmed entries.
     pub(super) fn is_periodic(&self) -> bool {
         self.taken && !self.on_demand
     }
 
-    /// The checkpoints of the group with this uid and this machine.
     pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<Kept>) -> Self {
         let taken = machine.is_some_and(StateMachine::takes_checkpoints);
         let on_demand = taken && machine.is_some_and(StateMachine::checkpoints_on_demand);
-        // Any even spread will do.
+        // Any uniform hash will do.
         let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
         Self { kept: newest.into_iter().collect(), taken, on_demand, scale, ..Self::default() }
     }
 
-    /// Whether one is being written, or restored from.
+    /// Whether a checkpoint is being written or restored.
     pub(super) fn is_under_way(&self) -> bool {
         self.writing || self.away || self.restore.is_some()
     }
@@ -180,13 +177,13 @@ impl GroupCheckpoints {
         self.kept.back()
     }
 
-    /// The checkpoint that a peer reads, or has read and continues from.
+    /// The checkpoint that a peer is fetching or catching up from.
     pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&Kept> {
         let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
         self.kept.iter().find(|kept| kept.slot() == served.slot)
     }
 
-    /// The slot after which peers that catch up from a checkpoint need the log.
+    /// The slot after which the log is retained for peers that are catching up from a checkpoint.
     pub(super) fn served_from(&self, now_ns: u64) -> Option<Slot> {
         self.served.values().filter(|served| served.until_ns > now_ns).map(|served| served.slot).min()
     }
@@ -206,24 +203,24 @@ impl GroupCheckpoints {
     }
 }
 
-/// The checkpoints of all groups of a shard.
+/// A shard's checkpoint scheduler.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     pub(super) policy: CheckpointPolicy,
-    /// Operations for the store.
+    /// Operations to submit to the checkpoint store.
     pub(crate) ops: Vec<StoreOp>,
     /// Groups whose checkpoint is due.
     due: VecDeque<u32>,
-    /// The groups whose checkpoint is being written, and whether it may be a large one.
+    /// Groups whose checkpoint is being written, and whether it may be large.
     writing: BTreeMap<u32, bool>,
-    /// The size of the last one that was written, as a guess for groups that have none yet.
+    /// The size of the last checkpoint written: the estimate for groups that have none yet.
     last_bytes: u64,
     sweep_ns: u64,
-    /// When to look again for groups that will soon keep a segment.
+    /// When to check again for groups that will soon block a segment's reclamation.
     ahead_ns: u64,
-    /// The newest segment that was looked at for that.
+    /// The newest segment that this check has covered.
     ahead_generation: u64,
-    /// When to report again what keeps a full log from being trimmed.
+    /// When to log again why a full WAL cannot be trimmed.
     pub(super) log_full_again_ns: u64,
     pub(super) transfers: super::catch_up::Transfers,
 }
@@ -253,7 +250,7 @@ impl Checkpoints {
 }
 
 impl Shard {
-    /// A batch was applied: perhaps a checkpoint is due.
+    /// Counts an applied batch towards the checkpoint thresholds.
     pub(super) fn note_applied(&mut self, at: u32, entries: u64, bytes: u64) {
         let policy = self.checkpoints.policy;
         let of = &mut self.groups[at as usize].checkpoints;
@@ -266,7 +263,7 @@ impl Shard {
         }
     }
 
-    /// Has a group's checkpoint taken, as soon as it can be.
+    /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
     pub(super) fn want_checkpoint(&mut self, at: u32) {
         let now_ns = self.now_ns;
         let of = &mut self.groups[at as usize].checkpoints;
@@ -276,11 +273,11 @@ impl Shard {
         }
     }
 
-    /// A checkpoint cannot be read. If it is damaged, it goes first: otherwise a group without new entries would take no other.
+    /// Replaces an unreadable checkpoint. A damaged one is deleted first, or an idle group would never take another.
     pub(super) fn replace_checkpoint(&mut self, at: u32, slot: Slot, error: &FormatError) {
         let group = &mut self.groups[at as usize];
         tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
-        // Several reads can fail, and a later one must not delete what is being written in its place.
+        // Several reads can fail, and a later failure must not delete the replacement that is being written.
         let place = group.checkpoints.kept.iter().position(|kept| kept.slot() == slot);
         if let Some(place) = place.filter(|_| error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay)) {
             group.checkpoints.kept.remove(place);
@@ -289,7 +286,7 @@ impl Shard {
         self.want_checkpoint(at);
     }
 
-    /// A caller waits for a checkpoint.
+    /// Takes a checkpoint at a caller's request.
     pub(crate) fn request_checkpoint(&mut self, id: GroupId, reply: CheckpointReply) {
         let Some(at) = self.group_at(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
         let of = &mut self.groups[at as usize].checkpoints;
@@ -303,7 +300,7 @@ impl Shard {
         self.want_checkpoint(at);
     }
 
-    /// Starts checkpoints that are due, as far as the limits allow. Called on ticks.
+    /// Starts due checkpoints, within the concurrency limits. Called on ticks.
     pub(super) fn take_checkpoints(&mut self) {
         if self.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = self.next_sweep_ns(SWEEP_NS);
@@ -326,7 +323,7 @@ impl Shard {
     fn take_due_checkpoints(&mut self) {
         while self.checkpoints.writing.len() < WRITES_MAX {
             let large = self.checkpoints.writing.values().filter(|large| **large).count();
-            // Small ones do not wait for large ones. Nor do those of unknown size, which go one at a time.
+            // Small checkpoints overtake large ones. A group's first, of unknown size, may exceed the limit by one.
             let may_begin = |at: &u32| {
                 let is_first = self.groups[*at as usize].checkpoints.newest().is_none();
                 !self.may_be_large(*at) || large < LARGE_WRITES_MAX + usize::from(is_first)
@@ -343,8 +340,8 @@ impl Shard {
             > SMALL_BYTES
     }
 
-    /// Has checkpoints taken before the log needs them to stay within its budget: those of groups with entries in the segments
-    /// that will go once the last quarter of the budget is written.
+    /// Takes checkpoints early, so that the WAL stays within its budget. This affects groups with entries in the
+    /// segments that must be reclaimed once the last quarter of the budget is written.
     pub(super) fn take_checkpoints_ahead(&mut self) {
         let ahead = self.retention.bytes / 4 * 3;
         if self.writer.bytes_live() <= ahead
@@ -359,8 +356,8 @@ impl Shard {
             left = left.saturating_sub(segment.segment_bytes);
             segment.sealed && left >= ahead
         });
-        // The log may have grown by many segments since the last look. Groups that are left out here would be asked only when
-        // they keep the oldest segment, a few at a time: slower than the log can grow.
+        // The WAL may have grown by many segments since the last check. A group skipped here would be checkpointed only
+        // once it blocks the oldest segment, a few groups at a time, which is slower than the WAL can grow.
         let seen = self.checkpoints.ahead_generation;
         let goes: Vec<u64> = goes.map(|segment| segment.generation).filter(|generation| *generation >= seen).collect();
         self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
@@ -383,11 +380,12 @@ impl Shard {
         let group = &mut self.groups[at as usize];
         let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
-        // On an apply thread the machine is frozen when it gets here, however far behind it is.
+        // An apply thread freezes the state machine when it reaches this state, however far it lags now.
         let gets_here = self.feeding.has_threads() && group.machine_next < group.apply.next_index && !of.lacks;
         let is_ready = group.machine_next == group.apply.next_index || gets_here || is_ahead;
         if !has_machine || !is_ready || group.still || of.away || of.restore.is_some() {
-            // It has yet to catch up with the log, or is about to be restored: try another time.
+            // The group is not ready, for example because its state machine lags or is about to be restored: retry
+            // later.
             mark(Mark::CheckpointPutOff);
             return;
         }
@@ -409,7 +407,7 @@ impl Shard {
         }
     }
 
-    /// A machine was frozen in this state.
+    /// Writes a view of the state machine, frozen at `state`, as a checkpoint.
     pub(super) fn write_view(&mut self, at: u32, state: ApplyState, view: View) {
         let (view, formats) = match view {
             Ok(frozen) => frozen,
@@ -425,14 +423,14 @@ impl Shard {
         let group = &mut self.groups[at as usize];
         let ahead = group.applied_next().saturating_sub(state.next_index);
         let of = &mut group.checkpoints;
-        // Entries after the state stay counted.
+        // Entries applied after `state` count towards the next checkpoint.
         of.entries = group.apply.next_index - state.next_index;
         (of.bytes, of.taken_ns) = (0, self.now_ns);
         tracing::debug!(group = group.names.id, slot = %state.slot, "a checkpoint is taken");
         self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: at, uid: group.names.uid, state, ahead, view }));
     }
 
-    /// A group's checkpoint is written, or will not be.
+    /// Ends a checkpoint write that has completed, failed or been cancelled.
     pub(super) fn end_checkpoint(&mut self, at: u32) {
         self.checkpoints.writing.remove(&at);
         self.groups[at as usize].checkpoints.writing = false;
@@ -451,7 +449,7 @@ impl Shard {
         group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
     }
 
-    /// The store has answered.
+    /// Handles a completion from the checkpoint store.
     pub(crate) fn on_store(&mut self, done: StoreDone) {
         let done = match done {
             StoreDone::Exported { group, result } => return self.on_exported(group, result),
@@ -497,7 +495,7 @@ impl Shard {
         }
     }
 
-    /// A checkpoint is durable: the oldest ones may go.
+    /// Registers a durable checkpoint and deletes obsolete ones.
     pub(super) fn keep_checkpoint(&mut self, at: u32, kept: Kept) {
         if kept.is_extended {
             self.require_format(EXTENDED_CHECKPOINTS);
@@ -511,8 +509,7 @@ impl Shard {
         self.drop_old_checkpoints(at);
     }
 
-    /// Deletes all but the newest ones and those that peers are reading: a peer that had to start over each time would never
-    /// get one.
+    /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
     fn drop_old_checkpoints(&mut self, at: u32) {
         let now_ns = self.now_ns;
         let group = &mut self.groups[at as usize];
@@ -529,14 +526,14 @@ impl Shard {
         });
     }
 
-    /// A group is gone: its checkpoints go too.
+    /// Deletes a removed group's checkpoints and fails its waiters.
     pub(super) fn forget_checkpoints(&mut self, uid: u128, of: GroupCheckpoints) {
         let over = of.kept.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
         self.checkpoints.ops.extend(over);
         of.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
     }
 
-    /// The store has answered for a group that is gone.
+    /// Cleans up after a store operation whose group has been removed.
     fn on_store_for_nobody(&mut self, group: u32, done: StoreDone) {
         let uid = self.groups[group as usize].names.uid;
         let kept = match done {
@@ -557,18 +554,18 @@ impl Shard {
         }
     }
 
-    /// A peer is offered the checkpoint at this slot, or reads it.
+    /// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.
     pub(super) fn note_served(&mut self, at: u32, peer: usize, slot: Slot) {
         let until_ns = self.now_ns + SERVED_NS;
         self.groups[at as usize].checkpoints.served.insert(peer, Served { slot, until_ns });
     }
 
-    /// A peer asks for the log from a slot on. If it has caught up from a checkpoint, it still needs the log after that.
+    /// Handles a peer's learn request: if the peer is catching up from a checkpoint, extends the log's retention.
     pub(super) fn note_learner(&mut self, at: u32, peer: usize, from: Slot) {
         let now_ns = self.now_ns;
         let served = self.groups[at as usize].checkpoints.served.get_mut(&peer);
         if let Some(served) = served.filter(|served| served.until_ns > now_ns) {
-            // While it is reading the checkpoint, it asks for slots that the checkpoint covers.
+            // During the fetch, the peer still requests slots that the checkpoint covers.
             *served = Served { slot: served.slot.max(Slot(from.0.saturating_sub(1))), until_ns: now_ns + SERVED_NS };
         }
     }

@@ -1,13 +1,14 @@
-//! The groups' timers, and how many elections are under way at a time.
+//! Per-group timers, and the limit on concurrent elections.
 //!
-//! A shard's groups often lose their leaders all at once: at a start, or when a node is gone. Each election takes a few
-//! messages and durable records, which groups share if their elections are close together. But if thousands began at the same
-//! moment, they would take longer than their timeouts, start over before they could end, and fill the connections with messages
-//! that nobody waits for any more. So the next group waits until one of [`ELECTIONS_MAX`] has ended.
-//! On a machine that is too slow even for those, [timeouts grow](Shard::grace_ns) with the time that answers take.
+//! A shard's groups often lose their leaders all at once: at startup, or when a node fails. Concurrent elections share
+//! messages and WAL syncs. But thousands at once would time out, restart, and flood the connections with stale
+//! messages. So at most [`ELECTIONS_MAX`] run at a time, and the rest are queued. On a host that is too slow even for
+//! that, [timeouts grow](Shard::grace_ns) with the response time.
 //!
-//! Invariants: an election counts until its group has a leader that takes proposals, or its timer fires. So one that cannot end
-//! keeps its place for one timeout at most, and then the groups that have been waiting go first.
+//! Invariants:
+//! - An election counts towards the limit until its group has a leader that accepts proposals, or its timer fires. A
+//!   stuck election therefore yields to queued groups after one timeout.
+//! - A group has at most one entry in the timer set, no later than its deadline.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,41 +22,41 @@ use super::pulse::HEARTBEAT_NS;
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// Elections under way at a time: enough to share frames and syncs, but few enough to end within their timeouts.
+/// Enough concurrent elections to share WAL frames and syncs, but few enough to finish within their timeouts.
 const ELECTIONS_MAX: usize = 1024;
-/// From so many elections on, they may be what makes the answers slow.
+/// With this many concurrent elections, the elections themselves may be slowing responses down.
 const CROWD: usize = 64;
 const GRACE_NS_MAX: u64 = 2_000_000_000;
-/// How long one try to be elected lasts, and how long to wait for a new leader after the last one was lost.
+/// The election timeout: the duration of one attempt, and the wait for a new leader after losing one.
 pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
-/// The wait of a node that lets others go first, as in a new group that it does not prefer to lead.
+/// The timeout of a node that defers to others, as in a new group whose preferred leader is another node.
 const ELECTION_FIRST_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
-/// The wait of a node that prefers to lead the group.
+/// The timeout of a group's preferred leader.
 const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
-/// How many times a preferred leader tries early: a node that cannot win must not do so for ever.
+/// The limit on a preferred leader's early attempts, in case it cannot win.
 const PREFERRED_TRIES: u32 = 40;
 const PROGRESS_NS: u64 = 400_000_000;
 const LEARN_NS: u64 = 500_000_000;
-/// How often a replica without a vote asks again after it has asked all its peers in vain.
+/// A learner's polling interval after no peer has responded.
 const LEARN_RARELY_NS: u64 = 10_000_000_000;
-/// A peer that is asked for chosen values but cannot be reached is passed over after this long, if another can be.
+/// The timeout of a learn request to an unreachable peer, if another peer is reachable.
 const LEARN_ELSEWHERE_NS: u64 = 5_000_000;
 
-/// A leader whose phase-2 quorum was silent this long steps down.
+/// A leader steps down after this long without a response from a phase-2 quorum.
 pub(super) const QUORUM_LOST_NS: u64 = 1_000_000_000;
-/// While the same peers stay silent, how often to check again which leaders that affects.
+/// How often leaders recheck their quorums while the same peers stay unresponsive.
 pub(super) const SILENT_AGAIN_NS: u64 = 200_000_000;
 /// The state of a group's election on this node.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) enum Election {
-    /// None is needed, as far as its timer says.
+    /// No election is queued or running.
     #[default]
     None,
-    /// Its timer has fired: it waits for its turn.
+    /// The timer has fired, and the group is queued.
     Due,
-    /// It is one of those that count towards the limit.
+    /// The election counts towards the limit.
     Running,
-    /// Another node campaigns on its leader's order. A second candidate would depose that node as soon as it leads.
+    /// Another node is campaigning in a leadership transfer. A second candidate would depose it as soon as it wins.
     Ordered,
 }
 
@@ -63,14 +64,13 @@ pub(crate) enum Election {
 #[derive(Debug)]
 pub(crate) struct Elections {
     timers: BTreeSet<(u64, u32)>,
-    /// Each group that is [`Election::Due`], once, first come first served, and some that no longer are.
+    /// A FIFO queue with each [`Election::Due`] group once, plus stale entries.
     due: VecDeque<u32>,
     running: usize,
     pub(crate) max: usize,
-    /// How long the last frame took to become durable.
+    /// How long the last WAL frame took to become durable.
     pub(super) write_ns: u64,
-    /// The silent peers that the leaders here have already taken into account, and until when they need not do so
-    /// again.
+    /// The unresponsive peers at the last quorum check, and when to repeat the check.
     pub(super) silent_peers: (Vec<usize>, u64),
 }
 
@@ -82,7 +82,7 @@ impl Default for Elections {
 }
 
 impl Elections {
-    /// Timers that are armed.
+    /// The number of armed timers.
     #[cfg(feature = "simulation")]
     pub(crate) fn timers(&self) -> usize {
         self.timers.len()
@@ -103,13 +103,13 @@ impl Elections {
     }
 }
 
-/// How many times a group's election is begun early, by a node that would like to lead it or not.
+/// How many elections a node starts with the short timeout, depending on whether it is the preferred leader.
 pub(crate) fn early_tries(prefers: bool) -> u32 {
     if prefers { PREFERRED_TRIES } else { 0 }
 }
 
 impl Group {
-    /// Whether an election that began here is still open: nobody else leads, and this replica is not yet ready to.
+    /// Whether this replica's election is unfinished: no other leader is known, and it does not accept proposals yet.
     fn is_electing(&self) -> bool {
         self.replica.timer() == Timer::Election || self.replica.leads() && self.replica.epoch().is_none()
     }
@@ -126,7 +126,7 @@ impl Shard {
             Timer::Off => None,
             Timer::Election => {
                 let new = self.groups[at as usize].replica.promised() == Ballot::ZERO;
-                // A node that should not lead, or has just ordered another to, campaigns only if nobody else wins.
+                // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
                 let defers = self.shuns_leadership() || self.groups[at as usize].transfer.is_some();
                 let range = match election {
                     Election::Running => ELECTION_NS,
@@ -139,7 +139,7 @@ impl Shard {
                 let range = self.timeouts.scaled(range.start)..self.timeouts.scaled(range.end);
                 // No replica campaigns before it may promise.
                 let from = self.now_ns.max(self.promises_from(at));
-                // A try that starts over before the disks have answered would never end.
+                // An election that restarts before the disks have synced would never finish.
                 let sync_ns = if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(at) };
                 Some(from + self.draw(range.start + sync_ns..range.end + 2 * sync_ns))
             }
@@ -152,7 +152,8 @@ impl Shard {
         self.queue_timer(at);
     }
 
-    /// Has a group looked at by its deadline. An earlier look stays: a leader sets and clears its timer for every slot.
+    /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
+    /// timer for every slot.
     fn queue_timer(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let Some(deadline) = group.timer.1 else { return };
@@ -164,20 +165,20 @@ impl Shard {
         }
     }
 
-    /// Whether a group asks a peer for chosen values that cannot be reached, while another can. Under load it would never catch
-    /// up if it waited for each such peer.
+    /// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica
+    /// that waited out each such peer would never catch up.
     fn asks_in_vain(&self, at: u32) -> bool {
         let Some(asked) = self.groups[at as usize].replica.asks() else { return false };
         let votes = self.groups[at as usize].replica.votes();
         let in_vain = self.peer_of(at, asked).is_none_or(|peer| {
-            // A witness has nothing for a replica without a vote.
+            // A witness has no values for a learner.
             !self.peers[peer].is_up() || !votes && self.replica_of(at, peer).is_witness()
         });
         in_vain && (0..self.peers.len()).any(|peer| self.peers[peer].is_up() && self.shares(at, peer))
     }
 
-    /// How much later than planned timers fire. A try that starts over discards the answers that are on their way, and asks
-    /// for more: so a crowd of them would keep the answers late for ever.
+    /// The extra delay of all timers during an election storm. A restarted election discards in-flight responses and
+    /// sends new requests, so many restarts could keep responses late indefinitely.
     fn grace_ns(&self) -> u64 {
         if self.elections.running < CROWD || is_any(AnyBug::CrowdsAreImpatient) {
             return 0;
@@ -187,11 +188,11 @@ impl Shard {
             overdue.max(peer.round_trip_ns.unwrap_or(0))
         };
         let delay = self.peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
-        // Phase 1 takes a write at each end.
+        // Phase 1 needs one WAL write at the candidate and one at the voter.
         (4 * (delay + 2 * self.elections.write_ns)).min(GRACE_NS_MAX)
     }
 
-    /// Fires the timers that are due, and begins elections.
+    /// Fires expired timers and starts elections.
     pub(super) fn fire_timers(&mut self) {
         let grace_ns = self.grace_ns();
         while let Some((deadline, at)) = self.elections.timers.first().copied()
@@ -206,7 +207,7 @@ impl Shard {
             }
             self.end_election(at);
             let election = self.groups[at as usize].timer.0 == Timer::Election;
-            // A node that prefers the group begins as soon as votes may leave: it has right of way.
+            // The preferred leader is queued even while votes are blocked, so that it goes first.
             let early = election && self.groups[at as usize].early_tries > 0;
             if self.wal_stuck() || self.yields(at) || !self.may_vote() && !early || self.learn_waits(at) {
                 mark(Mark::TimerPutOff);
@@ -229,7 +230,7 @@ impl Shard {
         self.begin_elections();
     }
 
-    /// Begins the elections that are due, as long as there is room for them.
+    /// Starts queued elections, up to the limit.
     fn begin_elections(&mut self) {
         if !self.elections.is_any_due() || !self.may_vote() || self.wal_stuck() {
             return;
@@ -237,7 +238,7 @@ impl Shard {
         while let Some(at) = self.elections.due.front().copied() {
             let group = &mut self.groups[at as usize];
             if group.timer != (Timer::Election, None) {
-                // It has heard from a leader, or from a candidate, and waits again.
+                // Stale entry: the replica has since heard from a leader or a candidate.
                 self.elections.due.pop_front();
                 group.election = Election::None;
                 continue;
@@ -255,7 +256,6 @@ impl Shard {
             }
             self.groups[at as usize].election = Election::Running;
             self.elections.running += 1;
-            // A preference wears off.
             let tries = &mut self.groups[at as usize].early_tries;
             *tries = tries.saturating_sub(1);
             let group = &mut self.groups[at as usize];
@@ -267,7 +267,7 @@ impl Shard {
         }
     }
 
-    /// An event of the group was handled: perhaps it has a leader now.
+    /// Ends the group's election if it has a leader now. Called after each replica event.
     pub(super) fn note_election(&mut self, at: u32) {
         let group = &self.groups[at as usize];
         if matches!(group.election, Election::Running | Election::Ordered) && !group.is_electing() {
@@ -275,7 +275,7 @@ impl Shard {
         }
     }
 
-    /// A vote has arrived, perhaps from the successor in a transfer.
+    /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
     pub(super) fn note_successor(&mut self, at: u32, vote: &Vote<Payload>) {
         let group = &self.groups[at as usize];
         if let Vote::Prepare { ballot, order, .. } = vote
@@ -287,7 +287,7 @@ impl Shard {
         }
     }
 
-    /// The group's election no longer counts towards the limit.
+    /// Stops counting the group's election towards the limit.
     fn end_election(&mut self, at: u32) {
         let election = &mut self.groups[at as usize].election;
         self.elections.running -= usize::from(*election == Election::Running);
@@ -296,7 +296,7 @@ impl Shard {
         }
     }
 
-    /// A group is gone from this shard, or stands still.
+    /// Cancels the election and timer of a removed or frozen group.
     pub(super) fn forget_election(&mut self, at: u32) {
         self.end_election(at);
         self.groups[at as usize].timer.1 = None;
@@ -305,13 +305,13 @@ impl Shard {
         }
     }
 
-    /// Steps down where a phase-2 quorum is silent, or where the log does not advance.
+    /// CheckQuorum: steps down in groups whose phase-2 quorum is unresponsive, or if the WAL is stalled.
     pub(super) fn leave_lost_groups(&mut self) {
         let all_gone = self.wal_stuck();
         let silent =
             |peer: &Peer| peer.needed && self.now_ns >= peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
         let silent: Vec<usize> = (0..self.peers.len()).filter(|at| silent(&self.peers[*at])).collect();
-        // A peer that stays away need not be handled again at every beat.
+        // Do not rescan all groups on every maintenance tick while the same peers stay down.
         let noticed = silent == self.elections.silent_peers.0 && self.now_ns < self.elections.silent_peers.1;
         if !all_gone && self.writer.starved().is_none() && (silent.is_empty() || noticed) {
             return;

@@ -1,10 +1,10 @@
-//! How replicas without a vote learn that more is chosen.
+//! How learners (non-voting replicas) discover newly chosen slots.
 //!
-//! They follow no leader, so they ask their peers in turn. If nothing is chosen there is no answer, and the questions of ten
-//! thousand silent groups would cost more than everything else that an idle cluster does. So the leader tells them when its
-//! group falls silent, and twice a second until then; and a replica that has asked all peers in vain asks rarely from then on.
+//! A learner follows no leader, so it polls its peers round-robin; a peer with nothing new does not respond. Polling
+//! for ten thousand quiescent groups would dominate an idle cluster's load. So a learner polls rarely after a full
+//! round without a response, and the leader notifies it twice a second while the group is active and when it quiesces.
 //!
-//! Invariant: nothing relies on what a leader tells. A replica that misses it asks anyway, only later.
+//! Invariant: notifications are only an optimization. A learner that misses one catches up at its next poll.
 
 use synod_core::MemberId;
 use synod_core::replica::VOTERS_MAX;
@@ -13,11 +13,11 @@ use super::Shard;
 use super::group::GroupKind;
 
 impl Shard {
-    /// Whether no peer had more for a replica, and nobody is waiting for it.
+    /// Whether a learner should poll rarely: no peer had more, and nobody is waiting for it.
     pub(super) fn asks_rarely(&self, at: u32) -> bool {
         let group = &self.groups[at as usize];
         let configuration = group.replica.configuration();
-        // If this node is named, it has lost its log: its replica gets the vote back once it has caught up.
+        // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
         let is_awaited = configuration.voter_on(self.node).is_some();
         let is_settled = !configuration.voters.is_empty() && !configuration.is_end();
         !group.replica.votes()
@@ -26,7 +26,7 @@ impl Shard {
             && usize::from(group.asking.in_vain) >= self.nodes.len().min(VOTERS_MAX)
     }
 
-    /// The leader tells all replicas without a vote how far it has got.
+    /// Sends the leader's progress to all learners.
     pub(super) fn tell_learners(&mut self, at: u32) {
         if !self.groups[at as usize].replica.leads() {
             return;
@@ -40,11 +40,11 @@ impl Shard {
         }
     }
 
-    /// A peer has said how far it has got. A replica that asks rarely asks that peer now, which also tells a leader how far
-    /// this replica has got. One that asks often does not: an answer may be on its way, and each answer is followed by another
+    /// Handles a peer's progress report. A learner that polls rarely polls that peer now, which also reports its own
+    /// progress. A learner that polls often does not: a response may be in flight, and each response triggers another
     /// request.
     pub(super) fn ask_who_tells(&mut self, at: u32, from: MemberId) {
-        // Moves wait for a directory's learners, and its values are so small that a second answer costs nothing.
+        // Replica moves wait for a catalog's learners, and catalog entries are so small that duplicates cost nothing.
         let group = &self.groups[at as usize];
         if self.asks_rarely(at)
             || group.kind == GroupKind::Directory && group.asking.known <= group.replica.log().chosen()

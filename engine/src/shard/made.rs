@@ -1,19 +1,19 @@
-//! Makes and drops groups while the shard runs, as its directories say.
+//! Dynamic groups: creates and drops groups at run time, as the shard's catalogs specify.
 //!
-//! The shard follows each of its directories ([`crate::state::directory`]): once orders were applied, or a state was taken over
-//! from a peer, it makes and deletes groups at the end of the turn until they match the directory. If a group is a guest on
-//! another shard ([`super::moving`]), that shard is told what the directory says until it has done so.
+//! After a catalog ([`crate::state::directory`]) applies commands or installs a peer's state, the shard reconciles its
+//! groups with it at the end of the turn. For a group that has migrated ([`super::moving`]), the catalog's shard keeps
+//! notifying the hosting shard until that shard has complied.
 //!
 //! Invariants:
-//! - Before a new group's first record, the log says that the order for it is chosen, so a start that finds a
-//!   group's vote knows the group. The same is written for a group's deletion, and no segment goes
-//!   until that is durable: a start finds a group with all its votes, or not at all. For a guest, the entry in the node's
-//!   `meta` file does the work of both.
-//! - A new group begins only once any earlier group with its number is gone from all shards of the node.
-//! - A group is deleted only when the directory's log says so, and that is ordered only where the group's own last slot is
-//!   known to be chosen. Not knowing a group proves nothing.
-//! - The directory's log is never applied twice, so a group that was deleted here never comes back under its uid.
-//! - A place in the list of groups is not reused before the next start: whatever still refers to it finds nothing.
+//! - The WAL records a create command as chosen before the group's first record, so recovery knows every group whose
+//!   votes it finds. A deletion is recorded likewise, and no segment is reclaimed until that record is durable:
+//!   recovery finds all of a group's votes or none. For a migrated group, its entry in the `meta` file serves both
+//!   purposes.
+//! - A group starts only after any earlier group with its id is gone from all of the node's shards.
+//! - A group is deleted only on a command in the catalog's log, which is proposed only once the group's final slot is
+//!   known to be chosen. Absence from the catalog is not enough.
+//! - The catalog's log is never applied twice, so a deleted group never returns under the same uid.
+//! - A group index is not reused until restart: a stale index finds a tombstone.
 
 mod receipts;
 
@@ -45,26 +45,26 @@ use crate::state::payload::Payload;
 use crate::state::placements::{Assignment, Command, Stage, replica_in};
 use receipts::Receipts;
 
-/// How often a directory's leader repeats the order to forget a group.
+/// How often a catalog's leader retries the command to forget a group.
 const FORGET_AGAIN_NS: u64 = 500_000_000;
 
-/// What it takes to make groups.
+/// Builds the replicas and state machines of new groups.
 pub(crate) struct Maker {
     pub(crate) config: Config,
-    /// Which replica this node is in each of the shard's groups.
+    /// This node's replica id in each of the shard's groups.
     pub(crate) names: Names,
     pub(crate) machines: Option<MachineFactory>,
-    /// How many other nodes the shard has known since the start. Forgotten ones count: the core addresses learners by index.
+    /// The number of other nodes known since startup. Includes forgotten nodes: the core addresses learners by index.
     pub(crate) peers: usize,
 }
 
 impl Maker {
-    /// The replica that this node is in a group.
+    /// This node's replica id in a group.
     pub(crate) fn name(&self, uid: u128, home: u64) -> ReplicaId {
         ReplicaId(self.names.of_named(uid).unwrap_or_else(|| self.names.of(home)))
     }
 
-    /// A group's replica as the log describes it. `genesis` is `None` while the founders are unknown.
+    /// Builds a replica from its recovered state. `genesis` is `None` while the initial members are unknown.
     pub(crate) fn replica(
         &self,
         name: ReplicaId,
@@ -81,7 +81,7 @@ impl Maker {
         Replica::new(config, state)
     }
 
-    /// Stands for a group that is not here: without voters and peers it does nothing, and nothing finds it.
+    /// An inert placeholder for an absent group: it has no voters or peers, and no lookup returns it.
     pub(super) fn tombstone(&self, names: GroupNames) -> Group {
         let config = synod_core::Config {
             replica: self.name(names.uid, names.home),
@@ -96,10 +96,10 @@ impl Maker {
         Group { kind: GroupKind::Gone, ..tombstone }
     }
 
-    /// The state machine of a group.
+    /// Creates a group's state machine, unless this node runs none.
     ///
     /// # Errors
-    /// Why it cannot be made.
+    /// If the user's factory fails.
     pub(crate) fn machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
         // A witness applies nothing.
         let Some(make) = self.machines.as_ref().filter(|_| !self.config.is_witness(self.config.node)) else {
@@ -108,13 +108,13 @@ impl Maker {
         make(id).map_err(|error| format!("the state machine of group {id} cannot be made: {error}"))
     }
 
-    /// The state machine of a group that has nothing in the log. Whatever data the machine has is that of an earlier group with
-    /// the same number, or will come again from the other nodes, so the machine must begin empty.
+    /// Creates an empty state machine for a group with nothing in the WAL. Existing data is deleted: it belongs to an
+    /// earlier group with the same id, or will be replicated again.
     ///
     /// # Errors
-    /// If it is not empty, or cannot be made.
+    /// If the state machine is still not empty, or the user's factory fails.
     pub(crate) fn new_machine(&self, id: GroupId) -> Result<Option<Box<dyn StateMachine>>, String> {
-        // The node may have crashed before the earlier group's machine deleted its data.
+        // The node may have crashed before the earlier group's state machine deleted its data.
         if let Some(mut old) = self.machine(id)? {
             old.dropped();
         }
@@ -129,12 +129,12 @@ impl Maker {
     }
 }
 
-/// An order that is under way.
+/// An in-flight admin command to create, drop or migrate a group.
 struct PendingOrder {
     change: GroupChange,
-    /// The place of the directory.
+    /// The catalog's group index.
     directory: u32,
-    /// The slot of the order that made the group; unknown for a new group.
+    /// The catalog slot that created the group; `None` for a new or a static group.
     made: Option<Slot>,
     /// The outcome of the proposal.
     told: Arc<Mutex<Option<Outcome>>>,
@@ -142,34 +142,33 @@ struct PendingOrder {
     reply: ReplyTo<GroupOutcome>,
 }
 
-/// The groups of a shard that were made at run time.
+/// A shard's dynamic groups. Most maps are keyed by (catalog number, creation slot).
 pub(crate) struct MadeGroups {
     pub(crate) maker: Maker,
     pub(super) receipts: Receipts,
-    /// The places of the directories, by number.
+    /// Each catalog's group index, by catalog number.
     directories: BTreeMap<u64, u32>,
     by_id: HashMap<GroupId, u32>,
-    /// Those at home here, by directory and the slot of the order that made them.
+    /// The dynamic groups whose home is this shard.
     by_slot: BTreeMap<(u64, Slot), u32>,
-    /// What guests began with whose directories are on other shards.
+    /// Creation parameters of migrated groups, whose catalogs are on other shards.
     guests: BTreeMap<(u64, Slot), Birth>,
-    /// Groups that a move has brought home, and the number of that move, but that have yet to be made again because their log
-    /// was begun anew.
+    /// Groups that have migrated back here but have no replica, as after the WAL was reset: id and migration number.
     noted: BTreeMap<(u64, Slot), (GroupId, u64)>,
-    /// The founders of shards that the cluster began with, once they are known.
+    /// The initial members of each of the cluster's original shards, once known.
     founders: BTreeMap<u64, Configuration>,
-    /// The directories that may differ from the groups that are here.
+    /// Catalogs to reconcile in this turn.
     changed: BTreeSet<u64>,
-    /// Those that could not be followed completely.
+    /// Catalogs whose reconciliation is incomplete and must be retried.
     unfinished: BTreeSet<u64>,
-    /// The frame that says that groups are deleted; no segment goes before it is durable.
+    /// The WAL frame that records the latest deletions. No segment is reclaimed until it is durable.
     deleting: Option<u64>,
     /// Groups that are being dropped.
     ending: BTreeMap<(u64, Slot), u32>,
     orders: Vec<PendingOrder>,
-    /// How many places deleted groups have left.
+    /// The number of tombstones left by deleted groups.
     dropped: usize,
-    /// When to repeat the order to forget a group.
+    /// When to retry the command to forget a group.
     forget_again: BTreeMap<(u64, Slot), u64>,
 }
 
@@ -192,7 +191,7 @@ impl MadeGroups {
             by_slot: BTreeMap::new(),
             guests: guests.collect(),
             noted: noted.map(|moved| (made(moved), (moved.group, moved.number))).collect(),
-            // A start leaves out the groups that it finds on other shards.
+            // Startup skips groups that are on other shards.
             unfinished: shard_map.directories(shard).collect(),
             founders: BTreeMap::new(),
             changed: BTreeSet::new(),
@@ -226,7 +225,7 @@ impl MadeGroups {
         }
     }
 
-    /// A group has come from another shard. `birth`: given if its directory is not here.
+    /// Registers a group that has migrated here. `birth` is given if its catalog is on another shard.
     pub(super) fn arrive(&mut self, at: u32, group: &Group, birth: Option<Birth>) {
         if let (GroupKind::Made(slot), Some(birth)) = (group.kind, birth) {
             self.guests.insert((group.names.home, slot), birth);
@@ -235,7 +234,7 @@ impl MadeGroups {
         self.note_left(group.names.home);
     }
 
-    /// A group is no longer on this shard.
+    /// Unregisters a group that was deleted or has left this shard.
     pub(super) fn leave(&mut self, at: u32, (id, made): (GroupId, (u64, Slot))) {
         self.by_slot.remove(&made);
         self.guests.remove(&made);
@@ -246,7 +245,7 @@ impl MadeGroups {
         }
     }
 
-    /// A group goes on elsewhere. If `meta` names it, it does so until the group is dropped.
+    /// Unregisters a replica that moves to another node. Its `meta` entry, if any, remains until the group is dropped.
     pub(super) fn leave_node(&mut self, at: u32, group: &Group, slot: Slot) {
         let (id, made) = (group.names.id, (group.names.home, slot));
         self.leave(at, (id, made));
@@ -255,61 +254,59 @@ impl MadeGroups {
         }
     }
 
-    /// A group is no longer moving: what its directory has said in the meantime was ignored.
+    /// Schedules a reconciliation after a migration ends: catalog changes were ignored during the migration.
     pub(super) fn note_left(&mut self, directory: u64) {
         if self.directories.contains_key(&directory) {
             self.changed.insert(directory);
         }
     }
 
-    /// Queues the directories that could not be followed completely for another try.
+    /// Schedules a retry of incomplete reconciliations.
     pub(super) fn follow_again(&mut self) {
         self.changed.append(&mut self.unfinished);
     }
 
-    /// The place of a directory, if it is on this shard.
+    /// A catalog's group index, if the catalog is on this shard.
     pub(crate) fn directory(&self, number: u64) -> Option<u32> {
         self.directories.get(&number).copied()
     }
 
-    /// The place of a group.
+    /// The index of a dynamic group whose home is this shard.
     pub(super) fn place(&self, id: GroupId) -> Option<u32> {
         self.by_id.get(&id).copied()
     }
 
-    /// The places of all groups that are at home.
+    /// The indexes of the dynamic groups whose home is this shard.
     pub(super) fn places(&self) -> impl Iterator<Item = u32> {
         self.by_id.values().copied()
     }
 
-    /// The founders of a shard that the cluster began with, if they are known.
+    /// The initial members of one of the cluster's original shards, if known.
     pub(super) fn founders_of(&self, first_shard: u64) -> Option<&Configuration> {
         self.founders.get(&first_shard)
     }
 
-    /// Notes the founders of a shard that the cluster began with.
     pub(super) fn found(&mut self, first_shard: usize, founders: &Configuration) {
         self.founders.insert(first_shard as u64, founders.clone());
     }
 
-    /// A directory has applied something, or taken over a state.
+    /// Schedules a reconciliation after a catalog has applied a command or installed a state.
     pub(super) fn note_applied(&mut self, directory: u64) {
         self.changed.insert(directory);
     }
 
-    /// A frame is durable.
     pub(super) fn note_durable(&mut self, frame: u64) {
         if self.deleting.is_some_and(|deleting| deleting <= frame) {
             self.deleting = None;
         }
     }
 
-    /// Whether groups are being made or dropped.
+    /// Whether a command is in flight or a group is being dropped.
     pub(super) fn is_any_order(&self) -> bool {
         !self.orders.is_empty() || !self.ending.is_empty()
     }
 
-    /// Whether an order for this group is in flight.
+    /// Whether a command for this group is in flight.
     pub(super) fn has_order_for(&self, id: GroupId) -> bool {
         self.orders.iter().any(|order| order.change.group() == id)
     }
@@ -321,7 +318,7 @@ impl MadeGroups {
 }
 
 impl Shard {
-    /// Makes and deletes groups as the directories now say.
+    /// Creates and deletes groups to match the changed catalogs.
     pub(super) fn follow_directories(&mut self) {
         while let Some(number) = self.made.changed.pop_first() {
             self.follow_directory(number);
@@ -348,7 +345,7 @@ impl Shard {
             .filter(|(_, made)| directory.assignment(made.id).is_none())
             .map(|(slot, made)| (slot, made.clone()))
             .collect();
-        // A group on its way is dealt with when it has arrived, and a new one waits while its number is still in use elsewhere.
+        // Defer a group that is migrating or on an apply thread, and a new group whose id is still in use.
         let is_lent = |at: u32| self.groups[at as usize].is_machine_lent();
         let busy = |id: GroupId| {
             self.moves.is_moving(id) || self.placement.away(id).is_some() || self.group_at(id).is_some_and(is_lent)
@@ -366,7 +363,7 @@ impl Shard {
             |((_, slot), _): &(&(u64, Slot), &(GroupId, u64))| *slot <= applied && directory.get(*slot).is_none();
         let over: Vec<((u64, Slot), (GroupId, u64))> =
             self.made.noted.range(ours.clone()).filter(over).map(|(made, noted)| (*made, *noted)).collect();
-        // A machine deletes its data before the log forgets the group; after a crash it is told again.
+        // The state machine deletes its data before the WAL forgets the group, so a crash repeats the call.
         for at in &gone {
             if let Some(machine) = &mut self.groups[*at as usize].machine {
                 machine.dropped();
@@ -394,7 +391,8 @@ impl Shard {
         ending.into_iter().for_each(|at| self.end_group(at));
     }
 
-    /// Adds an empty replica of the group made by the order in `slot`, or of the config. `None` if the shard must stop.
+    /// Adds an empty replica of the group created in catalog slot `slot` (0 for a static group). `None` on a fatal
+    /// error.
     pub(super) fn add_group(&mut self, id: GroupId, slot: Slot, stay: u64) -> Option<u32> {
         let (maker, home, kind) = (&self.made.maker, self.shard_map.home(id), GroupKind::of(slot));
         let uid = maker.config.uid_of_group(id, slot);
@@ -424,7 +422,7 @@ impl Shard {
         Some(at)
     }
 
-    /// Lets a replica that was added take part.
+    /// Starts a replica that [`Self::add_group`] has added.
     pub(super) fn begin_group(&mut self, at: u32) {
         self.connect_group(at);
         if self.started {
@@ -440,7 +438,7 @@ impl Shard {
         }
     }
 
-    /// Deletes a group: everyone waiting for it gets an answer, and only its place is left.
+    /// Deletes a dynamic group: fails its pending requests and leaves a tombstone.
     fn delete_group(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let GroupKind::Made(slot) = group.kind else { unreachable!("only these are deleted") };
@@ -462,7 +460,7 @@ impl Shard {
         }
     }
 
-    /// What the group made by the order in this slot began with, if that is known here.
+    /// The creation parameters of a dynamic group, if known on this shard.
     pub(super) fn birth_of(&self, directory: u64, made: Slot) -> Option<&Birth> {
         match self.made.directory(directory) {
             Some(place) => self.groups[place as usize].apply.directory.get(made).map(|made| &made.birth),
@@ -470,7 +468,7 @@ impl Shard {
         }
     }
 
-    /// The directory's shard says what becomes of a guest. It repeats this, so what cannot be done now is ignored.
+    /// Applies the catalog's status to a migrated group. The catalog's shard repeats it, so it can be ignored for now.
     pub(super) fn heed(&mut self, id: GroupId, made: Slot, fate: Fate) {
         let Some(at) = self.group_at(id).filter(|at| self.groups[*at as usize].kind == GroupKind::Made(made)) else {
             return;
@@ -480,7 +478,7 @@ impl Shard {
             Fate::Gone if self.groups[at as usize].is_machine_lent() => {}
             Fate::Ends => self.end_group(at),
             Fate::Gone => {
-                // As for a group at home, this comes before the node forgets the group.
+                // As on the home shard, the state machine deletes its data before the node forgets the group.
                 if let Some(machine) = &mut self.groups[at as usize].machine {
                     machine.dropped();
                 }
@@ -499,7 +497,7 @@ impl Shard {
         }
     }
 
-    /// A group is gone from this shard: everyone waiting for it gets an answer, and a tombstone takes its place.
+    /// Removes a group from this shard: fails its pending requests and replaces it with a tombstone.
     pub(super) fn retire(&mut self, at: u32, transfer: TransferError, change: MembershipError, read: &ReadError) {
         let GroupNames { id, uid, home } = self.groups[at as usize].names;
         self.note_departure(at);
@@ -541,12 +539,12 @@ impl Shard {
         self.groups[at as usize] = self.made.maker.tombstone(GroupNames { id, uid, home });
     }
 
-    /// Whether there is no group at this place: it was deleted or moved away, or has yet to arrive.
+    /// Whether this index holds a tombstone: its group was deleted, has left, or has yet to arrive.
     pub(super) fn is_gone(&self, at: u32) -> bool {
         matches!(self.groups[at as usize].kind, GroupKind::Gone)
     }
 
-    /// Takes the next step with groups that are being dropped. Called on ticks.
+    /// Advances the groups that are being dropped. Called on ticks.
     pub(super) fn end_groups(&mut self) {
         let places: Vec<((u64, Slot), u32)> = self.made.ending.iter().map(|(made, at)| (*made, *at)).collect();
         for ((directory, slot), at) in places {
@@ -562,7 +560,7 @@ impl Shard {
         }
     }
 
-    /// The last slot of a group is chosen: tells the shard of its directory, from time to time.
+    /// Periodically notifies the catalog's shard that a group's final slot is chosen.
     fn tell_end(&mut self, made: (u64, Slot), at: u32) {
         if self.made.forget_again.get(&made).is_none_or(|due_ns| *due_ns <= self.now_ns) {
             self.made.forget_again.insert(made, self.now_ns + FORGET_AGAIN_NS);
@@ -570,12 +568,12 @@ impl Shard {
         }
     }
 
-    /// The last slot of a group is chosen: if this node leads the directory, it orders that the group is forgotten.
+    /// Proposes to forget a group whose final slot is chosen, if this node leads its catalog.
     pub(super) fn forget_group(&mut self, id: GroupId, made: Slot) {
         let directory =
             self.made.directory(self.shard_map.directory(id)).expect("it was sent to the directory's shard");
         if self.epoch_of(directory).is_some() {
-            // If the order is refused, or lost with the leadership, it is repeated.
+            // The command is retried if it is rejected or lost in a leader change.
             let _ = self.propose_order(directory, Order::Forget { made }, |_| ());
         }
     }
@@ -589,7 +587,7 @@ impl Shard {
         self.propose_order_with(directory, order, None, reply)
     }
 
-    /// The same with the token of a client's request: see [`receipts`].
+    /// Proposes a catalog command with a client's idempotency token: see [`receipts`].
     pub(super) fn propose_order_with(
         &mut self,
         directory: u32,
@@ -603,14 +601,14 @@ impl Shard {
         proposed.map_err(|(_, rejection)| rejection)
     }
 
-    // ---- orders ----
+    // ---- admin commands ----
 
-    /// Makes, drops or places a group, if this node leads the directory that it belongs to.
+    /// Creates, drops or migrates a group, if this node leads its catalog.
     pub(crate) fn change_groups(&mut self, change: GroupChange, until_ns: u64, reply: ReplyTo<GroupOutcome>) {
         self.change_groups_with(change, None, until_ns, reply);
     }
 
-    /// The same with the token of a client's request.
+    /// Like [`Self::change_groups`], with a client's idempotency token.
     pub(super) fn change_groups_with(
         &mut self,
         change: GroupChange,
@@ -630,7 +628,7 @@ impl Shard {
         }
     }
 
-    /// The group that has the number now, if a drop is meant for another one, and this node leads the directory.
+    /// If a drop names a uid and another group now has the id, returns that group. Only on the catalog's leader.
     fn other_than_meant(&self, change: GroupChange) -> Option<MadeGroup> {
         let GroupChange::Drop(id, Some(meant)) = change else { return None };
         let (_, list) = self.directory_of(id).filter(|(place, _)| self.epoch_of(*place).is_some())?;
@@ -642,7 +640,7 @@ impl Shard {
         MadeGroup { group: id, uid: self.made.maker.config.uid_of_group(id, made), ending }
     }
 
-    /// Returns the place of the directory, and, if the group exists, the slot of the order that made it.
+    /// Validates and proposes a command. Returns the catalog's index and, for an existing group, its creation slot.
     fn begin_order(
         &mut self,
         change: GroupChange,
@@ -661,12 +659,12 @@ impl Shard {
         match change {
             GroupChange::Create(..) if configured => return Err(GroupError::Configured(id)),
             GroupChange::Drop(..) if configured && assignment.is_none() => return Err(GroupError::Configured(id)),
-            // It stays with its directory.
+            // A placed group stays on its catalog's shard.
             GroupChange::Place(..) if assignment.is_some() => return Err(GroupError::Busy),
             GroupChange::Place(_, shard) if shard >= self.shard.1 => {
                 return Err(GroupError::NoSuchShard { shard, shards: self.shard.1 });
             }
-            // Those nodes would not reach it.
+            // Nodes with a different shard count could not reach the group there.
             GroupChange::Place(_, shard)
                 if shard != self.shard_map.shard(id) && self.other_sizes().next().is_some() =>
             {
@@ -723,7 +721,7 @@ impl Shard {
         Ok((directory, made))
     }
 
-    /// Checks what has become of the orders under way. Called on ticks.
+    /// Responds to the commands that have completed or timed out. Called on ticks.
     pub(super) fn follow_orders(&mut self) {
         for order in std::mem::take(&mut self.made.orders) {
             match self.outcome_of_order(&order) {
@@ -756,7 +754,7 @@ impl Shard {
             }
             (Some(Ok(_)), None) if list.find(id).is_some() => Some(Err(GroupError::Exists(id))),
             (Some(Ok(_)), None) if list.is_full() => Some(Err(GroupError::TooMany)),
-            // It may have been created, and dropped already.
+            // The group may have been created and already dropped.
             (Some(Ok(_)), None) => Some(Err(GroupError::Unknown)),
             (Some(Ok(_)), Some(Slot::ZERO)) if !list.is_ending(id) => Some(Err(GroupError::Busy)),
             (Some(Ok(_)), Some(Slot::ZERO)) if list.assignment(id).is_some_and(|of| of.stage != Stage::Settled) => {
@@ -768,7 +766,7 @@ impl Shard {
         }
     }
 
-    /// The groups of this shard that were made at run time, as this node knows them.
+    /// The dynamic groups in this shard's catalogs, as applied on this node.
     pub(crate) fn made_groups(&self) -> Vec<MadeGroup> {
         let of = |at: &u32| {
             let list = &self.groups[*at as usize].apply.directory;

@@ -1,8 +1,10 @@
-//! Changing who votes in a group, and how many votes it takes.
+//! Membership changes: adding, removing and replacing voters, and changing quorum sizes.
 //!
-//! The group's leader accepts a change, for the version of the configuration that the caller has seen. It reports the change as
-//! done when something after the new configuration is chosen. Only a leader elected by the new voters can bring that about, so
-//! the old ones are no longer needed then.
+//! The leader accepts a change only for the configuration version that the caller has seen. It reports success once a
+//! slot after the new configuration is chosen. That takes a leader elected by the new voters, so the old voters are no
+//! longer needed.
+//!
+//! Invariant: a group has at most one pending change, and is then in the shard's list of changing groups.
 
 use synod_core::replica::VOTERS_MAX;
 use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
@@ -17,32 +19,32 @@ use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::request::ReplyTo;
 use crate::state::placements::{self, Assignment};
 
-/// How often a new voter is asked whether it has caught up.
+/// How often to check whether a new voter has caught up.
 const ASK_NS: u64 = 500_000_000;
 
-/// A change under way.
+/// A membership change in progress.
 pub(crate) struct PendingChange {
     change: MembershipChange,
     stage: Stage,
     until_ns: u64,
-    /// When to ask the new voter again how far it has got.
+    /// When to next poll the new voter's progress, or repeat the request to the catalog.
     ask_ns: u64,
     reply: ReplyTo<MembershipOutcome>,
 }
 
 enum Stage {
-    /// Nothing is proposed yet: the leader is busy with something else, or the new voter has to catch up.
+    /// Not proposed yet: the leader is busy, or the new voter is catching up.
     Waits,
-    /// The group is placed, so its directory is asked for these voters.
+    /// The group is placed, so the change is requested from its catalog as a replica move.
     Wished(Move),
-    /// This configuration is proposed, in this epoch.
+    /// The configuration was proposed at this ballot.
     Proposed(Configuration, Ballot),
-    /// It governs.
+    /// The configuration is in effect.
     Governs(Configuration),
 }
 
 impl Shard {
-    /// Who votes in a group, as this node knows it.
+    /// A group's membership, as known on this node.
     pub(crate) fn membership(&self, at: u32) -> Membership {
         self.membership_of(at, self.groups[at as usize].replica.configuration())
     }
@@ -59,7 +61,7 @@ impl Shard {
         Membership { version: configuration.version, phase_1, phase_2, majority, voters, witnesses, learners }
     }
 
-    /// Changes who votes, if this node leads the group and `version` governs it.
+    /// Starts a membership change, if this node leads the group and `version` is the current configuration.
     pub(crate) fn change_membership(
         &mut self,
         id: GroupId,
@@ -119,7 +121,7 @@ impl Shard {
             }
             MembershipChange::Add(node) if is_witness(node) => Err(MembershipError::IsWitness(node)),
             MembershipChange::AddWitness(node) if !is_witness(node) => Err(MembershipError::NoWitness(node)),
-            // Any id of its kind will do to check whether there is room.
+            // Any replica id of the right kind (witness or not) will do for this check.
             MembershipChange::Add(node) | MembershipChange::AddWitness(node)
                 if configuration.add(node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
             {
@@ -182,7 +184,7 @@ impl Shard {
         }
     }
 
-    /// The outcome of a change that the directory was asked for: it is done when the move is.
+    /// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
     fn outcome_of_wish(&self, at: u32, wish: &Move) -> Option<MembershipOutcome> {
         let assignment = self.assignment_of(wish.group)?;
         if assignment.version == wish.version {
@@ -197,14 +199,14 @@ impl Shard {
         (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
     }
 
-    /// This replica is about to be deleted, perhaps because it was asked for that.
+    /// Completes a pending change before this replica is deleted: the change may be its own removal.
     pub(super) fn end_own_removal(&mut self, at: u32) {
         if self.changing.contains(&at) {
             self.follow_changes();
         }
     }
 
-    /// How many voters of a group's configuration have answered recently, including this one.
+    /// How many of a configuration's voters have responded recently, including this node.
     pub(super) fn reachable(&self, at: u32, configuration: &Configuration) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
             let lately = |peer: &Peer| self.now_ns < peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
@@ -213,13 +215,12 @@ impl Shard {
         configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()
     }
 
-    /// Whether the voters that have answered recently are enough to elect a leader and to choose something under a
-    /// configuration.
+    /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.
     pub(super) fn works(&self, at: u32, configuration: &Configuration) -> bool {
         self.reachable(at, configuration) >= configuration.quorums().both()
     }
 
-    /// Whether a change that is proposed, and not known as chosen yet, concerns this node.
+    /// Whether a change that involves `node` is proposed but not yet known to be chosen.
     pub(super) fn has_proposed_vote_for(&self, node: u64) -> bool {
         let mut changes = self.changing.iter().filter_map(|at| self.groups[*at as usize].change.as_ref());
         changes.any(|pending| matches!(pending.stage, Stage::Proposed(..)) && pending.change.node() == Some(node))
@@ -230,7 +231,7 @@ impl Shard {
         MembershipError::TooFew { voters, needed, reached: self.reachable(at, next) }
     }
 
-    /// Proposes a group's change if it is still waiting; `caught_up` is the peer that has just caught up.
+    /// Proposes the group's waiting change, if possible. `caught_up` is a peer that has just caught up.
     pub(super) fn propose_change(&mut self, at: u32, caught_up: Option<usize>) {
         let group = &self.groups[at as usize];
         let Some(pending) = &group.change else { return };
@@ -264,7 +265,7 @@ impl Shard {
         }
     }
 
-    /// Checks what has become of the changes under way.
+    /// Advances pending changes, and responds to those that have ended.
     pub(super) fn follow_changes(&mut self) {
         for at in std::mem::take(&mut self.changing) {
             self.propose_change(at, None);
@@ -279,7 +280,7 @@ impl Shard {
         }
     }
 
-    /// Asks the new voter of a waiting change how far it has got, or the directory for the change.
+    /// Polls the new voter's progress, or repeats the request to the catalog.
     fn ask_new_voter(&mut self, at: u32) {
         let pending = self.groups[at as usize].change.as_mut().expect("it is followed");
         if self.now_ns < pending.ask_ns {
@@ -296,7 +297,7 @@ impl Shard {
         }
     }
 
-    /// A change is given up because its group is gone or stands still.
+    /// Fails the change of a removed or frozen group.
     pub(super) fn fail_change(&mut self, change: PendingChange, error: MembershipError) {
         self.answer(change.reply, Err(error));
     }
@@ -311,14 +312,14 @@ impl Shard {
             && governing.version >= next.version
         {
             if governing != next {
-                // Another configuration took its place or came after it; which of the two cannot be told from here.
+                // Another configuration replaced or followed the proposed one; this node cannot tell which.
                 return Some(Err(MembershipError::Unknown));
             }
             pending.stage = Stage::Governs(next.clone());
         }
         let late = self.now_ns >= pending.until_ns || self.stopping;
         match &pending.stage {
-            // A later configuration was chosen by these voters, or by voters that they have chosen.
+            // A later configuration also proves success: the new voters, or their successors, chose it.
             Stage::Governs(next) if chosen > group.replica.configured_at() || governing != next => {
                 let next = next.clone();
                 Some(Ok(self.membership_of(at, &next)))
@@ -327,7 +328,7 @@ impl Shard {
                 let wish = wish.clone();
                 self.outcome_of_wish(at, &wish).or(late.then_some(Err(MembershipError::Unknown)))
             }
-            // The next leader has begun without it, so waiting would only use up the caller's time.
+            // A new leader has started without the change, so waiting would only use up the caller's timeout.
             Stage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
             Stage::Waits if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
             Stage::Waits if late => {
@@ -355,7 +356,7 @@ impl Shard {
     }
 }
 
-/// Why there can be no configuration in which choosing takes this many votes.
+/// The error for a phase-2 quorum size that no configuration with these voters allows.
 fn refused(phase_2: u16, voters: usize, witnesses: usize) -> MembershipError {
     if usize::from(phase_2) > voters {
         return MembershipError::Quorum { phase_2, voters };

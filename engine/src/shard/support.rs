@@ -1,18 +1,19 @@
-//! Support, bindings and leases: how long a voter elects nobody else, and what its leader may conclude from that.
+//! Leader leases: how long a voter refuses to elect anyone else, and when the leader may therefore read locally.
 //!
-//! A node's shard *supports* a peer's for [`SUPPORT_NS`] from each heartbeat that it receives. Support has an epoch: a lapse on
-//! the voter's clock, or a restart of either end, begins a new one. A voter *binds* a group to its leader when the leader asks
-//! for it by name (group, ballot) within the current epoch, while the voter's promise is exactly that ballot. While it is bound
-//! and supports the leader's node, it neither stands for election in the group nor answers other candidates.
+//! *Support* is a lease grant between two shards: each heartbeat received grants its sender [`SUPPORT_NS`]. A grant has
+//! an epoch, which changes when the grant expires on the voter's clock or either end restarts. Within an epoch, a voter
+//! makes a per-group *lease promise* if the leader requests one for exactly the voter's promised ballot. While the
+//! lease promise and the grant both hold, the voter neither campaigns nor responds to other candidates.
 //!
-//! A leader holds a *lease* of a group as long as a phase-2 quorum of the voters, itself included, elects nobody else. It
-//! counts each voter's part from when it sent the heartbeat that the voter last answered. That is before the voter's own count
-//! begins, and the leader also shortens the time by as much as two clocks may drift apart.
+//! A leader holds a group's *lease* while it has lease promises from a phase-2 quorum, counting itself. It times each
+//! grant from when it sent the last acknowledged heartbeat, which is before the voter starts timing, and subtracts the
+//! maximum clock drift.
 //!
-//! Invariants: whatever a lease relies on ends at the leader before it ends at the voter, whatever their clocks show; a binding
-//! holds for one ballot, one epoch of support and [`BINDING_NS`], whichever ends first; a voter that has restarted promises
-//! nobody until everything it may have been bound to has lapsed; a leader that gives up its lease has none for the rest of its
-//! ballot, and a former leader has none either.
+//! Invariants:
+//! - Grants and lease promises expire at the leader before they expire at the voter, whatever times the clocks show.
+//! - A lease promise ends with its ballot, with its grant epoch, or after [`LEASE_PROMISE_NS`], whichever is first.
+//! - A restarted voter promises no ballot until any lease promise from before the restart has expired.
+//! - A leader that gives up its lease has none for the rest of its ballot. A former leader has none.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Message, Timer, Vote};
@@ -21,15 +22,15 @@ use super::Shard;
 use crate::marks::{Mark, mark};
 use crate::state::payload::Payload;
 
-/// How long a heartbeat grants support. Shorter than the silence after which a leader counts as gone.
+/// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
 pub(crate) const SUPPORT_NS: u64 = 500_000_000;
-/// How long a group stays bound; a leader that still wants its lease asks again before that. So a group whose lease nobody uses
-/// finds another leader as quickly as if there were none, even if it is not told that its leader stepped down.
+/// The duration of a lease promise; a leader that uses its lease renews it earlier. An unused lease therefore does not
+/// delay failover, even if the voters never hear that the leader stepped down.
 pub(crate) const BINDING_NS: u64 = 2_000_000_000;
 
 const _: () = assert!(SUPPORT_NS < super::peers::PEER_LOST_NS && SUPPORT_NS < BINDING_NS);
 
-/// By how much two clocks may drift apart.
+/// The maximum difference in rate between two clocks.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Drift {
     percent: u64,
@@ -41,18 +42,18 @@ impl Drift {
         Self { percent: if is(Bug::DriftIsIgnored) { 0 } else { percent } }
     }
 
-    /// How long to count here so that `ns` is certainly not over yet on another clock.
+    /// A local duration after which `ns` has certainly not elapsed on any other clock.
     fn shortened(self, ns: u64) -> u64 {
         ns / 100 * (100 - self.percent)
     }
 
-    /// How long to count here so that `ns` is certainly over on any other clock.
+    /// A local duration after which `ns` has certainly elapsed on every other clock.
     pub(super) fn stretched(self, ns: u64) -> u64 {
         ns / 100 * (100 + self.percent)
     }
 }
 
-/// What a voter's shard grants a peer.
+/// The lease grant that this shard has issued to a peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Granted {
     epoch: u64,
@@ -60,12 +61,12 @@ pub(crate) struct Granted {
 }
 
 impl Granted {
-    /// Epochs of different processes must differ, so they begin at a random number.
+    /// Epochs must differ across restarts, so they start at a random number.
     pub(crate) fn starting_at(random: u64) -> Self {
         Self { epoch: random >> 1, until_ns: 0 }
     }
 
-    /// A heartbeat has arrived. Returns the epoch, never 0, that its support belongs to.
+    /// Extends the grant on a heartbeat. Returns its epoch, which is never 0.
     fn renew(&mut self, now_ns: u64) -> u64 {
         if now_ns >= self.until_ns {
             self.void();
@@ -74,7 +75,7 @@ impl Granted {
         self.epoch
     }
 
-    /// Ends whatever was bound to this support.
+    /// Starts a new epoch, which ends all lease promises made under this grant.
     fn void(&mut self) {
         self.epoch += 1;
         self.until_ns = 0;
@@ -85,7 +86,7 @@ impl Granted {
     }
 }
 
-/// The support that a peer's last answer to a heartbeat grants this shard.
+/// The lease grant in a peer's latest heartbeat response.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Support {
     epoch: u64,
@@ -98,7 +99,7 @@ impl Support {
         if sent_ns > now_ns {
             return; // Not a heartbeat that this process sent.
         }
-        // An answer that was overtaken by a later one, by datagram or over the connection, says nothing new.
+        // Ignore reordered responses: heartbeats travel over both UDP and TCP.
         let sent_ns = if is(Bug::LeasesCountFromReceipt) { now_ns } else { sent_ns };
         if sent_ns > self.sent_ns {
             *self = Self { epoch, sent_ns };
@@ -106,7 +107,7 @@ impl Support {
     }
 }
 
-/// The leader to whom a voter has bound a group.
+/// A voter's promise to elect nobody but `peer` in one group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Binding {
     peer: usize,
@@ -118,26 +119,26 @@ pub(crate) struct Binding {
 /// What a peer has confirmed to the leader of a ballot.
 #[derive(Clone, Copy, Debug, Default)]
 struct Confirmed {
-    /// The last round of questions in which the peer named the ballot.
+    /// The last ReadIndex round in which the peer confirmed the ballot.
     round: u64,
-    /// The epoch of support in which the peer has bound the group; 0 if it has not.
+    /// The grant epoch of the peer's lease promise; 0 if it has made none.
     epoch: u64,
-    /// When it was asked to bind the group.
+    /// When that lease promise was requested.
     asked_ns: u64,
 }
 
-/// A group's leader, at one ballot.
+/// A leader's lease state for one ballot.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tenure {
     ballot: Ballot,
     lease_given_up: bool,
-    /// When voters were last asked to bind the group.
+    /// When lease promises were last requested.
     pub(super) bind_asked_ns: u64,
     peers: Vec<Confirmed>,
 }
 
 impl Shard {
-    /// What the leader of a group keeps for its ballot; `None` unless this replica leads and takes proposals.
+    /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
     pub(super) fn tenure(&mut self, at: u32) -> Option<&mut Tenure> {
         let peers = self.peers.len();
         let group = &mut self.groups[at as usize];
@@ -145,17 +146,17 @@ impl Shard {
         if group.tenure.ballot != ballot {
             group.tenure = Tenure { ballot, peers: vec![Confirmed::default(); peers], ..Tenure::default() };
         }
-        // Nodes may have been introduced in the meantime.
+        // Nodes may have been registered since.
         group.tenure.peers.resize(peers, Confirmed::default());
         Some(&mut group.tenure)
     }
 
-    /// How many other voters make a phase-2 quorum together with this one: any phase-1 quorum overlaps with it.
+    /// How many other voters complete a phase-2 quorum, which intersects every phase-1 quorum.
     fn others_needed(&self, at: u32) -> usize {
         self.groups[at as usize].replica.quorums().phase_2 - 1
     }
 
-    /// The `needed`-th highest of the numbers that `of` returns for the group's other voters.
+    /// The `needed`-th highest value of `value_of` among the group's other voters.
     fn among_voters(&self, at: u32, needed: usize, of: impl Fn(usize, &Confirmed) -> u64) -> u64 {
         let peers = &self.groups[at as usize].tenure.peers;
         let voters = peers.iter().enumerate().filter(|(peer, _)| self.address(at, *peer).learner_peer().is_none());
@@ -164,8 +165,8 @@ impl Shard {
         numbers.get(needed - 1).copied().unwrap_or(0)
     }
 
-    /// When this leader's lease of a group ends; 0 if it has none. If the leader is a phase-2 quorum by itself, its lease never
-    /// ends: nobody can be elected without it.
+    /// When this leader's lease expires; 0 if it has none. The lease of a leader that is a phase-2 quorum by itself
+    /// never expires, since nobody can be elected without its vote.
     pub(super) fn lease_end(&self, at: u32) -> u64 {
         let group = &self.groups[at as usize];
         let Some(ballot) = group.replica.epoch() else { return 0 };
@@ -179,7 +180,7 @@ impl Shard {
         }
         self.among_voters(at, needed, |peer, confirmed| {
             let support = &self.peers[peer].support;
-            // It counts only if bound in exactly the epoch that the last answer names.
+            // A lease promise counts only within the epoch of the peer's latest grant.
             if confirmed.epoch == 0 || confirmed.epoch != support.epoch {
                 return 0;
             }
@@ -188,8 +189,8 @@ impl Shard {
         })
     }
 
-    /// This machine may have been suspended, and its clock with it. What peers granted before that may have ended for them, so
-    /// no read relies on it any more.
+    /// Discards all received grants. Called when the host and its clock may have been suspended, so that the grants may
+    /// have expired unnoticed.
     pub(crate) fn doubt_leases(&mut self) {
         for peer in &mut self.peers {
             peer.support = Support { epoch: 0, sent_ns: self.now_ns };
@@ -200,7 +201,7 @@ impl Shard {
         self.now_ns < self.lease_end(at)
     }
 
-    /// The last round of questions in which a phase-2 quorum named this leader's ballot.
+    /// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
     pub(super) fn confirmed_round(&self, at: u32) -> u64 {
         let group = &self.groups[at as usize];
         let needed = self.others_needed(at);
@@ -213,7 +214,7 @@ impl Shard {
         }
     }
 
-    /// From now on this leader serves no reads by lease at this ballot, whatever becomes of it.
+    /// Disables lease reads for the rest of this ballot.
     pub(super) fn give_up_lease(&mut self, at: u32) {
         if is(Bug::LeaseIsKeptInTransfer) {
             return;
@@ -223,20 +224,20 @@ impl Shard {
         }
     }
 
-    /// Whether the group's leader may ask for its lease again.
+    /// Whether this leader may acquire or renew its lease.
     pub(super) fn may_lease(&mut self, at: u32) -> bool {
         self.tenure(at).is_some_and(|tenure| !tenure.lease_given_up)
     }
 
     // ---- the voter ----
 
-    /// A peer's heartbeat grants it support. Returns the epoch.
+    /// Renews a peer's grant on its heartbeat. Returns the grant epoch.
     pub(super) fn grant_support(&mut self, peer: usize) -> u64 {
         let now_ns = self.now_ns;
         self.peers[peer].granted.renew(now_ns)
     }
 
-    /// A peer has answered a heartbeat.
+    /// Handles a heartbeat response.
     pub(super) fn note_support(&mut self, peer: usize, epoch: u64, sent_ns: u64) {
         let now_ns = self.now_ns;
         self.peers[peer].answered_ns = now_ns;
@@ -244,20 +245,21 @@ impl Shard {
         self.peers[peer].support.answered(epoch, sent_ns, now_ns);
     }
 
-    /// A peer has restarted: it no longer leads what it led, and its earlier support is void.
+    /// Revokes the grants to and from a restarted peer, which no longer leads any group.
     pub(super) fn void_support(&mut self, peer: usize) {
         self.peers[peer].granted.void();
         self.peers[peer].support = Support::default();
     }
 
-    /// `Some` if this voter's promise is the peer's ballot: whether it has bound the group to the peer, if asked to.
+    /// Confirms a peer's leadership, and makes a lease promise if `bind`. Returns whether it made one, or `None` if
+    /// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
     pub(super) fn confirm(&mut self, at: u32, peer: usize, ballot: Ballot, bind: bool) -> Option<bool> {
         let group = &self.groups[at as usize];
         let own = ballot.member == self.address(at, peer) && group.replica.promised() == ballot;
         if !own || !group.replica.votes() || self.own_log.suspect {
             return None;
         }
-        // Only a log that is not empty makes a restarted voter wait before it promises.
+        // A restarted voter waits out its lease promises only if its WAL is not empty.
         let granted = self.peers[peer].granted;
         let binds = bind && granted.holds(granted.epoch, self.now_ns) && self.writer.durable_through() > 0;
         if binds {
@@ -267,13 +269,14 @@ impl Shard {
         Some(binds)
     }
 
-    /// The epoch of the support that a peer has from this shard; 0 if it has none.
+    /// The epoch of this shard's grant to a peer; 0 if there is no valid grant.
     pub(super) fn support_epoch(&self, peer: usize) -> u64 {
         let granted = &self.peers[peer].granted;
         if granted.holds(granted.epoch, self.now_ns) { granted.epoch } else { 0 }
     }
 
-    /// A voter names this leader's ballot in its answer to a round, and may have bound the group.
+    /// Records a voter's confirmation of `ballot` in a ReadIndex round. `bound` is the epoch of its lease promise, if
+    /// any.
     pub(super) fn confirmed(
         &mut self,
         at: u32,
@@ -295,7 +298,7 @@ impl Shard {
         }
     }
 
-    /// The peer to whom this voter has bound a group, and the ballot, while the binding lasts.
+    /// The peer and ballot of this voter's lease promise, while it holds.
     fn bound_to(&self, at: u32) -> Option<(usize, Ballot)> {
         let group = &self.groups[at as usize];
         let binding = group.binding.as_ref()?;
@@ -305,21 +308,21 @@ impl Shard {
         lasts.then_some((binding.peer, binding.ballot))
     }
 
-    /// Whether this replica must not stand for election now: it is bound to a leader, or may have been before it restarted, or
-    /// it could not lead.
+    /// Whether this replica must not campaign now: it has a lease promise, may have had one before a restart, or lacks
+    /// the state to lead.
     pub(super) fn must_not_campaign(&self, at: u32) -> bool {
         let election = self.groups[at as usize].timer.0 == Timer::Election;
         election && (!self.may_promise(at) || self.bound_to(at).is_some() || self.lacks_state(at))
     }
 
-    /// Whether neither the log nor a checkpoint has the group's first entries. A replica that lacks some of them too could not
-    /// catch up from here, so as a leader this replica would choose nothing more, while another might.
+    /// Whether neither the log nor a checkpoint has the group's first entries. As leader, this replica could not bring
+    /// a lagging follower up to date and might never commit, whereas another replica could.
     fn lacks_state(&self, at: u32) -> bool {
         self.groups[at as usize].checkpoints.lacks
     }
 
-    /// When a group's promises may start to leave. A voter that has just restarted does not know to whom it was bound; one that
-    /// came from another shard does.
+    /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
+    /// migration it waits out the one made on the old shard.
     pub(super) fn promises_from(&self, at: u32) -> u64 {
         let restarted = if is(Bug::RestartForgetsSupport) { 0 } else { self.promises_from_ns };
         restarted.max(self.groups[at as usize].promises_from_ns)
@@ -329,23 +332,23 @@ impl Shard {
         self.now_ns >= self.promises_from(at)
     }
 
-    /// Until when this voter may be bound to a group's leader; 0 if it is bound to none.
+    /// Until when this voter may be bound by a lease promise; 0 if it is not.
     pub(super) fn bound_until(&self, at: u32) -> u64 {
         let binding = self.groups[at as usize].binding.as_ref().filter(|_| self.bound_to(at).is_some());
         binding.map_or(0, |binding| binding.until_ns).max(self.promises_from(at))
     }
 
     pub(super) fn wait_before_promising(&mut self) {
-        // A log that was never written has cast no votes.
+        // An empty WAL has cast no votes.
         if self.own_log.recovered_end > 0 && !self.peers.is_empty() {
             self.promises_from_ns = self.now_ns + self.drift.stretched(SUPPORT_NS);
         }
     }
 
-    /// Notes what a message says about a binding. Returns whether the message must be kept from the replica.
+    /// Releases a lease promise if `message` ends it. Returns whether to withhold the message from the replica.
     pub(super) fn withholds_message(&mut self, at: u32, peer: usize, message: &Message<Payload>) -> bool {
         match message {
-            // A peer that resigns, or asks for votes above its ballot, no longer leads.
+            // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
                 if self.bound_to(at).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
             {
@@ -353,10 +356,9 @@ impl Shard {
                 self.groups[at as usize].binding = None;
                 false
             }
-            // An order to campaign is refused too if this voter may have been bound to another leader since.
+            // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
             Message::Campaign { .. } => !self.may_promise(at) || self.lacks_state(at),
-            // A log that does not advance makes no promise durable: a candidate elected with this voter's support could choose
-            // nothing, again and again.
+            // A stalled WAL cannot persist a promise, so candidates that won this pre-vote would fail again and again.
             Message::PreVote { .. } if !self.may_promise(at) || self.bound_to(at).is_some() || self.wal_stuck() => {
                 mark(Mark::PreVoteWithheld);
                 true
@@ -365,8 +367,8 @@ impl Shard {
         }
     }
 
-    /// Whether a vote must be kept from the replica: another node's Prepare, while this replica is bound or leads by a lease.
-    /// Only an order from the leader and ballot that it is bound to overrides a binding.
+    /// Whether to withhold a Prepare from the replica because of a lease promise or this leader's own lease. Only a
+    /// leadership transfer from the promised leader's ballot overrides a lease promise.
     pub(super) fn withholds_vote(&self, at: u32, peer: usize, vote: &Vote<Payload>) -> bool {
         let Vote::Prepare { order, .. } = vote else { return false };
         let bound = self.bound_to(at).is_some_and(|(to, ballot)| to != peer && ballot != *order);

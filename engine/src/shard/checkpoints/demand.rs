@@ -1,8 +1,9 @@
-//! Checkpoints on demand, of machines that are durable by themselves. The log is trimmed past the newest checkpoint, so a replica
-//! that needs one has it taken.
+//! On-demand checkpoints, for state machines that persist their own state. The log is trimmed past the newest
+//! checkpoint, so a lagging replica triggers a new one.
 //!
-//! Invariants: a replica that has the group's state can take a checkpoint without the help of a quorum; a checkpoint is deleted
-//! only when a restart would not need it.
+//! Invariants:
+//! - A replica that has the group's state can take a checkpoint without a quorum.
+//! - A checkpoint is deleted only when a restart would not need it.
 
 use synod_core::planted::{AnyBug, is_any};
 
@@ -12,8 +13,8 @@ use crate::marks::{Mark, mark};
 use crate::shard::Shard;
 
 impl Shard {
-    /// A peer needs a checkpoint. Returns whether the newest will do: it `reaches` as far as the peer needs, and the log goes on
-    /// from it. If not, another is taken.
+    /// Returns whether the newest checkpoint can serve a peer: it `reaches` far enough, and the log continues from it.
+    /// Otherwise queues a new checkpoint.
     pub(in crate::shard) fn demand_checkpoint(&mut self, at: u32, peer: usize, reaches: bool) -> bool {
         let group = &self.groups[at as usize];
         let of = &group.checkpoints;
@@ -22,15 +23,15 @@ impl Shard {
         }
         if of.on_demand && !of.writing {
             mark(Mark::CheckpointDemanded);
-            // The log after it must still be there when it is written.
+            // Retain the log after the new checkpoint while it is being written.
             self.note_served(at, peer, group.apply.settled_slot());
         }
         self.want_checkpoint(at);
         false
     }
 
-    /// Offers a new checkpoint to the peers that wait. By the time they ask again, a short log may have been trimmed past it, and
-    /// so past each later one.
+    /// Offers a new checkpoint to the waiting peers at once. By their next retry a short log may have been trimmed past
+    /// it, and likewise past every later checkpoint.
     pub(super) fn offer_demanded_checkpoint(&mut self, at: u32) {
         let of = &self.groups[at as usize].checkpoints;
         if of.on_demand {
@@ -38,8 +39,8 @@ impl Shard {
         }
     }
 
-    /// Whether a machine is ahead of its log, as after a crash, and its checkpoint cannot wait for the log. The group may have no
-    /// quorum without the peer that needs it.
+    /// Whether to checkpoint a state machine that is ahead of its log, as after a crash. Waiting for the log could
+    /// deadlock: the group may have no quorum without the peer that needs the checkpoint.
     pub(super) fn may_checkpoint_ahead(&self, at: u32) -> bool {
         let group = &self.groups[at as usize];
         group.checkpoints.on_demand
@@ -48,7 +49,7 @@ impl Shard {
             && self.sharers(at).into_iter().all(|peer| self.is_upgraded(peer) != Some(false))
     }
 
-    /// Deletes a group's checkpoints once nobody has used them for a while.
+    /// Deletes a group's on-demand checkpoints once they have been unused for [`SERVED_NS`].
     pub(super) fn drop_unused_checkpoints(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         let of = &group.checkpoints;

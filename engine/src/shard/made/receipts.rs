@@ -1,8 +1,9 @@
-//! Which request created a group, so that a client whose response was lost can tell its own group from a rival's.
+//! The deduplication table for group creation. A client whose response was lost uses it to find out whether its own
+//! request or another client's created the group.
 //!
-//! The request's token is the entry of the order's batch. No release applies that entry, so replicas stay equal, and its
-//! checksum is in the batch's header, which witnesses keep too. Receipts are only in memory: a node that has restarted, or has
-//! taken over a peer's state, may lack one, and then says that it cannot tell.
+//! The request's idempotency token is the only entry in the command's batch. No release applies that entry, so replicas
+//! stay identical. Its checksum is in the batch header, which witnesses store too. The table is in memory only: after a
+//! restart or a state install, a node may lack a receipt and then reports an unknown outcome.
 
 use std::collections::VecDeque;
 
@@ -16,7 +17,7 @@ use crate::api::outcome::GroupId;
 /// Far more groups than a shard creates during an election.
 const RECEIPTS_MAX: usize = 4096;
 
-/// The entries of an order's batch.
+/// The entries of a catalog command's batch.
 pub(super) fn entries(token: Option<u64>) -> Entries {
     let bytes = token.map(u64::to_le_bytes);
     Entries::one(bytes.as_ref().map_or(&[], |bytes| &bytes[..])).expect("a token fits into a batch")
@@ -28,12 +29,12 @@ struct Receipt {
     crc: u32,
 }
 
-/// The latest creations in a shard's directories, including those of groups that were dropped since.
+/// The latest creations in a shard's catalogs, including groups that have since been dropped.
 #[derive(Default)]
 pub(crate) struct Receipts(VecDeque<Receipt>);
 
 impl Receipts {
-    /// The batch in `slot`, whose body has this checksum, has created a group.
+    /// Records that the batch in `slot`, with body checksum `crc`, created `group`.
     pub(crate) fn record(&mut self, group: GroupId, slot: Slot, crc: u32) {
         if self.0.len() == RECEIPTS_MAX {
             self.0.pop_front();
