@@ -1,31 +1,27 @@
-//! Groups that move between the shards of a running node.
+//! Migration: moving a group between the shards of a running node.
 //!
-//! A directory's log says which shard a group should be on ([`crate::state::directory`]), the same for all nodes. Each node
-//! follows it independently, and moves the group whenever it is somewhere else. A move takes these steps, by messages between
-//! the two shards:
+//! The catalog ([`crate::state::directory`]) assigns a group to the same shard on all nodes. Each node migrates its
+//! replica independently, by messages between the two shards:
 //!
-//! 1. On its old shard the group is made to stand still (`depart`): it gives up its leadership, and neither sends nor receives
-//!    any more. Everything that it has written becomes durable.
-//! 2. Its new shard (`arrive`) copies the group's summary, every record that the old log has of it, and its newest checkpoint
-//!    into its own log and store.
-//! 3. Once all of that is durable and reads back as the same group, the node's `meta` file is made to name the new shard.
-//!    **This is the switch.** Before it, a start finds the group on its old shard and ignores the copy; after it, a start finds
-//!    the group on its new shard and ignores what the old log has.
-//! 4. The old shard hands over the state machine, and the group goes on as the same replica.
+//! 1. The source shard (`depart`) freezes the group: it steps down, stops sending and receiving, and waits until its
+//!    records are durable.
+//! 2. The target shard (`arrive`) copies the group's summary, WAL records and newest checkpoint.
+//! 3. Once the copy is durable and recovers to the same state, the node's `meta` file is updated to name the target.
+//!    **This is the commit point.** Recovery uses the shard named in `meta` and ignores the other copy.
+//! 4. The source passes the state machine to the target, and the group resumes as the same replica.
 //!
-//! A group that was made at run time ends when its directory says so, wherever it is: the directory's shard keeps telling the
-//! shard that has the group, and hears from there once the group's last slot is chosen. When such a group was moved and is
-//! gone, its entry in `meta` is deleted too.
+//! A migrated dynamic group is still dropped through its catalog. The catalog's shard keeps notifying the hosting
+//! shard, which reports when the group's final slot is chosen. The group's `meta` entry is deleted last.
 //!
-//! A connection serves the groups that both its shards have, so for a moment the nodes that have moved a group and those that have not
-//! cannot reach each other in it. A guest's replica is announced over each connection (`NAMED`), since the handshake's rules
-//! for its shard do not apply to it.
+//! A connection serves only the groups that both of its shards host, so replicas that have migrated are briefly cut off
+//! from those that have not. A migrated group's replica id does not follow from the handshake, so it is announced on
+//! each connection (`NAMED`).
 //!
 //! Invariants:
-//! - A group votes on at most one shard of a node, and on none from when it stands still until the switch.
-//! - Before the switch, its new log holds everything that the old one does, and the number of the move: a node numbers each
-//!   group's moves. A log that lacks the move named in `meta` is damaged.
-//! - A voter that was bound to a leader on its old shard stays bound for just as long on the new one.
+//! - A group votes on at most one shard of a node, and on none between the freeze and the commit point.
+//! - Before the commit point, the target's WAL holds all of the group's records and the migration number (counted per
+//!   group and node). A WAL that lacks the migration named in `meta` is damaged.
+//! - A lease promise made on the source shard binds the voter for just as long on the target.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -58,28 +54,28 @@ mod depart;
 use arrive::Arriving;
 use depart::Departing;
 
-/// Groups that may be leaving a shard at a time.
+/// The limit on concurrent migrations out of a shard.
 const MOVES_MAX: usize = 4;
-/// Bytes of records in one message between shards.
+/// The limit on record bytes per message between shards.
 const RECORDS_BYTES_MAX: u64 = 128 << 10;
-/// How often to check whether all groups are where they should be.
+/// How often to check that each group is on its assigned shard.
 const LOOK_NS: u64 = 500_000_000;
-/// How long to wait after a failed move before the next try.
+/// The backoff after a failed migration.
 const AGAIN_NS: u64 = 5_000_000_000;
-/// A move that makes no progress for this long is given up.
+/// A migration that makes no progress for this long is aborted.
 const STUCK_NS: u64 = 10_000_000_000;
-/// The number of guests for which a peer may announce its replica.
+/// The limit on replica ids that a peer may announce for migrated groups.
 const NAMED_MAX: usize = 1 << 16;
 
-/// Durably records where a group is, or that it no longer exists.
+/// Persists in `meta` which shard hosts a group, or that the group no longer exists.
 pub(crate) type Note = Arc<dyn Fn(Noted) -> Result<(), String> + Send + Sync>;
 
-/// A message between two shards of a node about a group that moves.
+/// A migration message between two shards of a node.
 pub(crate) struct Pass {
     pub(crate) group: GroupId,
-    /// The number of this move among the group's moves on this node; 0 in an order.
+    /// The group's migration number on this node; 0 if the message is not part of a migration.
     pub(crate) number: u64,
-    /// The shard that sends it.
+    /// The sending shard.
     pub(crate) from: usize,
     pub(crate) what: Passing,
 }
@@ -103,107 +99,104 @@ impl std::fmt::Debug for Pass {
     }
 }
 
-/// What two shards tell each other about a group that moves.
+/// The body of a migration message.
 pub(crate) enum Passing {
-    /// To the shard that has the group: it should be on shard `to`. `made`: the slot of the order that made the group, or 0.
+    /// Catalog's shard to source: migrate the group to shard `to`. `made` is its creation slot, or 0 if it is static.
     Order { made: Slot, to: usize },
-    /// The group stands still, and this is its state.
+    /// Source to target: the frozen group's state.
     Begin(Box<Handoff>),
-    /// Everything sent so far is durable.
+    /// Target to source: everything sent so far is durable.
     More,
-    /// What the old log has of the group, in order.
+    /// Source to target: the group's next WAL records, in order.
     Records { records: Vec<(RecordHeader, Vec<u8>)>, last: bool },
-    /// The group is on its new shard from now on.
+    /// Target to source: the migration is committed.
     Switched,
-    /// What the old shard had in memory.
+    /// Source to target: the group's in-memory state.
     HandoffMemory(Box<HandoffMemory>),
-    /// The move should be given up, unless it is too late for that.
+    /// Source to target: abort, unless the commit has begun.
     GiveUp { reason: String },
-    /// The group is not coming: it stays where it was.
+    /// Target to source: the migration is aborted.
     GivenUp { reason: String },
-    /// What the directory says about a guest that was made at run time.
+    /// Catalog's shard to hosting shard: the status of a migrated dynamic group.
     Fate { made: Slot, fate: Fate },
-    /// To the shard of the directory: the last slot of such a guest is chosen.
+    /// Hosting shard to catalog's shard: the group's final slot is chosen.
     Ended { made: Slot },
-    /// To the shard that has the group now: entries that were submitted to it before.
+    /// To the group's new shard: entries that were submitted on its old shard.
     Submitter(Box<Submitter>),
 }
 
-/// What becomes of a group that was made at run time.
+/// How far the drop of a dynamic group has progressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Fate {
-    /// It is being dropped.
+    /// The group is being dropped.
     Ends,
-    /// It no longer exists.
+    /// The catalog has forgotten the group.
     Gone,
 }
 
-/// A group that stands still.
+/// The durable state of a frozen group.
 pub(crate) struct Handoff {
     uid: u128,
     home: u64,
-    /// If it was made at run time: the slot of the order that made it, and what it began with.
+    /// For a dynamic group: its creation slot and parameters.
     made: Option<(Slot, Birth)>,
     replica: ReplicaId,
-    /// The founders of the shard that it began on.
+    /// The initial members of the group's original shard.
     founders: Option<Configuration>,
     votes: Summary,
     checkpoint: Option<Exported>,
 }
 
-/// What a group takes along that is in no log.
+/// The state of a migrating group that is not in the WAL.
 pub(crate) struct HandoffMemory {
     machine: Option<Box<dyn StateMachine>>,
-    /// The index that the machine gets next.
+    /// The next index to apply to the state machine.
     machine_next: u64,
     pins: BTreeMap<String, Pin>,
     trimming_paused: bool,
-    /// It is being dropped.
+    /// The group is being dropped.
     ending: bool,
-    /// Before this time it must make no promise.
+    /// The voter must promise no ballot before this time.
     promises_from_ns: u64,
 }
 
-/// The groups that come to a shard and leave it.
+/// A shard's migrations and migrated groups.
 #[derive(Default)]
 pub(crate) struct Moves {
-    /// The places of groups whose home is another shard.
+    /// The indexes of groups whose home is another shard.
     guests: HashMap<GroupId, u32>,
     departing: BTreeMap<GroupId, Departing>,
     arriving: BTreeMap<GroupId, Arriving>,
     look_due_ns: u64,
-    /// When a group that could not leave may try again.
+    /// When each failed migration may be retried.
     again_ns: BTreeMap<GroupId, u64>,
-    /// Groups that no longer exist, but are still named in the node's `meta` file.
     forgetting: Vec<Forgetting>,
-    /// Guests on other shards that a directory here no longer names, and the log frame that says so.
+    /// Migrated groups that a local catalog has forgotten, and the WAL frame that records this.
     unnamed: BTreeMap<(u64, Slot), u64>,
     pub(crate) note: Option<Note>,
 }
 
-/// A group that no longer exists, and whose entry in `meta` is to be deleted.
+/// A dropped group whose `meta` entry has yet to be deleted.
 struct Forgetting {
-    /// The place that the store's answer refers to.
+    /// The group index that identifies the store's completion.
     at: u32,
     group: GroupId,
     made: Slot,
-    /// The entry stays until this log frame is durable.
+    /// The entry is kept until this WAL frame is durable.
     after: u64,
     asked: bool,
 }
 
 impl Moves {
-    /// Notes the place of a guest.
     pub(super) fn enter(&mut self, group: GroupId, at: u32) {
         self.guests.insert(group, at);
     }
 
-    /// A group is no longer a guest here.
     pub(super) fn leave(&mut self, group: GroupId) {
         self.guests.remove(&group);
     }
 
-    /// Whether a group is on its way from here, or to here.
+    /// Whether a group is migrating to or from this shard.
     pub(super) fn is_moving(&self, group: GroupId) -> bool {
         self.departing.contains_key(&group) || self.arriving.contains_key(&group)
     }
@@ -213,30 +206,30 @@ impl Moves {
         !self.forgetting.is_empty()
     }
 
-    /// The place of a guest.
+    /// The index of a group that has migrated here.
     pub(super) fn guest(&self, group: GroupId) -> Option<u32> {
         self.guests.get(&group).copied()
     }
 
-    /// The places of all guests.
+    /// The indexes of all groups that have migrated here.
     pub(super) fn guests(&self) -> impl Iterator<Item = u32> {
         self.guests.values().copied()
     }
 
-    /// Whether a group is on its way.
+    /// Whether any migration is in progress.
     pub(super) fn is_any(&self) -> bool {
         !self.departing.is_empty() || !self.arriving.is_empty()
     }
 
-    /// Has the next tick check whether all groups are where they should be.
+    /// Makes the next tick check that each group is on its assigned shard.
     pub(super) fn look_soon(&mut self) {
         self.look_due_ns = 0;
     }
 }
 
 impl Shard {
-    /// Has groups moved that are not where this shard's directories say, and tells the shards of guests what the directories
-    /// say about these. Called on ticks.
+    /// Starts the migrations that this shard's catalogs call for, and notifies the shards that host dropped groups.
+    /// Called on ticks.
     pub(super) fn follow_placements(&mut self) {
         if self.now_ns < self.moves.look_due_ns || !self.started || self.stopping {
             return;
@@ -248,7 +241,7 @@ impl Shard {
         let mut orders = Vec::new();
         for group in self.groups.iter().filter(|group| group.kind == GroupKind::Directory) {
             for PlacedGroup { id, made, on } in group.apply.directory.placed() {
-                // A group that is placed on nodes shares a log with its directory.
+                // A placed group shares a WAL with its catalog.
                 let is_everywhere = group.apply.directory.assignment(id).is_none();
                 let to = on.among(self.shard.1).filter(|_| is_everywhere).unwrap_or_else(|| self.shard_map.shard(id));
                 let now = self.placement.shard(id);
@@ -272,8 +265,8 @@ impl Shard {
         }
     }
 
-    /// Nodes with different numbers of shards meet a group only at its home. So a directory's leader that sees such a node
-    /// orders all groups home, in the log: nodes that do not see it must follow too.
+    /// Nodes with different shard counts can reach a group only on its home shard. A catalog leader that sees such a
+    /// node recalls all migrated groups, through the catalog's log so that nodes that do not see it comply too.
     fn call_guests_home(&mut self) {
         if self.other_sizes().next().is_none() || is_any(AnyBug::GuestsStayApart) {
             return;
@@ -292,13 +285,13 @@ impl Shard {
             let directory = &self.groups[at as usize];
             if directory.replica.epoch().is_some() && !directory.under_way().proposals {
                 let orders: Vec<Order> = directory.apply.directory.placed().filter_map(order).collect();
-                // What is refused is ordered again at the next look.
+                // Rejected commands are retried at the next check.
                 let _ = orders.into_iter().try_for_each(|order| self.propose_order(at, order, drop));
             }
         }
     }
 
-    /// What a directory of this shard says about a guest on another shard.
+    /// Whether a local catalog has dropped a group that has migrated to another shard.
     fn fate(&mut self, id: GroupId, made: Slot) -> Option<Fate> {
         let number = self.shard_map.directory(id);
         let place = self.made.directory(number)?;
@@ -307,19 +300,18 @@ impl Shard {
         if let Some(made) = directory.get(made) {
             return made.ending.then_some(Fate::Ends);
         }
-        // A directory that lost its log says nothing about groups that it has not learned again.
+        // A catalog that lost its log knows nothing about creations that it has not relearned yet.
         if made > *slot {
             return None;
         }
-        // If the guest were deleted before this is durable here, a start would look for the group on its home shard.
+        // Persist the catalog first. Otherwise recovery would look for the deleted group on its home shard.
         let noted = self.moves.unnamed.get(&(number, made)).copied();
         let frame = noted.unwrap_or_else(|| self.push_summary(place));
         self.moves.unnamed.insert((number, made), frame);
         (self.frames.waits(frame).is_none() || is(Bug::GuestsGoEarly)).then_some(Fate::Gone)
     }
 
-    /// A group that was once moved no longer exists. Its entry in `meta` is to be deleted once the frame `after`, which says
-    /// so, is durable.
+    /// Schedules the deletion of a dropped group's `meta` entry, once WAL frame `after` has made the drop durable.
     pub(super) fn forget_move(&mut self, at: u32, group: GroupId, made: Slot, after: Option<u64>) {
         self.moves.forgetting.push(Forgetting { at, group, made, after: after.unwrap_or(0), asked: false });
         self.moves.look_soon();
@@ -338,7 +330,7 @@ impl Shard {
         }
     }
 
-    /// The entry of a group that no longer exists was deleted from `meta`, or that failed.
+    /// Completes the deletion of a dropped group's `meta` entry.
     fn on_forgotten(&mut self, at: u32, result: Result<(), String>) {
         let Some(place) = self.moves.forgetting.iter().position(|of| of.at == at && of.asked) else { return };
         if let Err(reason) = result {
@@ -352,13 +344,13 @@ impl Shard {
         self.placement.forget(group, made);
     }
 
-    /// The last slot of a group that was made at run time is chosen.
+    /// Notifies the catalog's shard that a dynamic group's final slot is chosen.
     pub(super) fn send_end(&mut self, group: GroupId, made: Slot) {
         let (to, pass) = (self.placement.directory_shard(group), self.pass(group, 0, Passing::Ended { made }));
         self.send_pass(to, pass);
     }
 
-    /// Why a group that is not here takes nothing: it may be about to arrive.
+    /// The rejection for a group that is not on this shard. It is retryable if the group may be migrating.
     pub(super) fn not_here(&self, id: GroupId) -> Rejection {
         let is_elsewhere = self.placement.shard(id) != self.shard.0;
         if self.moves.arriving.contains_key(&id)
@@ -391,12 +383,12 @@ impl Shard {
         }
     }
 
-    /// Submissions follow their group to its shard.
+    /// Forwards submitted entries to their group's new shard.
     pub(super) fn pass_submitter(&mut self, group: GroupId, to: usize, submitter: Submitter) {
         self.send_pass(to, self.pass(group, 0, Passing::Submitter(Box::new(submitter))));
     }
 
-    /// A message from a shard of this node about a group that moves.
+    /// Handles a migration message from a shard of this node.
     pub(crate) fn on_pass(&mut self, pass: Pass) {
         let Pass { group, number, from, what } = pass;
         match what {
@@ -414,15 +406,15 @@ impl Shard {
         }
     }
 
-    /// Takes the next step with groups that are on their way. Called on ticks.
+    /// Advances the migrations in progress. Called on ticks.
     pub(super) fn step_moves(&mut self) {
         self.step_departures();
         self.step_arrivals();
     }
 
-    // ---- names ----
+    // ---- replica ids ----
 
-    /// Tells a peer which replica this node is in those groups for which the handshake does not say so.
+    /// Sends a peer this node's replica ids that do not follow from the handshake.
     pub(super) fn send_names(&mut self, peer: usize) {
         let names: Vec<(u128, u128)> = self.made.maker.names.named().collect();
         for (uid, replica) in names {
@@ -437,7 +429,7 @@ impl Shard {
         }
     }
 
-    /// A peer says which replica it is in a group.
+    /// Records a peer's replica id in a group.
     pub(super) fn on_named(&mut self, peer: usize, uid: u128, replica: u128) -> Result<(), wire::Malformed> {
         let names = &mut self.peers[peer].names;
         if names.of_named(uid) == Some(replica) {
@@ -450,7 +442,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Changes which replica a peer is in a group.
+    /// Changes a peer's replica id in a group, and reconnects the local replica to it.
     pub(super) fn rename(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Peer)) {
         let at = self.by_uid.get(&uid).copied();
         let before = at.map(|at| self.address(at, peer));

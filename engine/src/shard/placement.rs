@@ -1,9 +1,8 @@
-//! Groups that are on some of the nodes: `docs/internals/placement.md`.
+//! Placed groups, which have replicas on only some of the nodes. See `docs/internals/placement.md`.
 //!
-//! A directory's leader takes [`orders`]. Every node makes and deletes its [`replicas`] as its own copy of the directory says.
-//! A group's leader changes the [`voters`] until they match, and reports that. Nodes with nothing in common
-//! need no [`connections`]. This file has what they share, and the
-//! messages between them.
+//! A catalog's leader handles admin commands ([`orders`]). Each node creates and deletes its [`replicas`] to match its
+//! copy of the catalog. A group's leader changes the [`voters`] to match, and reports completion. Nodes that share no
+//! group need no [`connections`]. This file holds the shared state and the message handling.
 
 mod connections;
 mod layout;
@@ -24,50 +23,51 @@ use crate::state::compact;
 use crate::state::directory::GroupDirectory;
 use crate::state::placements::{Assignment, Stage};
 
-/// Stays in one frame, and of one peer.
+/// The limits on replica incarnations per wire frame, and per peer.
 const STAYS_AT_ONCE: usize = 4096;
 const STAYS_MAX: usize = 1 << 20;
 
-/// What a replica knows about the nodes of its group.
+/// A replica's view of its group's placement.
 pub(crate) struct Placed {
     pub(super) assignment: Assignment,
-    /// When to take the next step of a move.
+    /// When to take the next step of a replica move.
     due_ns: u64,
-    /// What was chosen when this leader began to wait for new voters.
+    /// The commit index when this leader began to wait for new voters.
     goal: Option<Slot>,
-    /// The peers that have learned as much.
+    /// The peers that have reached `goal`.
     caught_up: Vec<usize>,
-    /// This leader, which is to leave, has tried to hand the group over.
+    /// This leader is being removed, and has already attempted a leadership transfer.
     handed_over: bool,
-    /// The leader that waits for this replica.
+    /// The leader that is waiting for this replica to catch up.
     awaited_by: Option<usize>,
 }
 
 impl Placed {
-    /// Whether a new replica may do without entries that these peers lack. The leader may be about to delete the only copy.
+    /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
+    /// of them: it may be about to delete the only copy.
     pub(super) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
         self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
     }
 }
 
-/// What a shard has to do about placement.
+/// A shard's pending placement work.
 #[derive(Default)]
 pub(crate) struct Placing {
     orders: orders::Orders,
-    /// Groups whose replica here may differ from what their directory says: to be looked at in this turn, and at the next tick.
+    /// Groups to reconcile with their catalog: in this turn, and at the next tick.
     changed: BTreeSet<GroupId>,
     later: BTreeSet<GroupId>,
-    /// Replicas that go once this frame, which says so, is durable.
+    /// Replicas to delete, each once this WAL frame has made its removal durable.
     leaving: BTreeMap<u32, u64>,
-    /// Replicas whose groups are moving.
+    /// Groups with a replica move in progress.
     moving: BTreeSet<u32>,
-    /// A directory here has placements, so peers must understand them.
+    /// A local catalog has placements, so peers must support placement.
     in_use: bool,
-    /// When to work out again which peers are needed.
+    /// When to recompute which peers are needed.
     connections_due_ns: u64,
-    /// For the driver: nodes to dial again, or no longer.
+    /// For the driver: nodes to start (`true`) or stop dialing.
     pub(crate) needed: Vec<(NodeId, bool)>,
-    /// Readers' places for the driver to set, or to drop.
+    /// For the driver: reader cursors to set, or to delete (`None`).
     pub(crate) readers: Vec<(GroupId, String, Option<u64>)>,
 }
 
@@ -87,17 +87,17 @@ impl Placing {
     }
 }
 
-/// Every segment begins with a summary of each group. If those filled it, the log would write nothing else.
+/// Every segment begins with a summary of each group. This limit keeps the summaries from filling the segment.
 const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 
 impl Shard {
-    /// The directory that decides about a group, and its place, if it is on this shard.
+    /// The index and state of a group's catalog, if the catalog is on this shard.
     pub(super) fn directory_of(&self, id: GroupId) -> Option<(u32, &GroupDirectory)> {
         let place = self.made.directory(self.shard_map.directory(id))?;
         Some((place, &self.groups[place as usize].apply.directory))
     }
 
-    /// Whether a peer has a replica of a group, as far as is known here. Others get no message about it.
+    /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.
     pub(super) fn shares(&self, at: u32, peer: usize) -> bool {
         let (group, node) = (&self.groups[at as usize], self.peers[peer].node);
         self.is_counterpart(at, &self.peers[peer])
@@ -138,7 +138,7 @@ impl Shard {
         (0..self.peers.len()).for_each(|peer| self.tell(peer, message));
     }
 
-    /// Tells all voters of a group's directory: a node without a vote there may not know which of them leads.
+    /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
     pub(super) fn tell_directory(&mut self, id: GroupId, message: PlacementMessage) {
         let Some((place, _)) = self.directory_of(id) else { return };
         let knows_voters = !self.groups[place as usize].replica.members().is_empty();
@@ -150,7 +150,7 @@ impl Shard {
         self.hear_as_directory(message);
     }
 
-    /// The first things to send over a new connection.
+    /// Sends the initial placement messages on a new connection.
     pub(super) fn greet(&mut self, peer: usize) {
         let now_us = self.now_us();
         (self.peers[peer].profile, self.peers[peer].greeted_ns) = (None, self.now_ns);
@@ -158,7 +158,7 @@ impl Shard {
         self.peers[peer].push_control(append_greeting, now_us);
         let stays = self.groups.iter().filter(|group| group.stay > 0).map(|group| (group.names.uid, group.stay));
         let stays: Vec<_> = stays.collect();
-        // Even an empty list keeps out a release that would skip the directory's commands.
+        // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
         for stays in stays.chunks(STAYS_AT_ONCE).chain(self.placing.in_use.then_some(&[][..])) {
             self.tell(peer, &PlacementMessage::Stays(stays.to_vec()));
         }
@@ -197,7 +197,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Has all placed groups looked at: at the start, and when there are new peers.
+    /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
     pub(super) fn look_at_placed(&mut self) {
         for at in 0..self.groups.len() as u32 {
             if self.groups[at as usize].kind == GroupKind::Directory {
@@ -206,7 +206,7 @@ impl Shard {
         }
     }
 
-    /// A directory has changed the placement of one group, or perhaps of `all`.
+    /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
     pub(super) fn note_placements(&mut self, directory: u32, all: bool) {
         let Some(placements) = self.groups[directory as usize].apply.directory.placements() else { return };
         self.placing.changed.insert(placements.last);

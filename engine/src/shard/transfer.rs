@@ -1,12 +1,16 @@
-//! Handing leadership over, because someone asks for it, because a preferred node is well again, or because this shard
-//! [should not lead](evacuation).
+//! Leadership transfer: on request, back to a recovered preferred leader, or because this shard [should not
+//! lead](evacuation).
 //!
-//! Once the other node keeps up, the leader stops proposing; what arrives from then on waits in the group's open batches. When
-//! the other has acknowledged everything and everything is chosen, the leader gives up its lease for the rest of its ballot and
-//! orders the other to campaign at once. If nobody leads at another ballot in time, it resumes proposing, without a lease.
+//! Once the target keeps up, the leader pauses proposals, which queue in the group's open batches. When the target has
+//! acknowledged every slot and all are chosen, the leader gives up its lease and tells the target to campaign at once
+//! (Raft's TimeoutNow). If no new leader emerges in time, the old one resumes proposing, without a lease.
 //!
-//! A group that a user has sent to a node stays there until another node leads it, or until the node that prefers it restarts.
-//! So a node can be emptied before it is stopped, and has its groups again after that.
+//! A manual transfer overrides the preferred leader until another node takes over or the preferred node restarts. An
+//! operator can thus drain a node before stopping it, and the node regains its groups afterwards.
+//!
+//! Invariants:
+//! - A group has at most one transfer, and is then in [`Transfers::groups`].
+//! - The leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 use crate::api::outcome::TransferError;
 use synod_core::planted::{AnyBug, is_any};
@@ -32,64 +36,63 @@ pub(crate) use leaving::LEAVE_TIME_MAX;
 use leaving::Leaving;
 use slow_disk::DiskWatch;
 
-/// A node keeps up if it acknowledges within this time everything that was proposed when the time began. Proposals will wait
-/// for about as long.
+/// The target keeps up if it acknowledges all outstanding slots within this time. Proposals pause for about as long.
 const KEEPS_UP_NS: u64 = 500_000_000;
-/// The longest that proposals wait for the other node to take over.
+/// The longest that a transfer pauses proposals.
 const HOLD_NS: u64 = 5_000_000_000;
-/// The time that a successor has to take over, in a transfer without a caller's timeout.
+/// The time that the target gets to win its election, in an automatic transfer.
 const TAKE_OVER_NS: u64 = 300_000_000;
-/// How often an order is repeated.
+/// How often the request to campaign is repeated.
 const ORDER_AGAIN_NS: u64 = 100_000_000;
-/// How often to check whether groups should go to nodes that prefer them.
+/// How often to check for groups to return to their preferred leaders.
 const HOME_NS: u64 = 250_000_000;
-/// A node that prefers a group gets it back once it has been well for this long.
+/// A preferred leader regains its groups after being healthy for this long.
 const WELL_NS: u64 = 5_000_000_000;
-/// After a failed try, a node is left alone for this long.
+/// After a failed transfer, no groups are returned to the target for this long.
 const UNWELL_NS: u64 = 30_000_000_000;
-/// How long a try to give a group back may take.
+/// The timeout of a transfer to the preferred leader.
 const HOME_TRY_NS: u64 = 500_000_000;
-/// How many groups are given back at a time, per shard, at first: if a node is not well after all, only these few fail.
+/// The initial limit on concurrent transfers to preferred leaders, so that an unhealthy target disrupts few groups.
 const HOME_GROUPS_MIN: usize = 4;
-/// The number doubles each time that all went well, up to this limit.
+/// The limit doubles after each fully successful round, up to this value.
 const HOME_GROUPS_MAX: usize = 256;
-/// A node that lags by more slots than this is not tried.
+/// No group is returned to a preferred leader that lags by more slots than this.
 const HOME_LAG_MAX: u64 = 64;
 
-/// A group that is being handed over.
+/// A leadership transfer in progress.
 pub(crate) struct Transfer {
     peer: usize,
     ballot: Ballot,
     until_ns: u64,
-    /// The last slot proposed when the node last checked whether the other keeps up, and when that was.
+    /// The last proposed slot at the start of the current check that the target keeps up, and that start time.
     round: (Slot, u64),
     holds: bool,
     ordered_ns: Option<u64>,
-    /// `None` if this node does it on its own.
+    /// `None` for an automatic transfer.
     reply: Option<ReplyTo<Result<(), TransferError>>>,
 }
 
 impl Transfer {
-    /// Whether proposals wait.
+    /// Whether proposals are paused.
     pub(super) fn holds(&self) -> bool {
         self.holds
     }
 }
 
-/// The groups of a shard that are being handed over, and the reasons to hand them over.
+/// A shard's leadership transfers, and the state that triggers automatic ones.
 pub(crate) struct Transfers {
     groups: Vec<u32>,
     home_due_ns: u64,
-    /// Groups that this node leads and another prefers. For some this may no longer hold.
+    /// Groups led here whose preferred leader is another node, plus stale entries.
     strays: Vec<u32>,
-    /// How many may be given back at a time now.
+    /// The current limit on concurrent transfers to preferred leaders.
     home_groups: usize,
-    /// Whether there were that many the last time.
+    /// Whether the last round reached that limit.
     home_full: bool,
     disk: DiskWatch,
     evacuation: Evacuation,
     leaving: Option<Leaving>,
-    /// Until then a peer's announcement of its stop counts.
+    /// When the latest shutdown announcement of a peer expires.
     peers_leave_until_ns: u64,
 }
 
@@ -110,14 +113,14 @@ impl Default for Transfers {
 }
 
 impl Transfers {
-    /// Whether a group is being handed over.
+    /// Whether any transfer is in progress.
     pub(super) fn is_any(&self) -> bool {
         !self.groups.is_empty()
     }
 }
 
 impl Shard {
-    /// Hands a group over to another node.
+    /// Transfers a group's leadership at a caller's request.
     pub(crate) fn transfer(
         &mut self,
         id: GroupId,
@@ -141,7 +144,7 @@ impl Shard {
         self.answer(reply, refused);
     }
 
-    /// Returns false if there is nothing to do.
+    /// Starts a transfer. Returns false if the target is this node.
     pub(super) fn begin_transfer(&mut self, at: u32, to: NodeId, timeout_ns: u64) -> Result<bool, TransferError> {
         let group = &self.groups[at as usize];
         let Some(ballot) = group.replica.epoch() else {
@@ -177,12 +180,12 @@ impl Shard {
         Ok(true)
     }
 
-    /// Gives up a group's leadership, so that another node is elected. Returns false if this node does not lead it.
+    /// Steps down so that another node is elected. Returns false if this node does not lead the group.
     pub(crate) fn resign(&mut self, id: GroupId) -> bool {
         let Some(at) = self.group_at(id) else { return false };
         let leads = self.groups[at as usize].replica.epoch().is_some();
         if leads {
-            // It does not campaign again before others have had their chance.
+            // Let the other voters campaign first.
             self.groups[at as usize].early_tries = 0;
             self.groups[at as usize].sent_here = None;
             self.act(at, &[], |r, out| r.quorum_lost(out));
@@ -190,7 +193,7 @@ impl Shard {
         leads
     }
 
-    /// Takes the next step with groups that are being handed over. Called once a turn.
+    /// Advances transfers, evacuation and graceful shutdown. Called once a turn.
     pub(super) fn step_transfers(&mut self) {
         self.watch_disk();
         let is_evacuated = self.evacuate();
@@ -205,7 +208,7 @@ impl Shard {
         self.step_leaving(is_evacuated);
     }
 
-    /// This shard's report in a heartbeat to a peer.
+    /// This shard's health report, for a heartbeat to `peer`.
     pub(super) fn condition_for(&self, peer: usize) -> Condition {
         let (disk, releases) = (&self.transfers.disk, self.peers[peer].fitness.is_released());
         let (leaving, refusals) = (self.is_leaving(), self.refusal_flags());
@@ -235,26 +238,26 @@ impl Shard {
         }
         let member = self.address(at, peer);
         let due = ordered_ns.is_none_or(|since| since + ORDER_AGAIN_NS <= now_ns);
-        // An entry with parts already proposed is finished first.
+        // Finish a partly proposed large entry first.
         let cuts = group.open.front().is_some_and(OpenBatch::has_begun);
         let lag = group.replica.lags(member);
         let holds = self.holds_proposals(at, lag);
         if holds && cuts && self.shuns_leadership() {
-            // On a slow disk the parts take long, and the proposals behind them would wait in any case.
+            // Extend the timeout: the parts take long on a slow disk, and later proposals would wait for them anyway.
             let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
             if transfer.reply.is_none() {
                 transfer.until_ns = transfer.until_ns.max(now_ns + evacuation::TRY_NS);
             }
         }
         if holds && due && !cuts && lag == Some(0) {
-            // From here on another may lead at any time.
+            // From here on, the target may become leader at any time.
             self.give_up_lease(at);
-            // Earlier releases do not know that a node is leaving, and would give the group straight back.
+            // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
             let awaits_restart = self.is_leaving() && self.groups[at as usize].preferred == self.node;
             let taken_over_ns = now_ns + self.timeouts.scaled(TAKE_OVER_NS) + self.election_sync_ns(at);
             let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
             if transfer.ordered_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
-                // An order cannot be withdrawn: proposals that resumed now would get unknown outcomes.
+                // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.until_ns = transfer.until_ns.max(taken_over_ns);
             }
             let stays = transfer.reply.is_some() || awaits_restart;
@@ -263,8 +266,8 @@ impl Shard {
         None
     }
 
-    /// Whether proposals wait: they do once the other node keeps up. One that lags far, or is not there, must not stop the
-    /// group.
+    /// Whether proposals are paused. They pause only once the target keeps up, so that a lagging or unreachable target
+    /// cannot stall the group.
     fn holds_proposals(&mut self, at: u32, lag: Option<u64>) -> bool {
         let now_ns = self.now_ns;
         let group = &mut self.groups[at as usize];
@@ -299,13 +302,13 @@ impl Shard {
         }
     }
 
-    /// A group is gone from this shard, or stands still.
+    /// Fails the transfer of a removed or frozen group.
     pub(super) fn forget_transfer(&mut self, at: u32, error: TransferError) {
         self.transfers.groups.retain(|of| *of != at);
         self.end_transfer(at, Err(error));
     }
 
-    /// A leader has sent this node a message: perhaps a user's order to take over.
+    /// Overrides the preferred leader if `message` is a manual transfer to this node.
     pub(super) fn note_order(&mut self, at: u32, message: &Message<Payload>) {
         if let Message::Campaign { ballot, stays: true } = message
             && *ballot == self.groups[at as usize].replica.promised()
@@ -314,17 +317,17 @@ impl Shard {
         }
     }
 
-    /// A user wants this node to lead the group.
+    /// Keeps the leadership on this node rather than returning it to the preferred leader.
     fn keep(&mut self, at: u32) {
         self.groups[at as usize].sent_here = Some(self.boot_of(self.groups[at as usize].preferred));
     }
 
-    /// The boot of a peer's process; 0 if it is not known.
+    /// The boot id of a peer's process; 0 if unknown.
     fn boot_of(&self, node: NodeId) -> u64 {
         self.peers_on(node).next().map_or(0, |peer| peer.boot)
     }
 
-    /// This node has been elected in a group that another may prefer.
+    /// Tracks a group that this node leads, if its preferred leader is another node.
     pub(super) fn note_stray(&mut self, at: u32) {
         let group = &mut self.groups[at as usize];
         if group.preferred != 0 && group.preferred != self.node && !group.stray {
@@ -333,7 +336,7 @@ impl Shard {
         }
     }
 
-    /// Gives groups back to the nodes that prefer them: a few at a time, more if that goes well.
+    /// Returns groups to their preferred leaders: a few at first, more while the transfers succeed.
     pub(super) fn give_groups_home(&mut self) {
         if self.now_ns < self.transfers.home_due_ns
             || self.stopping
@@ -347,7 +350,7 @@ impl Shard {
             return;
         }
         if self.transfers.home_full && self.transfers.groups.is_empty() {
-            // None of them has failed.
+            // The last round was full and had no failure.
             self.transfers.home_groups = (2 * self.transfers.home_groups).min(HOME_GROUPS_MAX);
         }
         let (mut begun, most) = (self.transfers.groups.len(), self.transfers.home_groups);
@@ -374,7 +377,7 @@ impl Shard {
         self.transfers.strays = strays;
     }
 
-    /// Whether a node could take over a group from this leader at once.
+    /// Whether a node is healthy and caught up enough to take over the group at once.
     fn is_well(&self, at: u32, node: NodeId) -> bool {
         let Some(peer) = self.peer_on(at, node) else { return false };
         let member = self.address(at, peer);
@@ -395,7 +398,7 @@ impl Shard {
             && self.now_ns < peer.answered_ns + self.timeouts.scaled(super::peers::PEER_LOST_NS)
     }
 
-    /// The node is stopping: it no longer hands anything over.
+    /// Fails all transfers because the node is stopping.
     pub(super) fn fail_transfers(&mut self) {
         for at in std::mem::take(&mut self.transfers.groups) {
             self.end_transfer(at, Err(TransferError::Stopping));

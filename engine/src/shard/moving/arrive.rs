@@ -1,4 +1,4 @@
-//! A group's way into its new shard.
+//! The target shard's side of a migration.
 
 use synod_core::planted::{Bug, is};
 use synod_core::{Ballot, Configuration, Recovered, ReplicaId, Slot};
@@ -25,26 +25,26 @@ use crate::state::directory::Birth;
 use crate::state::payload::Payload;
 use crate::state::sessions::command::is_of_users;
 
-/// Never read: the records of an arriving group are found by the frames that they are written in.
+/// A dummy location, never read: an incoming group's records are indexed through the WAL frames that hold them.
 const NO_PLACE: RecordPlace = RecordPlace { generation: 0, offset: 0, bytes: 0 };
 
-/// A group that is arriving.
+/// An incoming migration.
 pub(super) struct Arriving {
     at: u32,
     from: usize,
     number: u64,
     names: GroupNames,
-    /// If it was made at run time: the slot of the order that made it, and what it began with.
+    /// For a dynamic group: its creation slot and parameters.
     made: Option<(Slot, Birth)>,
     replica: ReplicaId,
     founders: Option<Configuration>,
-    /// Its summary on its old shard.
+    /// The group's summary on the source shard.
     votes: Summary,
-    /// What a start would make of the records received so far.
+    /// The state that recovery would build from the records received so far.
     taken: Recoverer,
-    /// The last frame with one of them.
+    /// The last WAL frame with one of these records.
     frame: u64,
-    /// The newest segment when the group came: older ones hold nothing of it.
+    /// The newest segment when the migration began. Older segments hold none of its records.
     begins: u64,
     stage: Stage,
     checkpoint: Option<Kept>,
@@ -53,20 +53,20 @@ pub(super) struct Arriving {
 }
 
 enum Stage {
-    /// What was received is being written to disk.
+    /// The received records are being persisted.
     Taking { last: bool },
-    /// More was requested.
+    /// Waiting for more records.
     Asked,
-    /// Everything is durable; the node's `meta` file is being updated.
+    /// The copy is durable, and the node's `meta` file is being updated.
     Switching {
         found: Box<(Recovered<Payload>, RecoveredGroup)>,
-        /// When to try again, if the update has failed.
+        /// When to retry a failed update.
         again_ns: Option<u64>,
     },
 }
 
 impl Arriving {
-    /// Whether a start would find the group as it was.
+    /// Whether recovery would reproduce the group's state on the source shard.
     fn is_whole(&self) -> bool {
         let Some(found) = self.taken.group(self.names.uid) else { return false };
         let votes = found.summary();
@@ -76,7 +76,7 @@ impl Arriving {
 }
 
 impl Shard {
-    /// A group stands still on another shard, and is to move here.
+    /// Starts to receive a frozen group, or aborts the migration if this shard cannot host it.
     pub(super) fn begin_arrival(&mut self, id: GroupId, number: u64, from: usize, handoff: Handoff) {
         let is_here = self.group_at(id).is_some() || self.moves.arriving.contains_key(&id);
         let has_room = self.writer.starved().is_none() && !self.writer.bytes_over_limit() && !self.memory_full();
@@ -115,7 +115,7 @@ impl Shard {
         self.push_arriving(id, &summary, &body);
     }
 
-    /// Appends a record of an arriving group to the log.
+    /// Appends a record of an incoming group to the WAL.
     fn push_arriving(&mut self, id: GroupId, header: &RecordHeader, body: &[u8]) {
         let arriving = self.moves.arriving.get_mut(&id).expect("the caller has seen it");
         let written = self.groups[arriving.at as usize].written;
@@ -134,7 +134,6 @@ impl Shard {
         arriving.taken.note(NO_PLACE, header, body);
     }
 
-    /// More records of an arriving group.
     pub(super) fn take_records(&mut self, id: GroupId, number: u64, records: Vec<(RecordHeader, Vec<u8>)>, last: bool) {
         let Some(arriving) = self.moves.arriving.get_mut(&id).filter(|arriving| arriving.number == number) else {
             return;
@@ -170,7 +169,7 @@ impl Shard {
         }
     }
 
-    /// Everything that the group has on its old shard is durable here.
+    /// Verifies the durable copy and starts the commit.
     fn switch_group(&mut self, id: GroupId) {
         let arriving = self.moves.arriving.get_mut(&id).expect("the caller has seen it");
         let (uid, number) = (arriving.names.uid, arriving.number);
@@ -182,7 +181,7 @@ impl Shard {
         self.note_arrival(id);
     }
 
-    /// Has the node's `meta` file name this shard for the group.
+    /// Updates the node's `meta` file to name this shard for the group.
     fn note_arrival(&mut self, id: GroupId) {
         let arriving = &self.moves.arriving[&id];
         let made = arriving.made.as_ref().map(|(slot, birth)| (slot.0, birth.clone()));
@@ -205,21 +204,20 @@ impl Shard {
                 let number = arriving.number;
                 self.turn_away(id, number, &format!("its checkpoint cannot be copied: {reason}"));
             }
-            // The group was turned away in the meantime.
+            // The migration was aborted in the meantime.
             (None, Ok(kept)) => self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 }),
             (None, Err(_)) => {}
         }
     }
 
-    /// The node's `meta` file says that the group is here, or an error leaves open what it says.
+    /// Completes an update of the `meta` file. After an error, the file may hold either version.
     pub(in crate::shard) fn on_noted(&mut self, at: u32, result: Result<(), String>) {
         let now_ns = self.now_ns;
         let Some((id, arriving)) = self.arriving_at(at) else { return self.on_forgotten(at, result) };
         let (from, number) = (arriving.from, arriving.number);
         let made = arriving.made.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot);
         if let Err(reason) = result {
-            // It is unclear where a start would look for the group. `meta` can only be written again, and the group stands
-            // still until then.
+            // Recovery might use either shard, so the only safe step is to retry. The group stays frozen until then.
             mark(Mark::MoveNotedAgain);
             tracing::error!(group = id, reason, "it cannot be noted on which shard a group is: this is tried again");
             if let Stage::Switching { again_ns, .. } = &mut arriving.stage {
@@ -232,7 +230,7 @@ impl Shard {
         self.send_pass(from, pass);
     }
 
-    /// Turns an arriving group away, unless the switch has begun.
+    /// Aborts an incoming migration, unless the commit has begun.
     pub(super) fn turn_away(&mut self, id: GroupId, number: u64, reason: &str) {
         let Some(arriving) = self.moves.arriving.get(&id).filter(|arriving| arriving.number == number) else {
             return;
@@ -250,7 +248,7 @@ impl Shard {
         self.send_pass(from, pass);
     }
 
-    /// The group goes on here.
+    /// Resumes a migrated group on this shard.
     pub(super) fn settle(&mut self, id: GroupId, number: u64, memory: HandoffMemory) {
         if self.moves.arriving.get(&id).is_none_or(|arriving| arriving.number != number) {
             return;
@@ -302,7 +300,7 @@ impl Shard {
         self.tell_event(Event::GroupMoved { group: id, shard: self.shard.0 });
     }
 
-    /// A place for a group that is not here yet.
+    /// Reserves a group index for an incoming group.
     fn add_tombstone(&mut self, names: GroupNames) -> u32 {
         let at = self.groups.len() as u32;
         let tombstone = self.made.maker.tombstone(names);

@@ -1,4 +1,4 @@
-//! A group's way out of its old shard.
+//! The source shard's side of a migration.
 
 use synod_core::{Replica, Slot};
 use synod_wal::ops::{DiskError, RecordPlace};
@@ -17,33 +17,34 @@ use crate::shard::group::{GroupKind, GroupNames, UnderWay};
 use crate::shard::reads::Purpose;
 use crate::shard::{Shard, read_back, record_of};
 
-/// A group that is leaving.
+/// An outgoing migration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Departing {
     at: u32,
     to: usize,
     number: u64,
     stage: Stage,
-    /// When it last made progress.
+    /// When the migration last made progress.
     moved_ns: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// Some of it is still on its way to the disk or to its state machine.
+    /// Waiting for the group's WAL writes and its state machine to finish.
     Settling,
-    /// Its checkpoint at this slot is being opened for the new shard.
+    /// The checkpoint at this slot is being opened for the target.
     Exporting { slot: Slot },
-    /// Its records are being read, from this slot on.
+    /// Records are being read, from slot `next` on.
     Reading { next: Slot },
-    /// What was sent is not durable there yet. Next come the records from `next` on, and then the indexes from `runs` on.
+    /// Waiting for the target to persist the last message. Then come records from `next` on, and index runs from `runs`
+    /// on.
     Waiting { next: Slot, runs: usize },
     /// Everything was sent.
     Sent,
 }
 
 impl Shard {
-    /// A group should be on another shard: makes it stand still.
+    /// Freezes a group and starts its migration to shard `to`, if that is possible now.
     pub(super) fn depart(&mut self, (id, made): (GroupId, Slot), to: usize) {
         let Some(at) = self.group_at(id) else { return };
         let group = &self.groups[at as usize];
@@ -65,10 +66,10 @@ impl Shard {
         self.moves.departing.insert(id, departing);
     }
 
-    /// Steps down, and neither sends nor receives any more.
+    /// Steps down and stops all of the group's messages.
     fn stand_still(&mut self, at: u32) {
         self.act(at, &[], Replica::quorum_lost);
-        // It would not hear that its leader is gone, and would follow it for ever if it stayed here.
+        // A frozen replica would miss its leader's failure, and follow it forever if the migration were aborted.
         self.act(at, &[], Replica::leader_lost);
         self.reject_open(at, Rejection::NotLeader { leader: None });
         let change = self.groups[at as usize].change.take();
@@ -81,12 +82,12 @@ impl Shard {
         self.forget_election(at);
         let group = &mut self.groups[at as usize];
         (group.still, group.follows) = (true, None);
-        // The replica that gives it a checkpoint may be on the other shard already.
+        // The checkpoint's sender may already have migrated.
         group.checkpoints.fetch = None;
         self.by_uid.remove(&group.names.uid);
     }
 
-    /// The move was given up: the group goes on where it is.
+    /// Unfreezes a group after an aborted migration.
     pub(super) fn stay(&mut self, id: GroupId, number: u64, reason: &str) {
         let Some(Departing { at, .. }) = self.take_departing(id, number) else { return };
         mark(Mark::GroupStayed);
@@ -95,7 +96,7 @@ impl Shard {
         let group = &mut self.groups[at as usize];
         group.still = false;
         self.by_uid.insert(group.names.uid, at);
-        // It has missed what was sent in the meantime.
+        // The replica has missed messages while frozen.
         for peer in 0..self.peers.len() {
             let member = self.address(at, peer);
             self.groups[at as usize].replica.disconnected(member);
@@ -144,13 +145,13 @@ impl Shard {
         }
     }
 
-    /// Whether everything in a group that stands still is durable, applied and answered.
+    /// Whether a frozen group has persisted and applied everything, and responded to its proposals and commands.
     fn is_settled(&self, at: u32) -> bool {
         let UnderWay { proposals, reads: _, orders, state } = self.groups[at as usize].under_way();
         !proposals && !orders && !state && !self.is_applying(at)
     }
 
-    /// The leaving group at this place.
+    /// The outgoing migration of the group at this index.
     fn leaving(&self, at: u32) -> Option<(GroupId, Departing)> {
         self.moves.departing.iter().find(|(_, departing)| departing.at == at).map(|(id, of)| (*id, *of))
     }
@@ -194,7 +195,7 @@ impl Shard {
         self.send_pass(to, pass);
     }
 
-    /// What was sent is durable on the new shard.
+    /// Sends the next records, now that the target has persisted the previous ones.
     pub(super) fn send_more(&mut self, id: GroupId, number: u64) {
         let departing = self.moves.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { at, stage: Stage::Waiting { next, runs }, .. }) = departing else { return };
@@ -205,7 +206,7 @@ impl Shard {
             if places.is_empty() {
                 return self.break_off(id, format!("slot {next} is not in the log's index"));
             }
-            // The state before them goes along, for replicas that lag.
+            // Include the apply state before the first record, for lagging replicas.
             let begin = group.anchor_at(group.gone).filter(|_| next == group.gone.next());
             places.splice(0..0, begin.map(|begin| begin.place));
             self.set_stage(id, Stage::Reading { next });
@@ -221,13 +222,13 @@ impl Shard {
         self.send_to_new_shard(id, Passing::Records { records, last });
     }
 
-    /// Asks the new shard to give up the move, unless it is too late for that.
+    /// Asks the target to abort the migration, unless the commit has begun.
     fn break_off(&mut self, id: GroupId, reason: String) {
         tracing::error!(group = id, reason, "a group is not moved to another shard");
         self.send_to_new_shard(id, Passing::GiveUp { reason });
     }
 
-    /// Records of a leaving group were read.
+    /// Sends the records that were read from the WAL to the target.
     pub(in crate::shard) fn on_leaving_read(&mut self, at: u32, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some((id, Departing { stage: Stage::Reading { next }, .. })) = self.leaving(at) else { return };
         let uid = self.groups[at as usize].names.uid;
@@ -253,7 +254,7 @@ impl Shard {
         self.send_to_new_shard(id, Passing::Records { records, last: false });
     }
 
-    /// The group is on its new shard from now on: hands over what is in memory here, and leaves nothing.
+    /// Completes a committed migration: passes the in-memory state to the target and removes the group here.
     pub(super) fn leave(&mut self, id: GroupId, number: u64) {
         let Some(Departing { at, to, .. }) = self.take_departing(id, number) else { return };
         mark(Mark::GroupLeft);
@@ -270,7 +271,7 @@ impl Shard {
             ending: group.ending,
             promises_from_ns,
         };
-        // Readers that wait for more entries ask again, and are sent to where the group is.
+        // Waiting readers get an empty response, retry, and are routed to the new shard.
         for request in waiters {
             let first_index = request.from_index;
             self.answer(request.reply, Ok(CommittedEntries { first_index, next_index, ..CommittedEntries::default() }));

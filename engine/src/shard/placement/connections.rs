@@ -1,7 +1,7 @@
-//! Which peers a shard needs: those that have one of its groups, and those that it shares a directory's work with.
+//! Decides which peers a shard connects to: those that share one of its groups, and those needed for its catalogs.
 //!
-//! Either end dials if it needs the other. A connection is closed once both have said for a while that they do not, so two
-//! nodes whose directories differ never close and dial in turn.
+//! Either end dials if it needs the other. A connection closes only after both ends have reported it unneeded for a
+//! while, so two nodes with different catalog states never alternate between closing and dialing.
 
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::group::{Group, GroupKind};
@@ -9,7 +9,7 @@ use crate::shard::{Notice, Shard};
 use crate::state::placements::Stage;
 
 const LOOK_NS: u64 = 1_000_000_000;
-/// How long a connection stays without a use.
+/// How long an unneeded connection stays open.
 const LINGER_NS: u64 = 5_000_000_000;
 
 impl Shard {
@@ -37,7 +37,7 @@ impl Shard {
         }
     }
 
-    /// Says whether this shard needs the node at a place.
+    /// Records whether this shard needs a node, and notifies that node and the driver of a change.
     pub(in crate::shard) fn need(&mut self, place: usize, needed: bool) {
         for peer in self.nodes.peers(place).to_vec() {
             if std::mem::replace(&mut self.peers[peer].needed, needed) != needed {
@@ -56,7 +56,7 @@ impl Shard {
             (GroupKind::Gone, _) => true,
             (GroupKind::Directory, _) if group.replica.votes() => {
                 let known = |node| group.apply.directory.placements()?.nodes.get(&node);
-                // A drained node may be gone for good. If not, it dials.
+                // A drained node may be gone permanently. If not, it dials this node.
                 let nodes = self.peers.iter().map(|peer| peer.node);
                 nodes.filter(|node| known(*node).is_none_or(|known| !known.drained)).for_each(mark);
                 true
@@ -70,11 +70,12 @@ impl Shard {
         }
     }
 
-    /// A directory's learners ask its voters. Founders are in no log, so for nodes that join, their leader writes them there.
+    /// Points a catalog's learners at its voters. The initial members are in no log, so the leader also writes them as
+    /// a configuration, for nodes that join later.
     fn note_directory_voters(&mut self, at: u32) {
         let configuration = self.groups[at as usize].replica.configuration();
         let voters = configuration.voters.iter().filter_map(|voter| self.peer_on(at, voter.node));
-        // Whoever calls on this node may be a newer voter.
+        // A peer that needs this node may be a newer voter.
         let callers = (0..self.peers.len()).filter(|peer| {
             let peer = &self.peers[*peer];
             peer.is_up() && peer.needs && !peer.needed

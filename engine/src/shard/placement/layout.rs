@@ -1,4 +1,4 @@
-//! What a shard says about where groups are.
+//! Answers queries about which nodes host which groups.
 
 use crate::api::limits::GROUPS_TOLD_MAX;
 use crate::api::outcome::{GroupId, NodeId, Rejection};
@@ -7,21 +7,21 @@ use crate::shard::Shard;
 use crate::state::directory::GroupDirectory;
 use crate::state::placements::{Assignment, Stage};
 
-/// How often nodes may be named in one answer, which must fit into a frame.
+/// The limit on node ids in one response, which must fit into a wire frame.
 const NAMED_MAX: usize = 1 << 16;
-/// For how long clients are sent to the same node, if this one cannot tell which are up.
+/// How long clients are redirected to the same node, when this node cannot tell which are up.
 const TURN_NS: u64 = 70_000_000;
 
 impl Shard {
-    /// Whether nothing says that a node is away.
+    /// Whether a node is not known to be down. A node that this shard does not need counts as up.
     pub(in crate::shard) fn is_up(&self, node: NodeId) -> bool {
         node == self.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
     }
 
-    /// All nodes, by number.
+    /// All nodes, sorted by id.
     pub(in crate::shard) fn node_layouts(&self, place: u32) -> Vec<NodeLayout> {
         let group = &self.groups[place as usize];
-        // Only a directory's voters are connected to all nodes.
+        // Only a catalog's voters are connected to all nodes.
         let (directory, decides) = (&group.apply.directory, group.replica.votes());
         let own = (self.node, Some(self.profile()), true, self.writer.starved().is_some());
         let peers =
@@ -65,7 +65,7 @@ impl Shard {
         }
     }
 
-    /// The nodes, and at most `count` groups from the number `from` on, of the directory that `key` leads to.
+    /// The nodes, and up to `count` groups from id `from` on, in the catalog of group `key`.
     pub(crate) fn layout(&self, key: GroupId, from: GroupId, count: usize) -> Layout {
         let (place, directory) = self.directory_of(key).expect("it was sent to the directory's shard");
         let (map, number) = (self.shard_map, self.shard_map.directory(key));
@@ -80,14 +80,14 @@ impl Shard {
         Layout { directories: map.first_shards, nodes: self.node_layouts(place), groups }
     }
 
-    /// Where to go with a placed group that is not here: to a node that has it, and that leads it if all is well.
+    /// The redirect for a placed group with no local replica: to a node that has one, normally its preferred leader.
     pub(in crate::shard) fn elsewhere(&self, id: GroupId) -> Option<Rejection> {
         let assignment = self.assignment_of(id).filter(|of| !of.wanted.is_empty())?;
         let others = assignment.holders().filter(|of| of.node != self.node && self.is_up(of.node));
-        // A node that the group is still moving to may know nothing yet.
+        // The target of a replica move in progress may have no data yet.
         let mut others: Vec<_> = others.collect();
         others.sort_by_key(|of| assignment.stage != Stage::Settled && of.stay == assignment.version);
-        // A node without a connection to this one may be down, so each is named in turn.
+        // Without a connection, this node cannot tell which nodes are down, so it rotates through them.
         let is_seen = |node| self.peers_on(node).any(|peer| peer.is_up());
         let in_turn = || others.get((self.now_ns / TURN_NS) as usize % others.len().max(1));
         Some(Rejection::NotLeader {

@@ -1,4 +1,6 @@
-//! A directory's leader checks orders about placement, chooses nodes, and proposes the commands.
+//! Placement commands: the catalog's leader validates each request, chooses nodes, and proposes the result.
+//!
+//! Invariant: at most one placement command per group is in flight.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -20,14 +22,14 @@ use crate::shard::request::Callback;
 use crate::state::directory::{self, GroupDirectory};
 use crate::state::placements::{Command, Stage};
 
-/// A directory that takes no more groups has this much room for moves. Orders under way fit into the rest of a frame.
+/// Space that a full catalog reserves for replica moves. In-flight commands fit into the rest of a frame.
 const MOVES_BYTES_MAX: usize = 176 << 10;
-/// How long an order that came from a group's leader keeps others for that group out.
+/// The timeout of a command on behalf of a group's leader. Until then it blocks other commands for the group.
 const HEARD_NS: u64 = 5_000_000_000;
-/// A peer that does not answer the greeting within this time runs a release that ignores it.
+/// A peer that does not respond to the greeting within this time runs a release without placement.
 const GREETING_NS: u64 = 1_000_000_000;
 
-/// A command that is proposed.
+/// A placement command in flight.
 struct Pending {
     directory: u32,
     command: Command,
@@ -45,10 +47,10 @@ impl Pending {
     }
 }
 
-/// How full a directory and the nodes are. A large directory is not counted again for each order.
+/// A catalog's size and its replica count per node. Cached, so that a large catalog is not recounted for each command.
 #[derive(Default)]
 struct Census {
-    /// The slot of the directory from which it is out of date.
+    /// The catalog slot at which the cache expires.
     until: u64,
     bytes: usize,
     counts: Counts,
@@ -57,7 +59,7 @@ struct Census {
 #[derive(Default)]
 pub(super) struct Orders {
     pending: Vec<Pending>,
-    /// By the place of the directory.
+    /// By the catalog's group index.
     censuses: BTreeMap<u32, Census>,
 }
 
@@ -76,7 +78,7 @@ impl Orders {
         )
     }
 
-    /// The nodes that commands in flight drain in a directory.
+    /// The nodes that in-flight commands will drain in a catalog.
     fn draining(&self, directory: u32) -> impl Iterator<Item = NodeId> {
         self.pending.iter().filter_map(move |of| match of.command {
             Command::Drain { node, drained: true } if of.directory == directory => Some(node),
@@ -86,7 +88,7 @@ impl Orders {
 }
 
 impl Shard {
-    /// Proposes a command in a directory or a group; `reply` gets the outcome of its last piece.
+    /// Proposes a command, in pieces, to a catalog or a group. `reply` gets the outcome of the last piece.
     pub(in crate::shard) fn propose_command(
         &mut self,
         at: u32,
@@ -109,12 +111,12 @@ impl Shard {
         self.propose_order_with(at, directory::Order::Piece(*last), token, reply)
     }
 
-    /// Carries out an order, if this node leads the directory that decides.
+    /// Executes an admin command, if this node leads the responsible catalog.
     pub(crate) fn place(&mut self, order: &Order, until_ns: u64, reply: Callback<PlacementOutcome>) {
         self.place_with(order, None, until_ns, reply);
     }
 
-    /// The same with the token of a client's request.
+    /// Executes an admin command with a client's idempotency token.
     pub(in crate::shard) fn place_with(
         &mut self,
         order: &Order,
@@ -128,7 +130,7 @@ impl Shard {
         }
     }
 
-    /// A group's leader has something to say to the directory's. It repeats that until it sees the effect.
+    /// Handles a group leader's message to the catalog's leader. The sender retries until it sees the effect.
     pub(super) fn hear_as_directory(&mut self, message: PlacementMessage) {
         let heard = match message {
             PlacementMessage::Wish(wish) => self.command_for(&Order::Move(wish), Some(Policy::Pinned)).ok(),
@@ -162,7 +164,7 @@ impl Shard {
         }
     }
 
-    /// The place of the directory that `key` leads to, if it takes an order here.
+    /// The index of the catalog of group `key`, if it accepts a command on this node now.
     fn leading(&self, key: GroupId) -> Result<u32, Rejection> {
         let (place, _) = self.directory_of(key).ok_or(Rejection::UnknownGroup)?;
         self.admit_command(place)?;
@@ -194,7 +196,7 @@ impl Shard {
         Ok((place, command))
     }
 
-    /// A node is full too if its segments have no room for another group.
+    /// Marks nodes as full whose segments have no room for another group's summary.
     fn mark_crowded(&self, place: u32, nodes: &mut [NodeLayout]) {
         let counts = &self.placing.orders.censuses[&place].counts;
         let peers = self.counterparts(place).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
@@ -205,7 +207,7 @@ impl Shard {
         }
     }
 
-    /// Tells the directory a node's log and zone, unless it knows them or is about to.
+    /// Records a node's replica id and zone in the catalog, unless they are already recorded or in flight.
     fn register(&mut self, place: u32, NodeLayout { node, zone, .. }: NodeLayout) {
         let directory = &self.groups[place as usize];
         let peer = self.peer_on(place, node).map(|peer| &self.peers[peer]);
@@ -259,7 +261,7 @@ impl Shard {
         };
         let census = &self.placing.orders.censuses[&place];
         self.check_group(directory, census, id, matches!(order, Order::Create { .. }))?;
-        // Each directory counts only its own groups, so each begins with other nodes.
+        // Each catalog counts only its own groups, so each starts at different nodes to spread the load.
         let mut nodes = nodes.to_vec();
         let first = 3 * self.shard_map.directory(id) as usize % nodes.len();
         nodes.rotate_left(first);
@@ -279,7 +281,7 @@ impl Shard {
         if now.moving && !replaces {
             return Err(format!("group {id} {ALREADY_MOVING}: wait for that, or replace the move (`--force`)"));
         }
-        // Only a node that has the group knows its quorums.
+        // Only a node with a replica knows the group's quorum sizes.
         let phase_2 = self.group_at(id).map_or(0, |at| self.groups[at as usize].replica.configuration().phase_2);
         let holders: Vec<NodeId> =
             directory.assignment(id).map_or(now.nodes, |of| of.holders().map(|of| of.node).collect());
@@ -287,7 +289,7 @@ impl Shard {
         Ok(Command::Set { id, version: now.version, policy, nodes })
     }
 
-    /// A drain was planned for the `expected` drained nodes. Beside any other, its groups may have nowhere to go.
+    /// Rejects a drain if nodes other than the `expected` ones are drained: its groups might have nowhere to move.
     fn check_drain(
         &self,
         place: u32,
@@ -299,7 +301,7 @@ impl Shard {
         let in_flight = self.placing.orders.draining(place).filter(|_| !is_any(AnyBug::DrainsInFlightAreIgnored));
         let drained: Vec<NodeId> = applied.chain(in_flight).collect();
         match drained.iter().find(|other| !expected.contains(other)) {
-            // A retry finds its own mark, which was checked when it was set.
+            // A retry finds the node already drained; the first attempt passed this check.
             Some(other) if !drained.contains(&node) => {
                 Err(format!("node {other} was drained in the meantime: plan again"))
             }
@@ -340,7 +342,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Before a directory's first placement, every node must have said that it can follow.
+    /// Before a catalog's first placement, every node must have reported that it supports placement.
     fn check_releases(&self, place: u32, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
         let needs_all = |node| {
             format!("node {node} needs all groups (`groups_everywhere`, or an earlier `synod kv`): none can be placed")
@@ -370,7 +372,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Answers the orders whose outcome is known, or whose time is up.
+    /// Responds to the commands that have completed or timed out.
     pub(in crate::shard) fn answer_placement_orders(&mut self) {
         let (now_ns, stopping) = (self.now_ns, self.stopping);
         let is_over = |of: &mut Pending| of.told.get().is_some() || of.until_ns <= now_ns || stopping;

@@ -1,7 +1,7 @@
-//! Makes and deletes this node's replicas of placed groups, as its directories say.
+//! Creates and deletes this node's replicas of placed groups to match its catalogs.
 //!
-//! Invariant: the log says what the directory has applied before the first record of a new replica, and says it durably before
-//! an old one is deleted. A start goes by that, so it finds a replica with all its votes or not at all.
+//! Invariant: the WAL records the catalog's applied slot before a new replica's first record, and durably before an old
+//! replica is deleted. Recovery therefore finds all of a replica's votes or none.
 
 use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Record, Slot};
@@ -19,7 +19,7 @@ use crate::shard::group::{GroupKind, GroupNames};
 use crate::state::placements::{Assignment, Stage};
 
 impl Shard {
-    /// Called once a turn.
+    /// Reconciles the changed groups. Called once a turn.
     pub(in crate::shard) fn follow_assignments(&mut self) {
         while let Some(id) = self.placing.changed.pop_first() {
             if !self.follow_assignment(id) {
@@ -28,7 +28,7 @@ impl Shard {
         }
     }
 
-    /// Returns false if something is left for later.
+    /// Reconciles one group. Returns false if it must be retried.
     fn follow_assignment(&mut self, id: GroupId) -> bool {
         let Some((place, directory)) = self.directory_of(id) else {
             return true;
@@ -39,7 +39,7 @@ impl Shard {
             return true;
         }
         let made = directory.find(id).map_or(Slot::ZERO, |(slot, _)| slot);
-        // It comes home first.
+        // The group must first migrate back to its home shard.
         if self.moves.is_moving(id) || self.placement.away(id).is_some() {
             return false;
         }
@@ -65,7 +65,7 @@ impl Shard {
         self.started
     }
 
-    /// Writes down how far a directory is applied, and returns the frame. The orders themselves are in the log before that.
+    /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
     pub(in crate::shard) fn record_directory(&mut self, place: u32) -> u64 {
         let directory = &self.groups[place as usize];
         self.frames.push(&record_header(directory.names.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
@@ -84,7 +84,7 @@ impl Shard {
         self.begin_group(at);
     }
 
-    /// Tells a replica which nodes its group has.
+    /// Updates a replica with its group's assigned nodes.
     fn assign(&mut self, at: u32, assignment: Assignment) {
         let (group, config) = (&mut self.groups[at as usize], &self.made.maker.config);
         let first = assignment.wanted.iter().map(|of| of.node).find(|node| !config.is_witness(*node));
@@ -121,7 +121,7 @@ impl Shard {
     fn may_evict(&mut self, directory: u32, at: u32) -> bool {
         let frame = self.placing.leaving.get(&at).copied().unwrap_or_else(|| self.record_directory(directory));
         self.placing.leaving.insert(at, frame);
-        // A machine that came back later would delete the data of the next stay.
+        // A state machine that is returned after the eviction would delete the next incarnation's data.
         let group = &self.groups[at as usize];
         !group.checkpoints.is_under_way() && !group.is_machine_lent() && self.frames.waits(frame).is_none()
     }
@@ -132,7 +132,7 @@ impl Shard {
         let readers: Vec<_> = self.readers(at).map(|(name, _)| (id, name.to_owned(), None)).collect();
         self.placing.readers.extend(readers);
         let group = &mut self.groups[at as usize];
-        // A log that was started again goes through the directory's past. Its machine keeps what it has for the present.
+        // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         if let Some(machine) = group.machine.as_mut().filter(|_| group.apply.next_index > 1) {
             machine.dropped();
         }
@@ -146,7 +146,7 @@ impl Shard {
         self.tell_event(if is_dropped { Event::GroupDropped { group: id } } else { Event::GroupLeft { group: id } });
     }
 
-    /// A replica is deleted.
+    /// Clears the placement state of a deleted replica, and notifies the peers.
     pub(in crate::shard) fn forget_placement(&mut self, at: u32) {
         self.placing.leaving.remove(&at);
         let group = &self.groups[at as usize];

@@ -1,9 +1,9 @@
-//! A placed group's leader changes its voters, one at a time, until they are what the directory says.
+//! Replica moves: a placed group's leader changes one voter at a time until the voters match the catalog.
 //!
 //! Invariants:
-//! - The group's own log names the version that it follows, and a leader acts only on that version. So one whose directory
-//!   lags gives no vote to a replica that is about to be deleted.
-//! - A move is reported as done only when every wanted voter has the last configuration durably, and all before it.
+//! - The group's own log records the assignment version that it follows, and a leader acts only on that version. So a
+//!   leader with a stale catalog never promotes a replica that is about to be deleted.
+//! - A move is reported as complete only when every target voter has persisted the log through the last configuration.
 
 use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Configuration, Slot, Voter};
@@ -14,10 +14,10 @@ use crate::shard::Shard;
 use crate::shard::pins::PINS_MAX;
 use crate::state::placements::{Command, Holder, Stage};
 
-/// How long to wait for a message or a proposal before it is repeated.
+/// The retry interval for messages and proposals.
 const AGAIN_NS: u64 = 50_000_000;
 const HAND_OVER_NS: u64 = 500_000_000;
-/// A new voter may lag by this many slots: as many may be chosen while it answers.
+/// A new voter may lag by this many slots, which can be chosen while its response is in flight.
 const LAG_MAX: u64 = 256;
 
 impl Shard {
@@ -46,7 +46,7 @@ impl Shard {
         if ends && configuration.is_end() {
             return self.report(at);
         }
-        // What earlier leaders have followed must be applied.
+        // The assignment versions that earlier leaders proposed must be applied first.
         if group.replica.epoch().is_none() || group.chosen || group.transfer.is_some() {
             return;
         }
@@ -60,7 +60,7 @@ impl Shard {
         }
     }
 
-    /// Takes one step towards the wanted voters.
+    /// Takes one step towards the target voters.
     fn approach(&mut self, at: u32) {
         let assignment = self.placed(at).assignment.clone();
         let mut ready = vec![self.node];
@@ -86,7 +86,7 @@ impl Shard {
             }
             return;
         }
-        // Voters that are away go first, and the leader last.
+        // Remove unreachable voters first, and the leader last.
         going.sort_by_key(|of| (of.node == self.node, self.is_up(of.node)));
         let mut steps = Vec::new();
         for peer in coming.iter().filter(|of| ready.contains(&of.node)).filter_map(|of| self.peer_on(at, of.node)) {
@@ -94,12 +94,13 @@ impl Shard {
             steps.extend(going.iter().filter_map(|old| now.exchange(old.node, node, replica)));
             steps.extend(now.add(node, replica));
         }
-        // The group never has fewer copies than both before and after. But a witness may have to go before another can.
+        // Never drop below both the old and the new replica count. But a witness may have to leave to make room for
+        // another.
         let may_go =
             |old: &&&Voter| coming.is_empty() || old.is_witness() && now.voters.len() > assignment.wanted.len();
         steps.extend(going.iter().filter(may_go).filter_map(|old| now.remove(old.node)));
         let Some(next) = steps.into_iter().find(|next| self.works(at, next)) else { return };
-        // Handing over is quicker than the election after a leader's own removal.
+        // A leadership transfer is faster than the election after a leader removes itself.
         if next.voter_on(self.node).is_none()
             && !std::mem::replace(&mut self.placed(at).handed_over, true)
             && assignment.wanted.iter().any(|heir| self.begin_transfer(at, heir.node, HAND_OVER_NS).is_ok())
@@ -121,7 +122,7 @@ impl Shard {
         self.tell_directory(id, PlacementMessage::Settled { id, version });
     }
 
-    /// Whether a peer's replica may get a vote: it is the one that the directory means, and the directory does not lag.
+    /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
     pub(in crate::shard) fn is_current(&self, at: u32, peer: usize) -> bool {
         let (group, peer) = (&self.groups[at as usize], &self.peers[peer]);
         let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
@@ -148,7 +149,7 @@ impl Shard {
         let pins = &group.checkpoints.pins;
         let keeps_all = readers.iter().all(|(name, _)| pins.get(name).is_some_and(|pin| pin.is_noted));
         readers.retain(|(name, index)| pins.get(name).is_none_or(|pin| !pin.is_noted || pin.index < *index));
-        // Unless it is known to lack more, it may be waiting for a peer that has nothing to say.
+        // Unless it is known to be catching up, the replica may be polling a peer that has nothing new.
         if group.asking.known <= chosen && group.checkpoints.fetch.is_none() && group.lacking.since_ns == 0 {
             let leader = self.address(at, peer);
             self.act(at, &[], |r, out| r.learn_now(leader, out));

@@ -1,7 +1,7 @@
-//! Transfers all groups that a shard leads, because its node is about to stop or its disk is slow.
+//! Evacuation: transfers away the leadership of all of a shard's groups, before a shutdown or while its disk is slow.
 //!
-//! A sweep queues the groups that have a successor, and a bounded number of them is transferred at a time. A group whose
-//! transfer fails is found by the next sweep, and the peer that failed then ranks last.
+//! A sweep queues the groups that have a successor, and a bounded number are transferred at a time. The next sweep
+//! retries failed transfers, ranking the failed target lower.
 
 use synod_core::planted::{AnyBug, is_any};
 
@@ -11,17 +11,17 @@ use crate::shard::Shard;
 use crate::shard::pulse::HEARTBEAT_NS;
 use crate::shard::support::SUPPORT_NS;
 
-/// Transfers in progress at a time: enough to share syncs, and few enough to end before other voters time out.
+/// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
 const TRANSFERS_MAX: usize = 256;
 /// The timeout of one transfer.
 pub(super) const TRY_NS: u64 = 1_000_000_000;
-/// The pause between sweeps of a shard that is leaving, and of one with a slow disk.
+/// The interval between sweeps during shutdown, and with a slow disk.
 const SWEEP_LEAVING_NS: u64 = 2_000_000;
 const SWEEP_SLOW_NS: u64 = 500_000_000;
-/// A failed transfer has held proposals up, so a shard with a slow disk waits this long before it tries again.
+/// The backoff after a failed transfer from a slow disk, since each attempt pauses proposals.
 const RETRY_SLOW_NS: u64 = 5_000_000_000;
 
-/// The groups that wait for their transfer.
+/// The queue of groups to transfer.
 #[derive(Debug, Default)]
 pub(super) struct Evacuation {
     queue: Vec<u32>,
@@ -29,7 +29,7 @@ pub(super) struct Evacuation {
 }
 
 impl Evacuation {
-    /// The next turn sweeps.
+    /// Forces a sweep in the next turn.
     pub(super) fn restart(&mut self) {
         *self = Self::default();
     }
@@ -73,18 +73,18 @@ impl Shard {
                 && !self.groups[at as usize].still
                 && let Some(peer) = self.successor(at)
             {
-                // A group that is busy with another transfer, or takes no proposals yet, is found by the next sweep.
+                // The next sweep retries a group that is already in a transfer or does not accept proposals yet.
                 let _ = self.begin_transfer(at, self.peers[peer].node, TRY_NS + self.election_sync_ns(at));
             }
         }
         is_done
     }
 
-    /// The best peer to take a group over, if any is better than this shard.
+    /// The best transfer target for a group, if any peer would be a better leader than this shard.
     fn successor(&self, at: u32) -> Option<usize> {
         let (group, now_ns) = (&self.groups[at as usize], self.now_ns);
         let configuration = group.replica.configuration();
-        // Without a quorum after this node's stop, the successor's proposals would only get unknown outcomes.
+        // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
         let needed = group.replica.quorums().phase_2;
         if !self.works(at, configuration) || self.is_leaving() && self.staying_voters(at).count() < needed {
             return None;
@@ -98,7 +98,7 @@ impl Shard {
         };
         let rank = |index: &usize| {
             let peer = &self.peers[*index];
-            // A node that has just started takes no order yet; after a failed transfer `well_ns` is in the future.
+            // A node that has just started refuses to campaign. After a failed transfer, `healthy_ns` is in the future.
             let doubt_ns = if now_ns < peer.well_ns + 2 * SUPPORT_NS { peer.well_ns } else { 0 };
             let is_quiet = now_ns > peer.answered_ns + 3 * HEARTBEAT_NS;
             let is_slow = peer.fitness.disk() == DiskSpeed::Slow;

@@ -1,9 +1,9 @@
-//! What a shard knows about a peer's fitness to lead, from the peer's heartbeats.
+//! A peer's fitness to lead, as reported in its heartbeats.
 
 use crate::codec::wire::condition::{Condition, DiskSpeed};
 
-/// Each time that a peer's disk turns slow again, the peer waits this much longer for its groups after it recovers. A disk
-/// that is slow on and off would otherwise move them back and forth.
+/// Each relapse of a peer's slow disk delays the return of its groups by this much more, so that a flapping disk does
+/// not move leadership back and forth.
 const RELAPSE_NS: u64 = 30_000_000_000;
 const RELAPSES_MAX: u64 = 20;
 /// Relapses are forgotten after this long without a slow disk.
@@ -17,7 +17,7 @@ pub(crate) struct Fitness {
     /// When the peer last reported a slow disk.
     slow_ns: Option<u64>,
     relapses: u64,
-    /// The peer is leaving, and has been told that nothing here needs it.
+    /// The peer is shutting down, and has been told that this shard no longer needs it.
     released: bool,
 }
 
@@ -35,7 +35,7 @@ impl Fitness {
         }
     }
 
-    /// Until when the peer's disk counts as slow for the purpose of giving groups back.
+    /// Until when the peer's disk counts as slow when returning groups to preferred leaders.
     pub(super) fn distrusted_until_ns(&self) -> u64 {
         self.slow_ns.map_or(0, |slow_ns| slow_ns + self.relapses * RELAPSE_NS)
     }
@@ -44,7 +44,7 @@ impl Fitness {
         self.condition.map_or(DiskSpeed::Normal, |condition| condition.disk)
     }
 
-    /// 0 if it is unknown.
+    /// The peer's typical sync time; 0 if unknown.
     pub(super) fn sync_us(&self) -> u32 {
         self.condition.map_or(0, |condition| condition.sync_us)
     }
@@ -61,7 +61,7 @@ impl Fitness {
         self.condition.is_some_and(|condition| condition.leaving)
     }
 
-    /// Whether this shard, which is leaving, still has to wait for the peer's consent. Earlier releases never give it.
+    /// Whether the peer has yet to release this shard for shutdown. False for earlier releases, which never do.
     pub(super) fn is_consent_due(&self) -> bool {
         self.condition.is_some_and(|condition| !condition.releases)
     }

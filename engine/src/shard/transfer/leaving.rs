@@ -1,8 +1,8 @@
-//! The first phase of a clean stop: a shard *leaves* while it still serves.
+//! The first phase of a graceful shutdown, in which a shard is *leaving* but still serves requests.
 //!
-//! It announces this in its heartbeats, transfers its groups, and keeps voting until each peer has released it. A peer proposes
-//! nothing more in groups whose quorum is leaving, and releases the shard once their proposals in flight are chosen. So no
-//! proposal loses its quorum half way, even if all nodes stop at once.
+//! The shard announces the shutdown in its heartbeats, transfers its leaderships, and keeps voting until every peer has
+//! released it. A peer pauses proposals in groups whose quorum is leaving, and releases the shard once their in-flight
+//! proposals are chosen. So no proposal loses its quorum midway, even if all nodes stop at once.
 //!
 //! Invariant: the phase ends after [`STALL_NS`] without a successful transfer, and after [`LEAVE_NS_MAX`] in any case.
 
@@ -18,9 +18,10 @@ use crate::shard::{STOP_NS, Shard};
 /// Long enough to try a second successor.
 const STALL_NS: u64 = 5 * TRY_NS / 2;
 const LEAVE_NS_MAX: u64 = 10_000_000_000;
-/// The longest that a shard takes to leave.
+/// The maximum duration of this phase.
 pub(crate) const LEAVE_TIME_MAX: Duration = Duration::from_nanos(LEAVE_NS_MAX);
-/// A peer that announced its stop this long ago is gone and leaders have noticed, or it does not stop after all.
+/// A shutdown announcement expires after this long: either leaders have noticed that the peer is gone, or it kept
+/// running.
 const ANNOUNCED_NS: u64 = LEAVE_NS_MAX + 3_000_000_000;
 
 /// Receives the number of groups that were transferred.
@@ -43,7 +44,7 @@ impl Leaving {
 }
 
 impl Shard {
-    /// The node is about to stop. `on_left` is called when nothing is gained by waiting longer.
+    /// Starts a graceful shutdown. `on_left` is called when the phase ends.
     pub(crate) fn begin_leaving(&mut self, on_left: OnLeft) {
         let now_ns = self.now_ns;
         self.transfers.leaving =
@@ -58,7 +59,7 @@ impl Shard {
         self.transfers.leaving.is_some()
     }
 
-    /// Ends the phase if the groups are transferred and the peers consent, or if time is up.
+    /// Ends the phase once the groups are transferred and the peers have released this shard, or on timeout.
     pub(super) fn step_leaving(&mut self, is_evacuated: bool) {
         let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
         let is_needed = self.peers.iter().any(|peer| peer.is_up() && peer.fitness.is_consent_due());
@@ -78,7 +79,7 @@ impl Shard {
 
     // ---- peers that are leaving ----
 
-    /// A peer's heartbeat has arrived.
+    /// Handles the health report in a peer's heartbeat.
     pub(in crate::shard) fn on_condition(&mut self, peer: usize, condition: Option<Condition>) {
         let fitness = &mut self.peers[peer].fitness;
         let was_leaving = fitness.is_leaving();
@@ -95,13 +96,13 @@ impl Shard {
         peers.filter(|peer| self.peers[*peer].is_up() && !self.peers[*peer].fitness.is_leaving())
     }
 
-    /// Whether a group's proposals wait, since they could be chosen only with votes of nodes that are leaving or gone.
+    /// Whether a group's proposals are paused because its quorum depends on nodes that are leaving or down.
     pub(in crate::shard) fn quorum_is_leaving(&self, at: u32) -> bool {
         self.now_ns < self.transfers.peers_leave_until_ns
             && self.staying_voters(at).count() + 1 < self.groups[at as usize].replica.quorums().phase_2
     }
 
-    /// Releases the peers that are leaving, once nothing in flight needs them. Called once a turn.
+    /// Releases leaving peers once no in-flight proposal or transfer needs them. Called once a turn.
     pub(super) fn release_peers(&mut self) {
         if self.now_ns >= self.transfers.peers_leave_until_ns {
             return;
@@ -120,8 +121,8 @@ impl Shard {
         }
     }
 
-    /// Rejects the queued proposals of a stopping shard that might not be chosen before the stop times out: once proposed,
-    /// their outcomes would be unknown. Called once a turn.
+    /// Rejects a stopping shard's queued proposals that might not be chosen before the shutdown times out: once
+    /// proposed, their outcomes would be unknown. Called once a turn.
     pub(super) fn reject_late_proposals(&mut self) {
         if self.stopping {
             let is_late = |at: &u32| self.now_ns >= self.stop.began_ns + STOP_NS / 2 || self.quorum_is_leaving(*at);

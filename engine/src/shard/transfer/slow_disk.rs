@@ -1,8 +1,8 @@
 //! Detects that this shard's disk is much slower than the disks of its peers.
 //!
-//! A leader's log paces its batches, so a slow disk slows the leader's groups even where the followers are a quorum by
-//! themselves. Each shard reports its typical sync time in its heartbeats, and judges only its own disk. The verdict is
-//! relative: where all disks are slow, another leader would gain nothing.
+//! The leader's WAL paces its batches, so a slow disk limits the leader's throughput even if the followers form a
+//! quorum by themselves. Each shard reports its typical sync time in its heartbeats, and judges only its own disk. The
+//! verdict is relative: if all disks are slow, another leader would not help.
 
 use std::time::Duration;
 
@@ -14,33 +14,33 @@ use crate::shard::Shard;
 use crate::shard::elections::ELECTION_NS;
 use crate::shard::events::Event;
 
-/// No disk that syncs faster than this is slow.
+/// A disk that syncs faster than this never counts as slow.
 const FLOOR_US: u64 = 20_000;
-/// A slow disk takes this many times as long as the peers' disks. It has recovered at half the factor, or half the floor.
+/// A disk is slow if it takes this many times as long as the peers' disks. It recovers at half the factor or the floor.
 const FACTOR: u64 = 4;
 /// How long a disk must be suspect before it counts as slow.
 const CONFIRM_NS: u64 = 2_000_000_000;
-/// How often the disk is judged, and how often an idle log is probed while a verdict is open.
+/// How often the disk is evaluated, and how often an idle WAL is probed while a disk is suspect.
 const JUDGE_NS: u64 = 100_000_000;
-/// How often an idle log on a slow disk is probed, so that a recovery shows without traffic.
+/// How often an idle WAL on a slow disk is probed, to detect recovery without traffic.
 const PROBE_SLOW_NS: u64 = 1_000_000_000;
-/// The typical sync time is the mean of this many, without the slowest eighth.
+/// The typical sync time is the mean of this many samples, excluding the slowest eighth.
 const SAMPLES: usize = 16;
 /// The most that slow disks add to an election timeout.
 const ALLOWANCE_NS_MAX: u64 = 2_000_000_000;
 
-// Probes displace a burst of slow writes before it leads to a verdict.
+// Probes must displace a burst of slow samples before the disk is declared slow.
 const _: () = assert!(SAMPLES as u64 * JUDGE_NS < CONFIRM_NS);
 
-/// The latest sync times of a shard's log, and the verdict on them.
+/// The slow disk detector: recent WAL sync times and the resulting verdict.
 #[derive(Debug, Default)]
 pub(crate) struct DiskWatch {
     samples_us: [u32; SAMPLES],
     count: usize,
-    /// The frame of the latest sample, and when that frame became durable.
+    /// The WAL frame of the latest sample, and when it became durable.
     sampled: (u64, u64),
     typical_us: u32,
-    /// The peers' sync time at the latest comparison.
+    /// The peers' median sync time at the latest evaluation.
     peers_us: u32,
     speed: DiskSpeed,
     speed_since_ns: u64,
@@ -56,7 +56,7 @@ impl DiskWatch {
         self.typical_us
     }
 
-    /// Takes the duration of the frame with this sequence, once.
+    /// Records a WAL frame's sync time, once per frame.
     fn sample(&mut self, sequence: u64, took_ns: u64, now_ns: u64) {
         if sequence != self.sampled.0 {
             self.sampled = (sequence, now_ns);
@@ -65,7 +65,7 @@ impl DiskWatch {
         }
     }
 
-    /// `peers_us` is `None` while no peer reports a sync time.
+    /// Updates the verdict. `peers_us` is `None` while no peer reports a sync time.
     fn judge(&mut self, peers_us: Option<u32>, now_ns: u64) {
         let (mut sorted, count) = (self.samples_us, self.count.min(SAMPLES));
         sorted[..count].sort_unstable();
@@ -87,7 +87,7 @@ impl DiskWatch {
         }
     }
 
-    /// Whether the log has been idle for too long to trust the samples.
+    /// Whether the WAL has been idle for so long that the samples are stale.
     fn wants_probe(&self, is_peer_suspect: bool, now_ns: u64) -> bool {
         let latest_us = u64::from(self.samples_us[(self.count + SAMPLES - 1) % SAMPLES]);
         match self.speed {
@@ -112,8 +112,8 @@ impl Shard {
         (disk.speed == DiskSpeed::Slow).then(|| (time(disk.typical_us), time(disk.peers_us)))
     }
 
-    /// How long the writes of an election may take in a group, beyond what the shortest election timeout allows for. Phase 1
-    /// takes a write here and then one at a quorum, and each may wait for an earlier write.
+    /// The time to add to a group's election timeout for slow disks. Phase 1 needs a local write and then one at a
+    /// quorum, and each may queue behind an earlier write.
     pub(in crate::shard) fn election_sync_ns(&self, at: u32) -> u64 {
         let allowance_ns =
             |sync_us: u32| (4000 * u64::from(sync_us)).saturating_sub(ELECTION_NS.start).min(ALLOWANCE_NS_MAX);
@@ -138,10 +138,10 @@ impl Shard {
         if now_ns < self.transfers.disk.due_ns || !self.started {
             return;
         }
-        // A little early, so that no tick of an idle shard is missed.
+        // Slightly early, so that an idle shard skips no tick.
         self.transfers.disk.due_ns = now_ns + JUDGE_NS * 3 / 4;
         let config = &self.made.maker.config;
-        // A witness writes no payloads, so its disk is no yardstick.
+        // A witness writes no payloads, so its sync times are not comparable.
         let peers = self.peers.iter().filter(|peer| peer.is_up() && !config.is_witness(peer.node));
         let mut times_us: Vec<u32> = peers.map(|peer| peer.fitness.sync_us()).filter(|us| *us > 0).collect();
         times_us.sort_unstable();
