@@ -134,8 +134,10 @@ async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u
     let (begin, mut failure) = (Instant::now(), Failure::Rejected(NO_LEADER));
     while begin.elapsed() < TIMEOUT {
         if let Some(leader) = cluster.leader(group).await {
+            // Only a new leader ends the wait early. A busy leader is unknown whenever it misses a heartbeat, and
+            // heartbeats queue behind large entries: a retry would discard the response and add to the load.
             let is_over = async {
-                while begin.elapsed() < 2 * TIMEOUT && cluster.leader(group).await == Some(leader) {
+                while begin.elapsed() < 2 * TIMEOUT && cluster.leader(group).await.is_none_or(|now| now == leader) {
                     cluster.waits.sleep(LEADER_PERIOD).await;
                 }
             };

@@ -1,9 +1,12 @@
 //! More nodes than copies.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc;
+
 use synod_kv::Reply;
 use synod_kv::client::{self, Endpoint};
 
-use crate::nodes::{Cluster, framed, wait_until};
+use crate::nodes::{Cluster, PATIENCE, framed, wait_until};
 
 /// `b` is in the first group, and `a` in the second. Node 1 has neither.
 fn start(forwards: bool) -> Cluster {
@@ -50,6 +53,38 @@ fn a_node_without_replicas_serves_every_command() {
     assert_eq!([client.ask("incr b"), client.ask("get b")], [":6", "6"]);
     let store: Endpoint = cluster.clients[&1].to_string().parse().unwrap();
     assert_eq!(client::backup(&store, &cluster.dir.path().join("backup"), &mut |_| ()).unwrap().keys, 2);
+}
+
+#[test]
+fn a_large_write_waits_for_a_leader_that_misses_heartbeats() {
+    const HEARTBEAT: &[u8] = b"\0";
+    const PROPOSE_IN_GROUP_1: &[u8] = b"\x05\x01\x0c";
+    let cluster = Cluster::start(2, 1);
+    cluster.place(1, &[2]);
+    let (mut client, mut observer, mut leader) = (cluster.client(1), cluster.client(1), cluster.client(2));
+    let shows_leader = |nodes: String| nodes.contains("master - 0 0 2 connected 0-16383");
+    wait_until("the leader", || {
+        shows_leader(leader.ask("cluster nodes")) && shows_leader(observer.ask("cluster nodes"))
+    });
+
+    // A mock replaces the call handler of node 2. It fails all heartbeats from the first proposal on.
+    let heartbeat = cluster.node(1).handle().call(2, HEARTBEAT.into(), PATIENCE).wait().unwrap();
+    let ((sender, proposals), is_busy) = (mpsc::channel(), AtomicBool::new(false));
+    cluster.node(2).handle().on_call(move |call| {
+        if call.request().starts_with(PROPOSE_IN_GROUP_1) {
+            is_busy.store(true, Ordering::SeqCst);
+            let _ = sender.send(call);
+        } else if call.request() == HEARTBEAT && !is_busy.load(Ordering::SeqCst) {
+            call.respond(heartbeat.clone());
+        }
+    });
+    assert_eq!(client.ask("synod.forward"), "+OK");
+    client.send(&framed(&["rpush", "q", &"x".repeat(2 << 20)]));
+    let proposal = proposals.recv_timeout(PATIENCE).unwrap();
+    wait_until("missed heartbeats", || observer.ask("cluster nodes").contains(",fail"));
+    // `Ok(Ok(reply))` in postcard's encoding.
+    proposal.respond(b"\0\0\x04:1\r\n".into());
+    assert_eq!(client.told(), ":1");
 }
 
 #[test]
