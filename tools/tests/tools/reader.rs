@@ -142,7 +142,7 @@ fn a_node_that_is_away_when_a_reader_is_dropped_is_named() {
     cluster.kill(3);
     let order = args(&cluster, "reader drop", "--group 1 gone");
     let finished = run(&order);
-    finished.check_failure(&["node 3 may still keep", "refused"]);
+    finished.check_failure(&["node 3 may still have", "refused"]);
     assert!(String::from_utf8_lossy(&finished.stdout).contains("dropped on node 1, 2"));
     cluster.serve(3);
     assert_eq!(readers(&cluster), [["1", "3", "4", "0", "gone"]]);

@@ -479,7 +479,7 @@ fn who_has_not_met_the_others_waits_for_them() {
         .unwrap();
     let room = Room { config, _dir: dir };
     let error = room.open(3).reshard(STEPS.len()).unwrap_err().to_string();
-    assert!(error.contains("[2, 3] were not met yet: start all nodes with `shards = 2` once"), "{error}");
+    assert!(error.contains("[2, 3] have never connected: start all nodes with `shards = 2` once"), "{error}");
 }
 
 #[test]
@@ -496,7 +496,7 @@ fn more_earlier_logs_than_a_handshake_can_name_are_refused() {
     check_rules(&meta, 2).unwrap();
     check_rules(&meta, 200).unwrap();
     let error = check_rules(&meta, 1).unwrap_err().to_string();
-    assert!(error.contains("200 earlier logs") && error.contains("more shards"), "{error}");
+    assert!(error.contains("200 earlier WALs") && error.contains("more shards"), "{error}");
 }
 
 /// Each segment but the first begins with a summary of what comes before it, so that any prefix of segments can be trimmed.
