@@ -25,6 +25,7 @@ use self::hand_over::Exported;
 use self::writing::{WriteRequest, Written};
 use crate::api::machine::StateMachine;
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 /// How many small checkpoints a shard has written at a time: the store makes them durable together.
 pub(crate) const WRITES_MAX: usize = 64;
@@ -75,19 +76,19 @@ pub(crate) enum StoreOp {
     /// Read bytes of a checkpoint's file for a peer.
     Read { request: u64, uid: u128, slot: u64, offset: u64, bytes: u32 },
     /// Start receiving a checkpoint, or continue.
-    Begin { group: u32, part: Part },
+    Begin { group: GroupIdx, part: Part },
     /// Bytes that were received.
-    Append { group: u32, part: Part, offset: u64, bytes: Vec<u8> },
+    Append { group: GroupIdx, part: Part, offset: u64, bytes: Vec<u8> },
     /// All bytes were received: check the checkpoint and make it durable.
-    Finish { group: u32, part: Part },
+    Finish { group: GroupIdx, part: Part },
     /// Restore a machine from a checkpoint.
-    Restore { group: u32, uid: u128, slot: u64, machine: Box<dyn StateMachine> },
+    Restore { group: GroupIdx, uid: u128, slot: u64, machine: Box<dyn StateMachine> },
     /// Open a checkpoint for the store of another shard.
-    Export { group: u32, uid: u128, slot: u64 },
+    Export { group: GroupIdx, uid: u128, slot: u64 },
     /// Take over a checkpoint from the store of another shard.
-    Import { group: u32, uid: u128, from: Exported },
+    Import { group: GroupIdx, uid: u128, from: Exported },
     /// Durably record where a group is. It is done here because it blocks.
-    Note { group: u32, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
+    Note { group: GroupIdx, note: Box<dyn FnOnce() -> Result<(), String> + Send> },
     /// Delete a checkpoint.
     Remove { uid: u128, slot: u64 },
 }
@@ -95,7 +96,7 @@ pub(crate) enum StoreOp {
 /// A store's answers. Failures are described in words.
 pub(crate) enum StoreDone {
     Written {
-        group: u32,
+        group: GroupIdx,
         result: Result<Kept, String>,
     },
     Read {
@@ -104,36 +105,36 @@ pub(crate) enum StoreDone {
     },
     /// How many bytes are there already and are intact.
     Begun {
-        group: u32,
+        group: GroupIdx,
         part: Part,
         result: Result<u64, String>,
     },
     /// How many bytes are there now.
     Appended {
-        group: u32,
+        group: GroupIdx,
         part: Part,
         result: Result<u64, String>,
     },
     Finished {
-        group: u32,
+        group: GroupIdx,
         part: Part,
         result: Result<Kept, String>,
     },
     Exported {
-        group: u32,
+        group: GroupIdx,
         result: Result<Exported, FormatError>,
     },
     Imported {
-        group: u32,
+        group: GroupIdx,
         result: Result<Kept, String>,
     },
     Noted {
-        group: u32,
+        group: GroupIdx,
         result: Result<(), String>,
     },
     /// Returns the machine, with the index that it was restored to.
     Restored {
-        group: u32,
+        group: GroupIdx,
         machine: Box<dyn StateMachine>,
         result: Result<u64, String>,
     },
@@ -141,7 +142,7 @@ pub(crate) enum StoreDone {
 
 impl StoreDone {
     /// The group that the answer concerns.
-    pub(crate) fn group(&self) -> Option<u32> {
+    pub(crate) fn group(&self) -> Option<GroupIdx> {
         match self {
             Self::Written { group, .. } | Self::Begun { group, .. } | Self::Appended { group, .. } => Some(*group),
             Self::Finished { group, .. } | Self::Restored { group, .. } | Self::Exported { group, .. } => Some(*group),

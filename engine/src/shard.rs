@@ -13,7 +13,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use rustc_hash::FxHashMap;
 use synod_core::planted::{AnyBug, Bug, is, is_any};
 use synod_core::{Action, Body, MemberId, Message, RecordSeq, Replica, Slot, Vote};
 use synod_wal::buf::BufPool;
@@ -35,9 +34,11 @@ use crate::data_dir::seen::Seen;
 use crate::marks::{Mark, mark};
 use crate::metrics::{Phases, RecordWeighted};
 use crate::state::configuration;
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::Cutting;
 use crate::state::payload::Payload;
 use crate::state::sessions::command::is_of_users;
+use groups::Groups;
 
 pub(crate) mod admission;
 pub(crate) mod agreement;
@@ -60,6 +61,7 @@ pub(crate) mod formats;
 pub(crate) mod forwarding;
 pub(crate) mod frames;
 pub(crate) mod group;
+pub(crate) mod groups;
 mod identity;
 mod interest;
 pub(crate) mod introductions;
@@ -202,10 +204,7 @@ struct Stop {
 }
 
 pub(crate) struct Shard {
-    pub(crate) groups: Vec<Group>,
-    by_uid: FxHashMap<u128, u32>,
-    /// The index in `groups` of each static group, keyed by its id divided by the node's shard count.
-    by_id: Vec<Option<u32>>,
+    pub(crate) groups: Groups,
     pub(crate) made: MadeGroups,
     pub(crate) peers: Vec<Peer>,
     nodes: Nodes,
@@ -233,20 +232,18 @@ pub(crate) struct Shard {
     sleepers: Sleepers,
     pub(crate) feeding: Feeding,
     /// Groups with slots that are chosen but not yet applied.
-    chosen: Vec<u32>,
+    chosen: Vec<GroupIdx>,
     /// Groups that are not [quiescent](announcements): those checked on every maintenance tick, and those with a
     /// deadline.
-    beating: Vec<u32>,
-    lingering: VecDeque<(u64, u32)>,
+    beating: Vec<GroupIdx>,
+    lingering: VecDeque<(u64, GroupIdx)>,
     /// Above this many non-quiescent groups, [`announcements`] uses its policy for many groups.
     pub(crate) unsettled_max: usize,
-    /// With fewer groups than this, [prefetching](prefetch) is off.
-    pub(crate) prefetch_min: usize,
     reads: Reads,
     /// Groups with a membership change in progress.
-    changing: Vec<u32>,
+    changing: Vec<GroupIdx>,
     /// The values of each submitted WAL frame that may still be in memory, oldest frame first: (group, last slot).
-    cached: VecDeque<Vec<(u32, Slot)>>,
+    cached: VecDeque<Vec<(GroupIdx, Slot)>>,
     memory: Memory,
     pub(crate) large: Large,
     admission: Admission,
@@ -288,17 +285,6 @@ pub(crate) struct Shard {
 impl Shard {
     pub(crate) fn new(parts: Parts<'_>) -> Self {
         assert!(parts.shard.0 < parts.shard.1, "the shard number is below the shard count");
-        let by_uid = parts.groups.iter().enumerate().map(|(at, g)| (g.names.uid, at as u32)).collect();
-        let shards = parts.shard.1 as u64;
-        let (mut by_id, mut moves) = (Vec::new(), Moves::default());
-        for (at, group) in parts.groups.iter().enumerate().filter(|(_, group)| group.kind.is_visible()) {
-            if parts.shard_map.shard(group.names.id) != parts.shard.0 {
-                moves.enter(group.names.id, at as u32);
-            } else if group.kind == GroupKind::Configured {
-                by_id.resize((group.names.id / shards) as usize, None);
-                by_id.push(Some(at as u32));
-            }
-        }
         let pool = BufPool::new(parts.memory.pool_bytes());
         let frame_bytes_max = parts.writer.frame_bytes_max();
         let own_log = OwnLog::ending_at(parts.writer.durable_through());
@@ -308,10 +294,9 @@ impl Shard {
             nodes: Nodes::default(),
             lanes: Lanes::default(),
             introduced: Introduced::nobody(parts.node, &parts.peers),
-            by_uid,
-            by_id,
+
             made: MadeGroups::new(parts.maker, &parts.groups, parts.moved, (parts.shard_map, parts.shard.0)),
-            groups: parts.groups,
+            groups: Groups::new(parts.groups, parts.shard_map, parts.shard),
             writer: parts.writer,
             index: parts.index,
             frames: Frames::new(pool, frame_bytes_max),
@@ -336,7 +321,7 @@ impl Shard {
             chosen: Vec::new(),
             beating: Vec::new(),
             lingering: VecDeque::new(),
-            prefetch_min: prefetch::GROUPS_MIN,
+
             unsettled_max: announcements::UNSETTLED_MAX,
             reads: Reads::default(),
             changing: Vec::new(),
@@ -352,7 +337,7 @@ impl Shard {
             shard: parts.shard,
             shard_map: parts.shard_map,
             placement: parts.placement,
-            moves,
+            moves: Moves::default(),
             placing: Placing::default(),
             beat_due_ns: 0,
             stock: Stock::default(),
@@ -383,43 +368,9 @@ impl Shard {
         self.wait_before_promising();
         self.open_stock(spares);
         self.look_at_placed();
-        for at in 0..self.groups.len() as u32 {
+        for at in self.groups.indexes() {
             self.feed_machine(at);
         }
-    }
-
-    /// The index in `groups` of the group with this id, if it is on this shard.
-    pub(crate) fn group_at(&self, id: GroupId) -> Option<u32> {
-        if self.shard_map.shard(id) != self.shard.0 {
-            return self.moves.guest(id);
-        }
-        // A dynamic group's home is not its id, so in `by_id` it could collide with a static group.
-        if id > self.shard_map.groups {
-            return self.made.place(id);
-        }
-        self.by_id.get((id / self.shard.1 as u64) as usize).copied().flatten()
-    }
-
-    /// The index of the group with this uid. A still valid `earlier` result saves the hash lookup.
-    fn find_uid(&self, uid: u128, earlier: Option<u32>) -> Option<u32> {
-        let earlier = earlier.filter(|at| {
-            let group = &self.groups[*at as usize];
-            group.names.uid == uid && !group.still && !self.is_gone(*at)
-        });
-        debug_assert!(earlier.is_none() || earlier == self.by_uid.get(&uid).copied());
-        earlier.or_else(|| self.by_uid.get(&uid).copied())
-    }
-
-    /// Records the index of a static group whose home is this shard.
-    fn enter_configured(&mut self, id: GroupId, at: u32) {
-        let place = (id / self.shard.1 as u64) as usize;
-        self.by_id.resize(self.by_id.len().max(place + 1), None);
-        self.by_id[place] = Some(at);
-    }
-
-    /// Like [`Shard::group_at`], but also finds catalog groups. For callers that read or change membership.
-    pub(crate) fn electorate_at(&self, id: GroupId) -> Option<u32> {
-        directory_number(id).map_or_else(|| self.group_at(id), |number| self.made.directory(number))
     }
 
     fn now_us(&self) -> u64 {
@@ -437,13 +388,18 @@ impl Shard {
 
     /// Passes an event to a group's replica and performs the resulting actions. `received` is the receive buffer that
     /// holds the event's values.
-    fn act(&mut self, at: u32, received: &[u8], event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>)) {
-        if self.is_gone(at) || self.groups[at as usize].still {
+    fn act(
+        &mut self,
+        at: GroupIdx,
+        received: &[u8],
+        event: impl FnOnce(&mut Replica<Payload>, &mut Vec<Action<Payload>>),
+    ) {
+        if self.is_gone(at) || self.groups[at].still {
             return;
         }
         let mut actions = std::mem::take(&mut self.actions);
         debug_assert!(actions.is_empty(), "the previous event's actions were all performed");
-        event(&mut self.groups[at as usize].replica, &mut actions);
+        event(&mut self.groups[at].replica, &mut actions);
         let mut rearm = false;
         for action in actions.drain(..) {
             self.perform(at, action, received, &mut rearm);
@@ -454,7 +410,7 @@ impl Shard {
         self.tell_leader(at);
     }
 
-    fn perform(&mut self, at: u32, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
+    fn perform(&mut self, at: GroupIdx, action: Action<Payload>, received: &[u8], rearm: &mut bool) {
         match action {
             Action::Persist { seq, chosen, record } => self.persist(at, seq, chosen, &record, received),
             Action::Send { to, message: Message::Accept { ballot, first, slot, chosen, value } } => {
@@ -465,7 +421,7 @@ impl Shard {
             Action::SendAfter { seq, to, vote } => {
                 let Some(peer) = self.peer_of(at, to) else { return };
                 let peer = peer as u16;
-                let group = &self.groups[at as usize];
+                let group = &self.groups[at];
                 let early = match &vote {
                     Vote::Prepare { .. } => is(Bug::PrepareLeavesEarly),
                     Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
@@ -487,7 +443,7 @@ impl Shard {
                 }
             }
             Action::Elected { ballot } => {
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 group.elections += 1;
                 group.follows = None;
                 tracing::debug!(group = group.names.id, %ballot, "elected leader");
@@ -496,7 +452,7 @@ impl Shard {
                 self.beat(at);
             }
             Action::SteppedDown { ballot } => {
-                tracing::debug!(group = self.groups[at as usize].names.id, %ballot, "stepped down as leader");
+                tracing::debug!(group = self.groups[at].names.id, %ballot, "stepped down as leader");
                 self.fail_in_flight(at);
             }
             Action::Follows { ballot } => {
@@ -505,7 +461,7 @@ impl Shard {
                     // A message from this leader has just arrived.
                     self.peer_lives(peer);
                 }
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 (group.follows, group.sent_here) = (peer, None);
             }
             Action::Reconfigured => self.note_configuration(at),
@@ -514,8 +470,8 @@ impl Shard {
         }
     }
 
-    fn send_message(&mut self, at: u32, to: MemberId, message: &Message<Payload>) {
-        let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
+    fn send_message(&mut self, at: GroupIdx, to: MemberId, message: &Message<Payload>) {
+        let (uid, now_us) = (self.groups[at].names.uid, self.now_us());
         if let Some(peer) = self.peer_of(at, to).filter(|peer| to.learner_peer().is_none() || self.shares(at, *peer)) {
             self.peers[peer].push_control(|out| wire::append_message(out, uid, message), now_us);
         }
@@ -524,14 +480,14 @@ impl Shard {
     /// Appends a record to the open WAL frame.
     fn persist(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         seq: RecordSeq,
         chosen: Slot,
         record: &synod_core::Record<Payload>,
         received: &[u8],
     ) {
         self.guard_record(at, record, received);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         debug_assert!(seq > group.durable, "a new record cannot be durable already");
         let (header, mut encoded) = match record {
             synod_core::Record::Installed { .. } => group.summary(),
@@ -609,8 +565,8 @@ impl Shard {
     }
 
     /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
-    fn send_accept(&mut self, at: u32, to: MemberId, message: Message<Payload>) {
-        let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
+    fn send_accept(&mut self, at: GroupIdx, to: MemberId, message: Message<Payload>) {
+        let (uid, now_us) = (self.groups[at].names.uid, self.now_us());
         let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
         let framed = match &value.body {
             Body::Batch(payload) => payload.framed(),
@@ -626,18 +582,18 @@ impl Shard {
         };
         let Some(peer) = self.peer_of(at, to) else {
             // The voter's node has never connected, or now runs a different replica.
-            return self.groups[at as usize].replica.disconnected(to);
+            return self.groups[at].replica.disconnected(to);
         };
         // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
         if let Some(filling) = self.frames.filling.back_mut() {
             filling.sends.push((peer as u16, part));
         } else if !self.peers[peer].push_bulk(part, now_us) {
-            self.groups[at as usize].replica.disconnected(to);
+            self.groups[at].replica.disconnected(to);
         }
     }
 
-    fn send_vote(&mut self, peer: u16, at: u32, vote: &Vote<Payload>, wal_us: u32) {
-        let (uid, now_us) = (self.groups[at as usize].names.uid, self.now_us());
+    fn send_vote(&mut self, peer: u16, at: GroupIdx, vote: &Vote<Payload>, wal_us: u32) {
+        let (uid, now_us) = (self.groups[at].names.uid, self.now_us());
         let log_end = self.writer.durable_through();
         let peer = &mut self.peers[peer as usize];
         match vote {
@@ -695,7 +651,7 @@ impl Shard {
                 self.on_named(peer, header.uid, replica)?;
                 continue;
             }
-            let Some(at) = self.find_uid(header.uid, group(step)) else {
+            let Some(at) = self.groups.find_uid_again(header.uid, group(step)) else {
                 if header.uid == wire::placement::GREETING {
                     self.on_greeting(peer);
                 }
@@ -749,9 +705,9 @@ impl Shard {
         let group = |step: usize| *groups.get(step)?;
         for (step, ack) in acks.enumerate() {
             self.prefetch(Work::Event, step, group);
-            let Some(at) = self.find_uid(ack.uid, group(step)) else { continue };
+            let Some(at) = self.groups.find_uid_again(ack.uid, group(step)) else { continue };
             let member = self.address(at, peer);
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             let needed = (group.replica.quorums().phase_2 - 1).max(1);
             let run = group.pending.iter_mut().filter(|p| p.times.acknowledged == 0);
             for pending in run.take_while(|p| p.slot <= ack.up_to && p.origin == ack.ballot) {
@@ -838,7 +794,7 @@ impl Shard {
                         tracing::info!(generation, "the log is open");
                         self.started = true;
                         self.take_over_own();
-                        for at in 0..self.groups.len() as u32 {
+                        for at in self.groups.indexes() {
                             self.arm_timer(at, true);
                         }
                     }
@@ -862,7 +818,7 @@ impl Shard {
             self.measures.log_sync.record_weighted(self.now_ns.saturating_sub(submitted_ns), 1);
             for (step, (at, seq)) in waits.marks.iter().copied().enumerate() {
                 self.prefetch(Work::Durable, step, |step| waits.marks.get(step).map(|(at, _)| *at));
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 assert!(seq <= group.appended, "a record that was never appended cannot be durable");
                 group.durable = seq;
                 for pending in &mut group.pending {
@@ -884,8 +840,8 @@ impl Shard {
     // ---- queries and shutdown ----
 
     /// The node that leads a group, if known.
-    pub(crate) fn leader_of(&self, at: u32) -> Option<u64> {
-        let replica = &self.groups[at as usize].replica;
+    pub(crate) fn leader_of(&self, at: GroupIdx) -> Option<u64> {
+        let replica = &self.groups[at].replica;
         Some(replica.configuration().voter(replica.leader()?.member)?.node)
     }
 
@@ -904,7 +860,7 @@ impl Shard {
 
     /// Steps down in all groups for shutdown, and fails all pending requests.
     pub(crate) fn resign_all(&mut self) {
-        for at in 0..self.groups.len() as u32 {
+        for at in self.groups.indexes() {
             self.act(at, &[], |r, out| r.quorum_lost(out));
             self.wake_readers(at);
         }
@@ -923,7 +879,7 @@ impl Shard {
         (self.deferred, self.sleepers) = Default::default();
         self.forwarding.fail_all();
         self.placing = Placing::default();
-        self.groups.clear();
+        self.groups.abandon();
     }
 
     pub(crate) fn shard_number(&self) -> usize {
@@ -1005,7 +961,7 @@ impl Shard {
             } else if self.peers[at].full && self.peers[at].outbox.queued_bytes() < PEER_OUTBOX_BYTES_MAX / 2 {
                 mark(Mark::OutboxDrained);
                 self.peers[at].full = false;
-                (0..self.groups.len() as u32).for_each(|group| self.connect(group, at));
+                self.groups.indexes().for_each(|group| self.connect(group, at));
                 self.peers[at].flush(now_us, log_end);
             }
         }

@@ -57,6 +57,7 @@ use crate::shard::sessions::Ask;
 use crate::shard::{Notice, Shard};
 use crate::start::assemble::{AssembleError, ShardPlace, assemble};
 use crate::state::configuration;
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::Cutting;
 use crate::state::payload::CONFIGURATION;
 
@@ -372,7 +373,7 @@ impl SimShard {
 
     /// Has it treat its groups as a shard with thousands does, however few they are.
     pub fn crowd(&mut self) {
-        (self.shard.unsettled_max, self.shard.prefetch_min) = (0, 0);
+        (self.shard.unsettled_max, self.shard.groups.prefetch_min) = (0, 0);
     }
 
     /// Sets the shard's clock, in nanoseconds, never 0. Call it before every event.
@@ -448,7 +449,7 @@ impl SimShard {
 
     /// The version of the configuration in force in a group, and whether this replica votes under it.
     pub fn configuration(&self, group: GroupId) -> Option<(u64, bool)> {
-        let replica = &self.shard.groups[self.shard.group_at(group)? as usize].replica;
+        let replica = &self.shard.groups[self.shard.groups.find(group)?].replica;
         Some((replica.configuration().version, replica.votes()))
     }
 
@@ -705,17 +706,17 @@ impl SimShard {
 
     /// A group's uid, which identifies it in records.
     pub fn uid(&self, group: GroupId) -> Option<u128> {
-        self.place(group).map(|at| self.shard.groups[at as usize].names.uid)
+        self.place(group).map(|at| self.shard.groups[at].names.uid)
     }
 
     /// The epoch in which this shard takes proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.group_at(group).and_then(|at| self.shard.epoch_of(at))
+        self.shard.groups.find(group).and_then(|at| self.shard.epoch_of(at))
     }
 
     /// The votes that a group's replica holds in memory, which may not be durable yet.
     pub fn held(&self, group: GroupId) -> Option<HeldVotes> {
-        let replica = &self.shard.groups[self.place(group)? as usize].replica;
+        let replica = &self.shard.groups[self.place(group)?].replica;
         let log = replica.log();
         let value = |slot: u64| {
             let entry = log.get(Slot(slot))?;
@@ -733,12 +734,12 @@ impl SimShard {
     /// Simulates a memory fault: from now on the chained checksum of what a group has applied is wrong.
     pub fn spoil_chain(&mut self, group: GroupId) {
         let at = self.place(group).expect("the group is here");
-        self.shard.groups[at as usize].apply.chain ^= 1;
+        self.shard.groups[at].apply.chain ^= 1;
     }
 
     /// The slot up to which, as far as this shard knows, every voter's durable log has the group's chosen values.
     pub fn low(&self, group: GroupId) -> Option<u64> {
-        Some(self.shard.groups[self.place(group)? as usize].replica.low().0)
+        Some(self.shard.groups[self.place(group)?].replica.low().0)
     }
 
     /// Asks for a change of a group's voters, provided they are still those of `version`, as a node's handle does.
@@ -755,11 +756,11 @@ impl SimShard {
     }
 
     /// The position of a group, or of the shard's directory.
-    fn place(&self, group: GroupId) -> Option<u32> {
+    fn place(&self, group: GroupId) -> Option<GroupIdx> {
         if group >= DIRECTORIES {
-            self.shard.made.directory(self.shard.shard_number() as u64)
+            self.shard.groups.catalog(self.shard.shard_number() as u64)
         } else {
-            self.shard.electorate_at(group)
+            self.shard.groups.find_group_or_catalog(group)
         }
     }
 
@@ -806,12 +807,12 @@ impl SimShard {
 
     /// Whether a record that a group's replica has made since the start is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
-        self.place(group).is_some_and(|at| self.shard.groups[at as usize].durable.0 > 0)
+        self.place(group).is_some_and(|at| self.shard.groups[at].durable.0 > 0)
     }
 
     /// The voters of a group, as node and replica, and this node's stay in it.
     pub fn voters(&self, group: GroupId) -> Option<(Vec<(NodeId, u128)>, u64)> {
-        let group = &self.shard.groups[self.place(group)? as usize];
+        let group = &self.shard.groups[self.place(group)?];
         Some((group.replica.configuration().voters.iter().map(|of| (of.node, of.replica.0)).collect(), group.stay))
     }
 
@@ -827,7 +828,7 @@ impl SimShard {
 
     /// The state of a group's machine, for the description of a failure.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
-        let group = &self.shard.groups[self.shard.group_at(group)? as usize];
+        let group = &self.shard.groups[self.shard.groups.find(group)?];
         let (next, feeding, of) = (group.machine_next, group.feeding, &group.checkpoints);
         let (first, last) = (group.first_index(), group.replica.log().last());
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))

@@ -6,6 +6,7 @@ pub(crate) mod compact;
 pub(crate) mod configuration;
 pub(crate) mod directory;
 pub(crate) mod formats;
+pub(crate) mod group_idx;
 pub(crate) mod indexes;
 pub(crate) mod kept;
 pub(crate) mod large;

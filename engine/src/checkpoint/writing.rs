@@ -18,10 +18,11 @@ use super::{Kept, SMALL_BYTES};
 use crate::api::machine::Checkpoint;
 use crate::state::apply::ApplyState;
 use crate::state::compact;
+use crate::state::group_idx::GroupIdx;
 
 /// A checkpoint that is to be written.
 pub(crate) struct WriteRequest {
-    pub(crate) group: u32,
+    pub(crate) group: GroupIdx,
     pub(crate) uid: u128,
     pub(crate) state: ApplyState,
     /// The entries after `state` that the machine has applied too.
@@ -39,7 +40,7 @@ pub(super) enum Unnamed {
 
 /// A group's checkpoint that was written, or why that failed.
 pub(crate) struct Written {
-    pub(super) group: u32,
+    pub(super) group: GroupIdx,
     pub(super) uid: u128,
     pub(super) result: io::Result<(Kept, Unnamed)>,
 }

@@ -133,7 +133,12 @@ mod tests {
         let mut state = ApplyState::default();
         (state.slot, state.next_index) = (Slot(5), 6);
         let write = |view| StoreOp::Write(WriteRequest { group: 0, uid: 7, state: state.clone(), ahead: 0, view });
-        let restore = StoreOp::Restore { group: 0, uid: 7, slot: 5, machine: Box::new(Panics) };
+        let restore = StoreOp::Restore {
+            group: crate::state::group_idx::GroupIdx::new(0),
+            uid: 7,
+            slot: 5,
+            machine: Box::new(Panics),
+        };
         for (op, said) in [(write(Box::new(Panics)), "no view"), (restore, "no state")] {
             let dir = tempfile::tempdir().unwrap();
             let mut store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();

@@ -10,6 +10,7 @@ use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::{Overload, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::state::directory::Order;
+use crate::state::group_idx::GroupIdx;
 use crate::state::sessions::command::Command;
 
 /// Upper bound on the retry-after hint.
@@ -48,8 +49,8 @@ pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
 
 impl Shard {
     /// Checks whether a proposal of `bytes`, submitted at `submitted_ns`, may join the group's queue.
-    pub(super) fn admit(&self, at: u32, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
-        let group = &self.groups[at as usize];
+    pub(super) fn admit(&self, at: GroupIdx, bytes: usize, submitted_ns: u64) -> Result<(), Rejection> {
+        let group = &self.groups[at];
         if self.stopping {
             Err(Rejection::Stopping)
         } else if group.ending {
@@ -63,8 +64,8 @@ impl Shard {
 
     /// Like [`Shard::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
     /// commands.
-    pub(super) fn admit_command(&self, at: u32) -> Result<(), Rejection> {
-        let is_directory = self.groups[at as usize].kind == GroupKind::Directory;
+    pub(super) fn admit_command(&self, at: GroupIdx) -> Result<(), Rejection> {
+        let is_directory = self.groups[at].kind == GroupKind::Directory;
         match self.admit(at, 0, self.now_ns) {
             Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
             Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_directory => Ok(()),
@@ -72,14 +73,14 @@ impl Shard {
         }
     }
 
-    fn overload(&self, at: u32, bytes: usize, submitted_ns: u64) -> Option<Overload> {
+    fn overload(&self, at: GroupIdx, bytes: usize, submitted_ns: u64) -> Option<Overload> {
         if self.admission.is_late(submitted_ns, self.now_ns) {
             Some(Overload::Wait)
-        } else if self.groups[at as usize].open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
+        } else if self.groups[at].open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
             Some(Overload::Group)
         } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || self.memory_full() {
             Some(Overload::Memory)
-        } else if self.groups[at as usize].queue.as_ref().is_some_and(|queue| queue.is_backlogged()) {
+        } else if self.groups[at].queue.as_ref().is_some_and(|queue| queue.is_backlogged()) {
             Some(Overload::Machine)
         } else {
             self.lack_of_room(at).or_else(|| self.voters_are_full(at).then_some(Overload::Disk))
@@ -87,7 +88,7 @@ impl Shard {
     }
 
     /// The storage limit (disk, WAL size or index size) that keeps the group's log from growing, if any.
-    pub(super) fn lack_of_room(&self, at: u32) -> Option<Overload> {
+    pub(super) fn lack_of_room(&self, at: GroupIdx) -> Option<Overload> {
         if self.writer.starved().is_some() {
             mark(Mark::DiskFull);
             Some(Overload::Disk)
@@ -115,29 +116,29 @@ impl Shard {
 
     /// Rejects batches that have been queued for too long, and all later batches of the same group.
     pub(super) fn expire_queues(&mut self) {
-        let late = |at: &u32| {
+        let late = |at: &GroupIdx| {
             // A large entry does not time out once its first part is proposed.
-            let mut open = self.groups[*at as usize].open.iter();
+            let mut open = self.groups[*at].open.iter();
             open.find(|batch| !batch.has_begun())
                 .is_some_and(|batch| self.admission.is_late(batch.opened_ns, self.now_ns))
         };
-        let late: Vec<u32> = self.proposals.dirty.iter().copied().filter(late).collect();
+        let late: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(late).collect();
         for at in late {
             mark(Mark::QueueExpired);
             let rejection = self.overloaded(Overload::Wait);
-            let begun = self.groups[at as usize].open.front().is_some_and(OpenBatch::has_begun);
+            let begun = self.groups[at].open.front().is_some_and(OpenBatch::has_begun);
             self.reject_from(at, usize::from(begun), rejection);
         }
     }
 
     /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
     /// its last part.
-    pub(super) fn reject_open(&mut self, at: u32, rejection: Rejection) {
+    pub(super) fn reject_open(&mut self, at: GroupIdx, rejection: Rejection) {
         self.reject_from(at, 0, rejection);
     }
 
-    fn reject_from(&mut self, at: u32, from: usize, rejection: Rejection) {
-        let group = &mut self.groups[at as usize];
+    fn reject_from(&mut self, at: GroupIdx, from: usize, rejection: Rejection) {
+        let group = &mut self.groups[at];
         debug_assert!(
             !group.open.iter().skip(1).any(OpenBatch::has_begun),
             "only the first batch can be partly proposed"

@@ -16,6 +16,7 @@ use synod_core::planted::{Bug, is};
 use super::Shard;
 use super::events::Event;
 use crate::codec::wire;
+use crate::state::group_idx::GroupIdx;
 
 const EVERY_SLOTS: u64 = 1024;
 /// Own checksums to retain: by the time a checksum arrives, this replica may have applied further slots.
@@ -85,8 +86,8 @@ fn at_slot(sums: &[Sum], slot: Slot) -> Option<Sum> {
 
 impl Shard {
     /// Called after each applied slot.
-    pub(super) fn note_chain(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_chain(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
         if group.agreement.wants(sum.slot) {
             group.agreement.keep(sum);
@@ -98,8 +99,8 @@ impl Shard {
     }
 
     /// Broadcasts the leader's checksum when its group quiesces.
-    pub(super) fn tell_last_chain(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn tell_last_chain(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let sum = Sum { slot: group.apply.slot, chain: group.apply.chain };
         if group.replica.leads() && sum.slot == group.replica.log().chosen() {
             group.agreement.keep(sum);
@@ -108,9 +109,9 @@ impl Shard {
     }
 
     /// Sends a checksum to the group's other replicas, at most once per slot.
-    fn tell_sum(&mut self, at: u32, sum: Sum) {
+    fn tell_sum(&mut self, at: GroupIdx, sum: Sum) {
         let now_us = self.now_us();
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if group.agreement.told >= sum.slot {
             return;
         }
@@ -122,8 +123,8 @@ impl Shard {
     }
 
     /// Handles a peer's checksum after `slot`.
-    pub(super) fn on_applied(&mut self, at: u32, peer: usize, slot: Slot, chain: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn on_applied(&mut self, at: GroupIdx, peer: usize, slot: Slot, chain: u32) {
+        let group = &mut self.groups[at];
         let agreement = &mut group.agreement;
         let reported = agreement.claims.iter().any(|claim| claim.peer == peer && claim.reported);
         agreement.claims.retain(|claim| claim.peer != peer);
@@ -134,8 +135,8 @@ impl Shard {
         self.compare_sums(at);
     }
 
-    fn compare_sums(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    fn compare_sums(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         if let Some(own) = group.agreement.compare(group.apply.slot) {
             self.tell_sum(at, own);
             self.judge(at, own);
@@ -143,9 +144,9 @@ impl Shard {
     }
 
     /// Reports a mismatch, and stops the shard if a majority of voters agree on another checksum.
-    fn judge(&mut self, at: u32, own: Sum) {
-        let mut claims = std::mem::take(&mut self.groups[at as usize].agreement.claims);
-        let group = &self.groups[at as usize];
+    fn judge(&mut self, at: GroupIdx, own: Sum) {
+        let mut claims = std::mem::take(&mut self.groups[at].agreement.claims);
+        let group = &self.groups[at];
         let (id, configuration) = (group.names.id, group.replica.configuration());
         let votes = |claim: &&Claim| configuration.voter(self.address(at, claim.peer)).is_some();
         let of_slot: Vec<&Claim> = claims.iter().filter(|claim| claim.sum.slot == own.slot).filter(votes).collect();
@@ -165,6 +166,6 @@ impl Shard {
             tracing::error!(group = id, node, slot, "another node has applied something else than this one");
             self.tell_event(Event::ReplicasDiffer { group: id, slot, node });
         }
-        self.groups[at as usize].agreement.claims = claims;
+        self.groups[at].agreement.claims = claims;
     }
 }

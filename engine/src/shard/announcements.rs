@@ -14,6 +14,7 @@ use super::Shard;
 use super::pulse::BEAT_NS;
 use crate::codec::wire;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// Maintenance ticks between announcements of a group that is not quiescent.
 const ANNOUNCE_AGAIN_BEATS: u32 = 25;
@@ -26,8 +27,8 @@ pub(super) const UNSETTLED_MAX: usize = 250;
 
 impl Shard {
     /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
-    pub(super) fn beat(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn beat(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         match &mut group.beats {
             Some(beats) => *beats = 0,
             None => {
@@ -45,7 +46,7 @@ impl Shard {
         self.prefetch_beating();
         let mut beating = std::mem::take(&mut self.beating);
         beating.retain(|at| {
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             let Some(beats) = &mut group.beats else { return false };
             *beats += 1;
             let (beats, pauses) = (*beats, *beats == PAUSE_BEATS);
@@ -58,7 +59,7 @@ impl Shard {
                 // The voters need that watermark to trim their logs.
                 group.busy_beats += 1;
                 // Staggered by group: announcing all at once would delay commits.
-                let turn = group.busy_beats.wrapping_add(if are_many { *at } else { 0 });
+                let turn = group.busy_beats.wrapping_add(if are_many { at.position() as u32 } else { 0 });
                 let due = rolled || turn.is_multiple_of(ANNOUNCE_AGAIN_BEATS);
                 if due && !is(Bug::BusyGroupsAreNotTold) {
                     self.act(*at, &[], |r, out| {
@@ -83,7 +84,7 @@ impl Shard {
                 self.tell_learners(*at);
             }
             if settled {
-                self.groups[*at as usize].beats = None;
+                self.groups[*at].beats = None;
                 self.tell_last_chain(*at);
             }
             !settled
@@ -93,21 +94,21 @@ impl Shard {
         self.announce_lingering();
     }
 
-    fn send_hint(&mut self, at: u32) {
-        let group = &self.groups[at as usize];
+    fn send_hint(&mut self, at: GroupIdx) {
+        let group = &self.groups[at];
         let Some(hint) = group.replica.hint().filter(|_| !group.still) else { return };
         mark(Mark::HintSent);
         let (uid, now_us) = (group.names.uid, self.now_us());
         for voter in 0..group.replica.members().len() {
-            if let Some(peer) = self.peer_of(at, self.groups[at as usize].replica.members()[voter]) {
+            if let Some(peer) = self.peer_of(at, self.groups[at].replica.members()[voter]) {
                 self.peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
             }
         }
         self.tell_learners(at);
     }
 
-    fn linger(&mut self, at: u32) {
-        if !std::mem::replace(&mut self.groups[at as usize].lingers, true) {
+    fn linger(&mut self, at: GroupIdx) {
+        if !std::mem::replace(&mut self.groups[at].lingers, true) {
             self.lingering.push_back((self.now_ns + u64::from(ANNOUNCE_AGAIN_BEATS) * BEAT_NS, at));
         }
     }
@@ -116,7 +117,7 @@ impl Shard {
         for _ in 0..UNSETTLED_MAX / ANNOUNCE_AGAIN_BEATS as usize {
             let Some(&(_, at)) = self.lingering.front().filter(|(due_ns, _)| *due_ns <= self.now_ns) else { return };
             self.lingering.pop_front();
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             // The group was removed or is active again.
             if !std::mem::take(&mut group.lingers) || group.beats.is_some() {
                 continue;
@@ -128,8 +129,8 @@ impl Shard {
     }
 
     /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
-    pub(super) fn end_lingering(&mut self, at: u32) {
-        let group = &self.groups[at as usize];
+    pub(super) fn end_lingering(&mut self, at: GroupIdx) {
+        let group = &self.groups[at];
         if group.lingers && group.beats.is_none() && group.replica.low() == group.replica.log().chosen() {
             self.beat(at);
         }

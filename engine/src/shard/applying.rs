@@ -15,13 +15,14 @@ use crate::api::outcome::{Committed, Executed, ExecutedBatch, ProposeError};
 use crate::marks::{Mark, mark};
 use crate::metrics::RecordWeighted;
 use crate::state::apply::Effect;
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::placements::Piece;
 use crate::state::requests::{RequestKey, Standing};
 
 impl Shard {
-    pub(super) fn on_chosen(&mut self, at: u32, up_to: Slot) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn on_chosen(&mut self, at: GroupIdx, up_to: Slot) {
+        let group = &mut self.groups[at];
         for pending in group.pending.iter_mut().take_while(|p| p.slot <= up_to) {
             if pending.times.chosen == 0 {
                 pending.times.chosen = self.now_ns;
@@ -38,9 +39,9 @@ impl Shard {
         for step in 0.. {
             self.prefetch(Work::Apply, step, |later| self.chosen.iter().rev().nth(later - step).copied());
             let Some(at) = self.chosen.pop() else { return };
-            self.groups[at as usize].chosen = false;
-            let chosen = self.groups[at as usize].replica.log().chosen();
-            while self.groups[at as usize].apply.slot < chosen {
+            self.groups[at].chosen = false;
+            let chosen = self.groups[at].replica.log().chosen();
+            while self.groups[at].apply.slot < chosen {
                 self.apply_next(at);
                 if self.fatal.is_some() {
                     return;
@@ -51,9 +52,9 @@ impl Shard {
         }
     }
 
-    fn apply_next(&mut self, at: u32) {
+    fn apply_next(&mut self, at: GroupIdx) {
         let now_ns = self.now_ns;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let slot = group.apply.slot.next();
         debug_assert!(slot <= group.replica.log().chosen(), "only chosen slots are applied");
         let entry = group.replica.log().get(slot).expect("unapplied chosen slots are in memory");
@@ -94,7 +95,7 @@ impl Shard {
             Effect::UnknownSession => mark(Mark::SessionUnknown),
             _ => {}
         }
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if value.is_stub() {
             // A witness stores no payloads and has no state machine.
         } else if let (Effect::Entries { first_index }, Body::Batch(payload)) = (effect, &value.body) {
@@ -104,7 +105,7 @@ impl Shard {
             let committed = Committed { slot: slot.0, first_index, count: header.entries };
             let watcher = if header.client == 0 { None } else { self.watch_batch(at, header, committed) };
             if header.part.is_some() {
-                if self.groups[at as usize].machine_next == first_index {
+                if self.groups[at].machine_next == first_index {
                     self.feed_machine(at);
                 }
             } else if self.may_hand_over(at) {
@@ -119,11 +120,11 @@ impl Shard {
             self.note_applied(at, 0, u64::from(payload.header().bytes));
         }
         self.note_chain(at);
-        let session_mark = self.groups[at as usize].kind.session_mark();
-        while let Some(pending) = self.groups[at as usize].pending.front()
+        let session_mark = self.groups[at].kind.session_mark();
+        while let Some(pending) = self.groups[at].pending.front()
             && pending.slot <= slot
         {
-            let queue = &mut self.groups[at as usize].pending;
+            let queue = &mut self.groups[at].pending;
             let pending = queue.pop_front().expect("the queue is not empty");
             rewind(queue);
             self.note_unanswered(at, &pending);
@@ -187,12 +188,12 @@ impl Shard {
                     Reply::Awaited(caller) => tasks.complete(caller, outcome),
                     Reply::Callback(reply) => reply(outcome),
                     Reply::Executed(reply) => reply(outcome.map(|committed| {
-                        let answer = self.groups[at as usize].answers.take(committed.first_index);
+                        let answer = self.groups[at].answers.take(committed.first_index);
                         Executed { committed, answer }
                     })),
                     Reply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
                         committed,
-                        answers: self.groups[at as usize].answers.take_all(committed),
+                        answers: self.groups[at].answers.take_all(committed),
                     })),
                     Reply::Forwarded(forwarded) => self.judge_attempt(*forwarded, outcome),
                     Reply::Watched(watched) => outcome.into_iter().for_each(|of| self.report_answers(at, &watched, of)),

@@ -9,6 +9,7 @@ use std::task::Waker;
 use super::group::{Reply, Run};
 use crate::api::oneshot::Completer;
 use crate::api::outcome::Outcome;
+use crate::state::group_idx::GroupIdx;
 
 /// The prefetch distance, in callers.
 const DISTANCE: usize = 8;
@@ -19,7 +20,7 @@ pub(super) struct Callers(VecDeque<Waker>);
 
 impl Callers {
     /// `upcoming`: the completions after the current one.
-    pub(super) fn prefetch(upcoming: &[(Run, u32, Outcome)]) {
+    pub(super) fn prefetch(upcoming: &[(Run, GroupIdx, Outcome)]) {
         if let Some((Run { reply: Reply::Awaited(caller), .. }, ..)) = upcoming.get(DISTANCE)
             && let Some(memory) = caller.memory()
         {

@@ -23,6 +23,7 @@ use crate::checkpoint::format::FormatError;
 use crate::checkpoint::{Kept, Part, StoreOp};
 use crate::codec::checkpoints::CheckpointMessage;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// Chunks of one checkpoint that may be requested but not yet stored.
 const PULLS_MAX: u64 = 4;
@@ -58,10 +59,10 @@ pub(crate) struct Fetch {
 #[derive(Debug)]
 pub(crate) struct Transfers {
     /// In-flight reads for peers, by request id: (peer, group, checkpoint, offset).
-    reads: HashMap<u64, (usize, u32, Part, u64)>,
+    reads: HashMap<u64, (usize, GroupIdx, Part, u64)>,
     next_read: u64,
     /// Groups that are fetching a checkpoint.
-    fetching: Vec<u32>,
+    fetching: Vec<GroupIdx>,
     rate: Rate,
     want_ns: u64,
     want_node: usize,
@@ -77,11 +78,11 @@ impl Shard {
     // ---- offering a checkpoint ----
 
     /// Responds to a replica that needs trimmed slots: offers a checkpoint, or sends just the apply state.
-    pub(super) fn offer_or_state(&mut self, at: u32, peer: u16, from: u64) {
+    pub(super) fn offer_or_state(&mut self, at: GroupIdx, peer: u16, from: u64) {
         if self.is_witness() {
             return; // Nothing that a witness has would help.
         }
-        let of = &self.groups[at as usize].checkpoints;
+        let of = &self.groups[at].checkpoints;
         if !of.taken || self.replica_of(at, peer as usize).is_witness() {
             return self.send_state(at, peer);
         }
@@ -89,7 +90,7 @@ impl Shard {
             return;
         }
         // Do not make a peer restart its fetch with a newer checkpoint while the log still continues from the old one.
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let served = group.checkpoints.served_to(peer as usize, self.now_ns);
         match served.filter(|kept| kept.slot().0 >= from && kept.slot() >= group.gone) {
             Some(kept) => self.offer(at, peer as usize, kept.clone()),
@@ -97,37 +98,37 @@ impl Shard {
         }
     }
 
-    pub(super) fn offer_newest(&mut self, at: u32, peer: usize) {
-        if let Some(kept) = self.groups[at as usize].checkpoints.newest() {
+    pub(super) fn offer_newest(&mut self, at: GroupIdx, peer: usize) {
+        if let Some(kept) = self.groups[at].checkpoints.newest() {
             self.offer(at, peer, kept.clone());
         }
     }
 
-    fn offer(&mut self, at: u32, peer: usize, kept: Kept) {
+    fn offer(&mut self, at: GroupIdx, peer: usize, kept: Kept) {
         mark(Mark::CheckpointOffered);
-        if self.groups[at as usize].checkpoints.served_to(peer, self.now_ns).is_none() {
+        if self.groups[at].checkpoints.served_to(peer, self.now_ns).is_none() {
             // Retain the checkpoint until the peer requests it.
             self.note_served(at, peer, kept.slot());
         }
         self.send_checkpoint(at, peer, &CheckpointMessage::Offer(kept));
     }
 
-    fn send_checkpoint(&mut self, at: u32, peer: usize, message: &CheckpointMessage) -> bool {
-        let uid = self.groups[at as usize].names.uid;
+    fn send_checkpoint(&mut self, at: GroupIdx, peer: usize, message: &CheckpointMessage) -> bool {
+        let uid = self.groups[at].names.uid;
         let now_us = self.now_us();
         let mut record = Vec::new();
         message.append(uid, &mut record);
         self.peers[peer].push_bulk(super::Part::Owned(record), now_us)
     }
 
-    pub(super) fn on_checkpoint_message(&mut self, at: u32, peer: usize, message: CheckpointMessage) {
+    pub(super) fn on_checkpoint_message(&mut self, at: GroupIdx, peer: usize, message: CheckpointMessage) {
         if self.is_witness() || self.replica_of(at, peer).is_witness() {
             return; // A witness has no checkpoints and needs none.
         }
         match message {
             CheckpointMessage::Offer(offer) => self.on_offer(at, peer, offer),
             CheckpointMessage::Want { index } => {
-                let reaches = self.groups[at as usize].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
+                let reaches = self.groups[at].checkpoints.newest().is_some_and(|kept| kept.index() >= index);
                 if self.demand_checkpoint(at, peer, reaches) {
                     self.offer_newest(at, peer);
                 }
@@ -137,8 +138,8 @@ impl Shard {
         }
     }
 
-    fn on_pull(&mut self, at: u32, peer: usize, part: Part, offset: u64, bytes: u32) {
-        let group = &self.groups[at as usize];
+    fn on_pull(&mut self, at: GroupIdx, peer: usize, part: Part, offset: u64, bytes: u32) {
+        let group = &self.groups[at];
         let has = group.checkpoints.kept.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
         if !has {
             return self.offer_newest(at, peer);
@@ -169,9 +170,9 @@ impl Shard {
 
     // ---- fetching a checkpoint ----
 
-    fn on_offer(&mut self, at: u32, peer: usize, offer: Kept) {
+    fn on_offer(&mut self, at: GroupIdx, peer: usize, offer: Kept) {
         let now_ns = self.now_ns;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let behind = group.replica.can_install(offer.slot());
         let lacks = group.checkpoints.lacks && offer.index() + 1 >= group.first_index();
         if !behind && !lacks {
@@ -239,11 +240,11 @@ impl Shard {
         self.pull(at);
     }
 
-    fn fetch_of(&mut self, at: u32, part: Part) -> Option<&mut Fetch> {
-        self.groups[at as usize].checkpoints.fetch.as_deref_mut().filter(|fetch| fetch.part == part)
+    fn fetch_of(&mut self, at: GroupIdx, part: Part) -> Option<&mut Fetch> {
+        self.groups[at].checkpoints.fetch.as_deref_mut().filter(|fetch| fetch.part == part)
     }
 
-    pub(super) fn on_fetch_begun(&mut self, at: u32, part: Part, result: Result<u64, String>) {
+    pub(super) fn on_fetch_begun(&mut self, at: GroupIdx, part: Part, result: Result<u64, String>) {
         let now_ns = self.now_ns;
         let Some(fetch) = self.fetch_of(at, part) else { return };
         match result {
@@ -260,9 +261,9 @@ impl Shard {
         }
     }
 
-    fn fetch_failed(&mut self, at: u32, reason: &str) {
+    fn fetch_failed(&mut self, at: GroupIdx, reason: &str) {
         mark(Mark::FetchFailed);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if let Some(fetch) = group.checkpoints.fetch.take() {
             let (group, from) = (group.names.id, self.peers[fetch.peer].node);
             tracing::error!(
@@ -276,11 +277,11 @@ impl Shard {
     }
 
     /// Requests chunks, up to the in-flight limit and the rate limit.
-    fn pull(&mut self, at: u32) {
+    fn pull(&mut self, at: GroupIdx) {
         let (now_ns, policy) = (self.now_ns, self.checkpoints.policy);
         loop {
             let transfers = &mut self.checkpoints.transfers;
-            let Some(fetch) = &mut self.groups[at as usize].checkpoints.fetch else { return };
+            let Some(fetch) = &mut self.groups[at].checkpoints.fetch else { return };
             let (part, offset, peer) = (fetch.part, fetch.asked, fetch.peer);
             let bytes = u64::from(policy.pull_bytes).min(fetch.offer.bytes.saturating_sub(offset));
             let in_flight = offset - fetch.stored;
@@ -300,7 +301,7 @@ impl Shard {
         }
     }
 
-    fn on_chunk(&mut self, at: u32, peer: usize, part: Part, offset: u64, bytes: Vec<u8>) {
+    fn on_chunk(&mut self, at: GroupIdx, peer: usize, part: Part, offset: u64, bytes: Vec<u8>) {
         let now_ns = self.now_ns;
         let Some(fetch) = self.fetch_of(at, part) else { return };
         let end = offset.saturating_add(bytes.len() as u64);
@@ -311,7 +312,7 @@ impl Shard {
         self.checkpoints.ops.push(StoreOp::Append { group: at, part, offset, bytes });
     }
 
-    pub(super) fn on_fetch_appended(&mut self, at: u32, part: Part, result: Result<u64, String>) {
+    pub(super) fn on_fetch_appended(&mut self, at: GroupIdx, part: Part, result: Result<u64, String>) {
         let Some(fetch) = self.fetch_of(at, part) else { return };
         match result {
             Ok(stored) => {
@@ -322,8 +323,8 @@ impl Shard {
         }
     }
 
-    fn finish_or_pull(&mut self, at: u32) {
-        let Some(fetch) = &mut self.groups[at as usize].checkpoints.fetch else { return };
+    fn finish_or_pull(&mut self, at: GroupIdx) {
+        let Some(fetch) = &mut self.groups[at].checkpoints.fetch else { return };
         let part = fetch.part;
         if fetch.stored >= fetch.offer.bytes && !fetch.finishing {
             fetch.finishing = true;
@@ -333,14 +334,14 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_fetch_finished(&mut self, at: u32, part: Part, result: Result<Kept, String>) {
+    pub(super) fn on_fetch_finished(&mut self, at: GroupIdx, part: Part, result: Result<Kept, String>) {
         if self.fetch_of(at, part).is_none() {
             return;
         }
         match result {
             Ok(kept) => {
                 mark(Mark::FetchFinished);
-                self.groups[at as usize].checkpoints.fetch = None;
+                self.groups[at].checkpoints.fetch = None;
                 self.take_over(at, kept);
             }
             Err(reason) => self.fetch_failed(at, &reason),
@@ -348,9 +349,9 @@ impl Shard {
     }
 
     /// Installs a complete, durable checkpoint from a peer: records it in the WAL, then restores the state machine.
-    fn take_over(&mut self, at: u32, kept: Kept) {
+    fn take_over(&mut self, at: GroupIdx, kept: Kept) {
         self.keep_checkpoint(at, kept);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         // Always restore from the newest checkpoint, which may be one fetched just before a crash.
         let Some(newest) = group.checkpoints.newest() else { return };
         let (state, index) = (newest.state.clone(), newest.index());
@@ -364,7 +365,7 @@ impl Shard {
             self.install_state(at, state);
         }
         if needed {
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             group.checkpoints.restore = Some(group.appended);
             self.restore_machines(at);
         }
@@ -372,8 +373,8 @@ impl Shard {
 
     /// At startup: installs checkpoints that were completed before a crash but not yet recorded in the WAL.
     pub(super) fn take_over_own(&mut self) {
-        for at in 0..self.groups.len() as u32 {
-            let group = &self.groups[at as usize];
+        for at in self.groups.indexes() {
+            let group = &self.groups[at];
             if let Some(kept) = group.checkpoints.newest()
                 && group.machine_next > kept.index()
                 && group.replica.can_install(kept.slot())
@@ -386,8 +387,8 @@ impl Shard {
     }
 
     /// Sends the state machine to the store to be restored, once the checkpoint's WAL record is durable.
-    pub(super) fn restore_machines(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn restore_machines(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let is_durable = |seq| group.durable >= seq || is(Bug::CheckpointsAreInstalledEarly);
         if group.checkpoints.restore.is_some_and(is_durable)
             && !group.is_machine_busy()
@@ -402,8 +403,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_restored(&mut self, at: u32, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn on_restored(&mut self, at: GroupIdx, machine: Box<dyn StateMachine>, result: Result<u64, String>) {
+        let group = &mut self.groups[at];
         group.checkpoints.away = false;
         group.machine = Some(machine);
         match result {
@@ -432,7 +433,7 @@ impl Shard {
         let now_ns = self.now_ns;
         let mut fetching = std::mem::take(&mut self.checkpoints.transfers.fetching);
         fetching.retain(|at| {
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             let chosen = group.replica.log().chosen();
             let lacks = group.checkpoints.lacks;
             let Some(fetch) = &mut group.checkpoints.fetch else { return false };
@@ -465,11 +466,11 @@ impl Shard {
             self.checkpoints.transfers.want_ns = self.next_sweep_ns(WANT_NS);
             let node = self.checkpoints.transfers.want_node % self.nodes.len();
             self.checkpoints.transfers.want_node = node + 1;
-            for at in 0..self.groups.len() as u32 {
-                if self.groups[at as usize].checkpoints.lacks
+            for at in self.groups.indexes() {
+                if self.groups[at].checkpoints.lacks
                     && let Some(peer) = self.counterpart(at, node).filter(|peer| self.shares(at, *peer))
                 {
-                    let index = self.groups[at as usize].first_index() - 1;
+                    let index = self.groups[at].first_index() - 1;
                     self.send_checkpoint(at, peer, &CheckpointMessage::Want { index });
                 }
             }

@@ -22,6 +22,7 @@ use super::Shard;
 use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
 use crate::codec::wire::value_chosen;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Unused capacity accumulates for at most this long.
@@ -139,7 +140,7 @@ enum Turn {
 /// A learn request that counts towards [`REQUESTS_MAX`].
 #[derive(Clone, Copy, Debug)]
 struct UnderWay {
-    at: u32,
+    at: GroupIdx,
     /// The size of the group's previous response.
     bytes: usize,
     /// The group's last record when the request ended. The request completes once that record is durable.
@@ -153,7 +154,7 @@ pub(crate) struct CatchUpLimit {
     rate: Option<Rate>,
     under_way: Vec<UnderWay>,
     /// Each group in [`Pacing::Queued`], once, plus stale entries.
-    waiting: VecDeque<u32>,
+    waiting: VecDeque<GroupIdx>,
     /// Bytes of the current response received so far.
     coming_bytes: usize,
     /// The time of the last commit that did not depend on these requests.
@@ -192,13 +193,13 @@ impl CatchUpLimit {
     }
 
     /// Drops the requests of a removed group.
-    pub(super) fn forget(&mut self, at: u32) {
+    pub(super) fn forget(&mut self, at: GroupIdx) {
         self.waiting.retain(|of| *of != at);
         self.under_way.retain(|of| of.at != at);
     }
 
     /// Whether a group's request may be sent now.
-    fn has_room(&self, at: u32, now_ns: u64) -> bool {
+    fn has_room(&self, at: GroupIdx, now_ns: u64) -> bool {
         let idle = self.under_way.iter().all(|of| of.at != at);
         let bytes: usize = self.under_way.iter().map(|of| of.bytes).sum();
         let fits = self.under_way.len() < REQUESTS_MAX && bytes < UNDER_WAY_BYTES_MAX;
@@ -221,7 +222,7 @@ impl CatchUpLimit {
     }
 
     /// Ends the group's in-flight request, if any. It counts towards the limits until record `last` is durable.
-    fn end(&mut self, at: u32, last: RecordSeq) {
+    fn end(&mut self, at: GroupIdx, last: RecordSeq) {
         if let Some(of) = self.under_way.iter_mut().find(|of| of.at == at) {
             of.answered.get_or_insert(last);
         }
@@ -275,21 +276,21 @@ impl Progress {
 
 impl Shard {
     /// Whether a replica's requests are throttled, which is the case if nobody is waiting for its vote.
-    fn takes_turns(&self, at: u32) -> bool {
-        let group = &self.groups[at as usize];
+    fn takes_turns(&self, at: GroupIdx) -> bool {
+        let group = &self.groups[at];
         (group.replica.leader().is_some() || !group.replica.votes()) && group.asking.turn != Turn::AtOnce
     }
 
     /// Sends or queues a replica's request for chosen values.
-    pub(super) fn ask_to_learn(&mut self, at: u32, to: MemberId) {
+    pub(super) fn ask_to_learn(&mut self, at: GroupIdx, to: MemberId) {
         let in_turn = self.takes_turns(at);
         let held_up = self.catch_up_limit.is_held_up(self.now_ns);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         group.asking.resize(held_up);
         self.catch_up_limit.end(at, group.appended);
         if in_turn && (self.catch_up_limit.is_any() || !self.may_ask(at)) {
             mark(Mark::LearnWaits);
-            let asking = &mut self.groups[at as usize].asking;
+            let asking = &mut self.groups[at].asking;
             asking.turn = Turn::Waits;
             if !std::mem::replace(&mut asking.queued, true) {
                 self.catch_up_limit.waiting.push_back(at);
@@ -300,10 +301,10 @@ impl Shard {
     }
 
     /// Removes completed requests, then returns whether the group's request may be sent.
-    fn may_ask(&mut self, at: u32) -> bool {
+    fn may_ask(&mut self, at: GroupIdx) -> bool {
         let groups = &self.groups;
         self.catch_up_limit.under_way.retain_mut(|of| {
-            let group = &groups[of.at as usize];
+            let group = &groups[of.at];
             if group.replica.asks().is_none() {
                 of.answered.get_or_insert(group.appended);
             }
@@ -312,8 +313,8 @@ impl Shard {
         self.catch_up_limit.has_room(at, self.now_ns)
     }
 
-    fn send_learn_request(&mut self, at: u32, to: MemberId) {
-        let group = &mut self.groups[at as usize];
+    fn send_learn_request(&mut self, at: GroupIdx, to: MemberId) {
+        let group = &mut self.groups[at];
         if group.asking.turn == Turn::Waits {
             group.asking.turn = Turn::Patient;
         }
@@ -328,17 +329,17 @@ impl Shard {
     }
 
     /// Whether the group's request is still queued, so that its timeout is no peer's fault.
-    pub(super) fn learn_waits(&self, at: u32) -> bool {
-        let group = &self.groups[at as usize];
+    pub(super) fn learn_waits(&self, at: GroupIdx) -> bool {
+        let group = &self.groups[at];
         group.asking.turn == Turn::Waits && group.timer.0 == Timer::Learn
     }
 
     /// Accounts for a message of `bytes`, before the replica handles it.
-    pub(super) fn note_answer(&mut self, at: u32, progress: Progress, bytes: usize) {
+    pub(super) fn note_answer(&mut self, at: GroupIdx, progress: Progress, bytes: usize) {
         let Progress::Learned { last, chosen } = progress else { return };
-        self.groups[at as usize].replica.sender_has(chosen);
+        self.groups[at].replica.sender_has(chosen);
         let in_turn = self.takes_turns(at);
-        let asking = &mut self.groups[at as usize].asking;
+        let asking = &mut self.groups[at].asking;
         asking.in_vain = 0;
         let more = if asking.known == Slot::ZERO { 0 } else { chosen.0.saturating_sub(asking.known.0) };
         asking.known = asking.known.max(chosen);
@@ -357,8 +358,8 @@ impl Shard {
     }
 
     /// Updates the throttling state after the replica has handled a message.
-    pub(super) fn note_progress(&mut self, at: u32, from: MemberId, progress: Progress) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_progress(&mut self, at: GroupIdx, from: MemberId, progress: Progress) {
+        let group = &mut self.groups[at];
         let turn = &mut group.asking.turn;
         match progress {
             Progress::No => {}
@@ -390,13 +391,13 @@ impl Shard {
     /// Sends queued requests as the limits allow. Called when time has passed or a WAL frame has become durable.
     pub(super) fn send_requests(&mut self) {
         while let Some(at) = self.catch_up_limit.waiting.front().copied() {
-            let group = &self.groups[at as usize];
+            let group = &self.groups[at];
             let asked = group.replica.asks().filter(|_| group.asking.turn == Turn::Waits);
             if asked.is_some() && !self.may_ask(at) {
                 return;
             }
             self.catch_up_limit.waiting.pop_front();
-            let asking = &mut self.groups[at as usize].asking;
+            let asking = &mut self.groups[at].asking;
             asking.queued = false;
             if let Some(to) = asked {
                 self.send_learn_request(at, to);
@@ -429,8 +430,8 @@ mod tests {
     fn few_requests_are_under_way_and_fewer_of_those_that_bring_large_values() {
         let fill = |bytes: usize| {
             let mut limit = CatchUpLimit::new(None);
-            while limit.has_room(99, 0) {
-                limit.under_way.push(UnderWay { at: limit.under_way.len() as u32, bytes, answered: None });
+            while limit.has_room(GroupIdx::new(99), 0) {
+                limit.under_way.push(UnderWay { at: GroupIdx::new(limit.under_way.len()), bytes, answered: None });
             }
             limit.under_way.len()
         };
@@ -447,9 +448,10 @@ mod tests {
         limit.stir(S);
         limit.pay(VALUE_BYTES as usize, S);
         limit.deficit.count(0, 3 * S);
-        let until =
-            |limit: &CatchUpLimit| (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(99, *now_ns));
-        assert!(!limit.has_room(99, S + QUIET_NS - 1));
+        let until = |limit: &CatchUpLimit| {
+            (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(GroupIdx::new(99), *now_ns))
+        };
+        assert!(!limit.has_room(GroupIdx::new(99), S + QUIET_NS - 1));
         assert_eq!(until(&limit), Some(S + QUIET_NS), "nothing is chosen any more");
         limit.stir(3 * S);
         assert_eq!(until(&limit), Some(3 * S - BURST_NS));
@@ -473,7 +475,7 @@ mod tests {
             let (mut learned, mut reported) = (0, 0);
             for now_ns in (1..=20).map(|second| second * QUIET_NS) {
                 let chosen = slots_per_second * now_ns / QUIET_NS;
-                while limit.has_room(0, now_ns) {
+                while limit.has_room(GroupIdx::new(0), now_ns) {
                     limit.stir(now_ns);
                     for _ in 0..300 {
                         limit.pay(100, now_ns);

@@ -96,7 +96,7 @@ impl Shard {
         let window = self.window();
         // Report one group per reason, since any of the reasons may be the stuck one.
         let mut reasons = Vec::new();
-        let held = self.groups.iter().enumerate().filter_map(|(at, group)| {
+        let held = self.groups.indexed().filter_map(|(at, group)| {
             let why = self.keeps(at, oldest.generation, window).filter(|why| !reasons.contains(why))?;
             reasons.push(why);
             let (slot, begin) = (self.last_in(group, oldest.generation).0, self.begin_without(at, oldest.generation));

@@ -28,6 +28,7 @@ use crate::config::Config;
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
 use crate::state::formats::EXTENDED_CHECKPOINTS;
+use crate::state::group_idx::GroupIdx;
 
 /// The limit on concurrent writes of large checkpoints: each holds a frozen view in memory.
 const LARGE_WRITES_MAX: usize = 2;
@@ -210,9 +211,9 @@ pub(crate) struct Checkpoints {
     /// Operations to submit to the checkpoint store.
     pub(crate) ops: Vec<StoreOp>,
     /// Groups whose checkpoint is due.
-    due: VecDeque<u32>,
+    due: VecDeque<GroupIdx>,
     /// Groups whose checkpoint is being written, and whether it may be large.
-    writing: BTreeMap<u32, bool>,
+    writing: BTreeMap<GroupIdx, bool>,
     /// The size of the last checkpoint written: the estimate for groups that have none yet.
     last_bytes: u64,
     sweep_ns: u64,
@@ -251,9 +252,9 @@ impl Checkpoints {
 
 impl Shard {
     /// Counts an applied batch towards the checkpoint thresholds.
-    pub(super) fn note_applied(&mut self, at: u32, entries: u64, bytes: u64) {
+    pub(super) fn note_applied(&mut self, at: GroupIdx, entries: u64, bytes: u64) {
         let policy = self.checkpoints.policy;
-        let of = &mut self.groups[at as usize].checkpoints;
+        let of = &mut self.groups[at].checkpoints;
         if of.is_periodic() {
             of.entries += entries;
             of.bytes += bytes;
@@ -264,9 +265,9 @@ impl Shard {
     }
 
     /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
-    pub(super) fn want_checkpoint(&mut self, at: u32) {
+    pub(super) fn want_checkpoint(&mut self, at: GroupIdx) {
         let now_ns = self.now_ns;
-        let of = &mut self.groups[at as usize].checkpoints;
+        let of = &mut self.groups[at].checkpoints;
         if of.taken && !of.wanted && !of.writing && of.not_before_ns <= now_ns {
             of.wanted = true;
             self.checkpoints.due.push_back(at);
@@ -274,8 +275,8 @@ impl Shard {
     }
 
     /// Replaces an unreadable checkpoint. A damaged one is deleted first, or an idle group would never take another.
-    pub(super) fn replace_checkpoint(&mut self, at: u32, slot: Slot, error: &FormatError) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn replace_checkpoint(&mut self, at: GroupIdx, slot: Slot, error: &FormatError) {
+        let group = &mut self.groups[at];
         tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
         // Several reads can fail, and a later failure must not delete the replacement that is being written.
         let place = group.checkpoints.kept.iter().position(|kept| kept.slot() == slot);
@@ -288,8 +289,8 @@ impl Shard {
 
     /// Takes a checkpoint at a caller's request.
     pub(crate) fn request_checkpoint(&mut self, id: GroupId, reply: CheckpointReply) {
-        let Some(at) = self.group_at(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
-        let of = &mut self.groups[at as usize].checkpoints;
+        let Some(at) = self.groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
+        let of = &mut self.groups[at].checkpoints;
         if !of.taken {
             return reply(Err(format!("the state machine of group {id} takes no checkpoints")));
         }
@@ -304,9 +305,9 @@ impl Shard {
     pub(super) fn take_checkpoints(&mut self) {
         if self.now_ns >= self.checkpoints.sweep_ns {
             self.checkpoints.sweep_ns = self.next_sweep_ns(SWEEP_NS);
-            for at in 0..self.groups.len() as u32 {
+            for at in self.groups.indexes() {
                 let (now_ns, policy) = (self.now_ns, self.checkpoints.policy);
-                let of = &self.groups[at as usize].checkpoints;
+                let of = &self.groups[at].checkpoints;
                 let old =
                     of.outdated_since_ns().is_some_and(|ns| now_ns.saturating_sub(ns) >= of.scaled(policy.age_ns));
                 if old || !of.waiters.is_empty() {
@@ -324,20 +325,19 @@ impl Shard {
         while self.checkpoints.writing.len() < WRITES_MAX {
             let large = self.checkpoints.writing.values().filter(|large| **large).count();
             // Small checkpoints overtake large ones. A group's first, of unknown size, may exceed the limit by one.
-            let may_begin = |at: &u32| {
-                let is_first = self.groups[*at as usize].checkpoints.newest().is_none();
+            let may_begin = |at: &GroupIdx| {
+                let is_first = self.groups[*at].checkpoints.newest().is_none();
                 !self.may_be_large(*at) || large < LARGE_WRITES_MAX + usize::from(is_first)
             };
             let Some(place) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
             let at = self.checkpoints.due.remove(place).expect("it was just found");
-            self.groups[at as usize].checkpoints.wanted = false;
+            self.groups[at].checkpoints.wanted = false;
             self.take_checkpoint(at);
         }
     }
 
-    fn may_be_large(&self, at: u32) -> bool {
-        self.groups[at as usize].checkpoints.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes)
-            > SMALL_BYTES
+    fn may_be_large(&self, at: GroupIdx) -> bool {
+        self.groups[at].checkpoints.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes) > SMALL_BYTES
     }
 
     /// Takes checkpoints early, so that the WAL stays within its budget. This affects groups with entries in the
@@ -363,21 +363,21 @@ impl Shard {
         self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
         let durable = self.writer.durable_through();
         let keeps = |generation: u64, (uid, slot): (u128, u64)| {
-            let at = *self.by_uid.get(&uid)?;
-            let group = &self.groups[at as usize];
+            let at = self.groups.find_uid(uid)?;
+            let group = &self.groups[at];
             let begin = || group.anchors.first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot);
             (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(at)
         };
-        let lacks: Vec<u32> = goes
+        let lacks: Vec<GroupIdx> = goes
             .into_iter()
             .flat_map(|generation| self.index.segment_slots(generation).filter_map(move |of| keeps(generation, of)))
             .collect();
         lacks.into_iter().for_each(|at| self.want_checkpoint(at));
     }
 
-    fn take_checkpoint(&mut self, at: u32) {
+    fn take_checkpoint(&mut self, at: GroupIdx) {
         let (large, is_ahead) = (self.may_be_large(at), self.may_checkpoint_ahead(at));
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let has_machine = group.has_machine();
         let of = &mut group.checkpoints;
         // An apply thread freezes the state machine when it reaches this state, however far it lags now.
@@ -408,7 +408,7 @@ impl Shard {
     }
 
     /// Writes a view of the state machine, frozen at `state`, as a checkpoint.
-    pub(super) fn write_view(&mut self, at: u32, state: ApplyState, view: View) {
+    pub(super) fn write_view(&mut self, at: GroupIdx, state: ApplyState, view: View) {
         let (view, formats) = match view {
             Ok(frozen) => frozen,
             Err(reason) => {
@@ -420,7 +420,7 @@ impl Shard {
         if self.formats.has_failed() {
             return;
         }
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let ahead = group.applied_next().saturating_sub(state.next_index);
         let of = &mut group.checkpoints;
         // Entries applied after `state` count towards the next checkpoint.
@@ -431,14 +431,14 @@ impl Shard {
     }
 
     /// Ends a checkpoint write that has completed, failed or been cancelled.
-    pub(super) fn end_checkpoint(&mut self, at: u32) {
+    pub(super) fn end_checkpoint(&mut self, at: GroupIdx) {
         self.checkpoints.writing.remove(&at);
-        self.groups[at as usize].checkpoints.writing = false;
+        self.groups[at].checkpoints.writing = false;
     }
 
-    fn checkpoint_failed(&mut self, at: u32, reason: &str) {
+    fn checkpoint_failed(&mut self, at: GroupIdx, reason: &str) {
         mark(Mark::CheckpointFailed);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         group.checkpoints.not_before_ns = self.now_ns + RETRY_NS;
         tracing::error!(
             group = group.names.id,
@@ -472,8 +472,8 @@ impl Shard {
                         self.checkpoints.last_bytes = kept.bytes;
                         self.keep_checkpoint(group, kept);
                         self.offer_demanded_checkpoint(group);
-                        self.tell_event(Event::CheckpointTaken { group: self.groups[group as usize].names.id, index });
-                        let of = &mut self.groups[group as usize].checkpoints;
+                        self.tell_event(Event::CheckpointTaken { group: self.groups[group].names.id, index });
+                        let of = &mut self.groups[group].checkpoints;
                         of.waiters.drain(..of.asked_before.min(of.waiters.len())).for_each(|reply| reply(Ok(index)));
                         if !of.waiters.is_empty() {
                             self.want_checkpoint(group);
@@ -496,11 +496,11 @@ impl Shard {
     }
 
     /// Registers a durable checkpoint and deletes obsolete ones.
-    pub(super) fn keep_checkpoint(&mut self, at: u32, kept: Kept) {
+    pub(super) fn keep_checkpoint(&mut self, at: GroupIdx, kept: Kept) {
         if kept.is_extended {
             self.require_format(EXTENDED_CHECKPOINTS);
         }
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if kept.slot() <= group.checkpoints.slot() {
             return;
         }
@@ -510,9 +510,9 @@ impl Shard {
     }
 
     /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
-    fn drop_old_checkpoints(&mut self, at: u32) {
+    fn drop_old_checkpoints(&mut self, at: GroupIdx) {
         let now_ns = self.now_ns;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let (uid, of) = (group.names.uid, &mut group.checkpoints);
         of.served.retain(|_, served| served.until_ns > now_ns);
         let mut older = of.kept.len().saturating_sub(KEPT_MAX);
@@ -534,8 +534,8 @@ impl Shard {
     }
 
     /// Cleans up after a store operation whose group has been removed.
-    fn on_store_for_nobody(&mut self, group: u32, done: StoreDone) {
-        let uid = self.groups[group as usize].names.uid;
+    fn on_store_for_nobody(&mut self, group: GroupIdx, done: StoreDone) {
+        let uid = self.groups[group].names.uid;
         let kept = match done {
             StoreDone::Written { result, .. } => {
                 self.checkpoints.writing.remove(&group);
@@ -555,15 +555,15 @@ impl Shard {
     }
 
     /// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.
-    pub(super) fn note_served(&mut self, at: u32, peer: usize, slot: Slot) {
+    pub(super) fn note_served(&mut self, at: GroupIdx, peer: usize, slot: Slot) {
         let until_ns = self.now_ns + SERVED_NS;
-        self.groups[at as usize].checkpoints.served.insert(peer, Served { slot, until_ns });
+        self.groups[at].checkpoints.served.insert(peer, Served { slot, until_ns });
     }
 
     /// Handles a peer's learn request: if the peer is catching up from a checkpoint, extends the log's retention.
-    pub(super) fn note_learner(&mut self, at: u32, peer: usize, from: Slot) {
+    pub(super) fn note_learner(&mut self, at: GroupIdx, peer: usize, from: Slot) {
         let now_ns = self.now_ns;
-        let served = self.groups[at as usize].checkpoints.served.get_mut(&peer);
+        let served = self.groups[at].checkpoints.served.get_mut(&peer);
         if let Some(served) = served.filter(|served| served.until_ns > now_ns) {
             // During the fetch, the peer still requests slots that the checkpoint covers.
             *served = Served { slot: served.slot.max(Slot(from.0.saturating_sub(1))), until_ns: now_ns + SERVED_NS };

@@ -28,6 +28,7 @@ use crate::codec::persist::{base_of, base_record, kept_header};
 use crate::marks::{Mark, mark};
 use crate::state::anchors::Anchor;
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 /// The byte limit of a compaction batch. A batch has at least one record.
 const LOT_BYTES: u64 = 128 << 10;
@@ -45,7 +46,7 @@ const AGAIN_NS: u64 = 5_000_000_000;
 /// The copy plan for one group with live records in the segment.
 #[derive(Clone, Copy, Debug)]
 struct Copying {
-    at: u32,
+    at: GroupIdx,
     uid: u128,
     /// The slot after which the group's log will begin, with the next index and the bytes written at that slot.
     base: (Slot, u64, u64),
@@ -61,9 +62,9 @@ struct Copying {
 #[derive(Clone, Copy, Debug)]
 enum Item {
     /// The group's apply state at the new start of its log. `is_read` is false if the WAL has no record of that state.
-    Base { at: u32, uid: u128, base: (Slot, u64, u64), is_read: bool },
+    Base { at: GroupIdx, uid: u128, base: (Slot, u64, u64), is_read: bool },
     /// A chosen value, and the index of the first entry that took effect with it, or 0.
-    Value { at: u32, uid: u128, slot: Slot, first_index: u64 },
+    Value { at: GroupIdx, uid: u128, slot: Slot, first_index: u64 },
 }
 
 /// The compaction batch in flight.
@@ -71,7 +72,7 @@ enum Item {
 struct Lot {
     items: Vec<Item>,
     /// Groups whose copy this batch completes, each with its last copied slot.
-    ended: Vec<(u32, u128, Slot)>,
+    ended: Vec<(GroupIdx, u128, Slot)>,
     since_ns: u64,
     /// The last WAL frame with a copy; `None` while the records are being read.
     frame: Option<u64>,
@@ -84,7 +85,7 @@ pub(super) struct Cleaning {
     queue: VecDeque<Copying>,
     lot: Option<Lot>,
     /// The WAL locations of copies that may not be durable yet.
-    placed: Vec<(u32, Tracked, RecordPlace, u64)>,
+    placed: Vec<(GroupIdx, Tracked, RecordPlace, u64)>,
     again_ns: u64,
     /// Bytes written to the WAL, minus [`COST`] times the bytes copied: see [`Shard::is_worth_copying`].
     credit: i64,
@@ -106,7 +107,7 @@ impl Cleaning {
     }
 
     /// Drops the pending copies of a removed group.
-    pub(super) fn forget(&mut self, at: u32) {
+    pub(super) fn forget(&mut self, at: GroupIdx) {
         self.queue.retain(|copy| copy.at != at);
         self.placed.retain(|(group, ..)| *group != at);
     }
@@ -122,13 +123,13 @@ impl Group {
 }
 
 impl Shard {
-    fn is_copied(&self, at: u32, uid: u128) -> bool {
-        let group = &self.groups[at as usize];
+    fn is_copied(&self, at: GroupIdx, uid: u128) -> bool {
+        let group = &self.groups[at];
         group.names.uid == uid && group.kind != GroupKind::Gone && !group.still
     }
 
     /// Starts compacting the oldest segment if that is worthwhile. `retaining` lists the groups that need the segment.
-    pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, retaining: &[u32], window: Window) {
+    pub(super) fn begin_cleaning(&mut self, oldest: SegmentInfo, retaining: &[GroupIdx], window: Window) {
         assert!(oldest.sealed, "only sealed segments are compacted");
         if self.cleaning.is_any() || self.now_ns < self.cleaning.again_ns || self.moves.is_any() || self.stopping {
             return;
@@ -141,14 +142,14 @@ impl Shard {
         }
     }
 
-    fn plan_copy(&self, at: u32, generation: u64, window: Window) -> Option<Copying> {
-        let group = &self.groups[at as usize];
+    fn plan_copy(&self, at: GroupIdx, generation: u64, window: Window) -> Option<Copying> {
+        let group = &self.groups[at];
         let (uid, durable) = (group.names.uid, self.writer.durable_through());
         let to = self.begin_uncopied(group, generation)?;
         let may_begin = |anchor: &Anchor| {
             (group.gone..to).contains(&anchor.slot)
                 && anchor.sequence <= durable
-                && (anchor.slot == group.gone || self.needs(at as usize, anchor, window).is_none())
+                && (anchor.slot == group.gone || self.needs(at, anchor, window).is_none())
         };
         let base = match group.last_states(may_begin).max_by_key(|anchor| anchor.slot) {
             Some(anchor) => (anchor.slot, anchor.next_index, anchor.written),
@@ -170,7 +171,7 @@ impl Shard {
         let bytes: u64 = plan.iter().map(|copy| copy.bytes).sum();
         let total = self.writer.bytes_live();
         // These bytes are copied once per full turnover of the WAL.
-        let live: u64 = plan.iter().map(|copy| self.groups[copy.at as usize].live_bytes(|_| false)).sum();
+        let live: u64 = plan.iter().map(|copy| self.groups[copy.at].live_bytes(|_| false)).sum();
         let is_replaced = 4 * live <= total && 0 <= self.cleaning.credit;
         let is_full =
             total >= self.writer.bytes_max() / 8 * 7 || self.writer.starved().is_some() || self.is_shrinking();
@@ -178,7 +179,7 @@ impl Shard {
         let is_little = 4 * bytes <= oldest.bytes_used || is_replaced;
         // A trim request waits for any copy that advances the start of its group's log, however little that frees.
         let is_awaited =
-            plan.iter().any(|copy| copy.base.0 > self.groups[copy.at as usize].gone && self.has_trim_order(copy.at));
+            plan.iter().any(|copy| copy.base.0 > self.groups[copy.at].gone && self.has_trim_order(copy.at));
         fits && (is_little
             || is_awaited
             || (is_full || self.trim_is_ordered(oldest.generation)) && self.compaction_frees(window))
@@ -204,7 +205,7 @@ impl Shard {
         }
         let lot = self.cleaning.lot.take().expect("a batch is in flight");
         for (at, tracked, place, sequence) in std::mem::take(&mut self.cleaning.placed) {
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             match tracked {
                 Tracked::Copy { slot, ballot } => {
                     let RecordPlace { generation, offset, bytes } = place;
@@ -218,7 +219,7 @@ impl Shard {
         }
         for (at, uid, to) in lot.ended {
             if self.is_copied(at, uid) {
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 group.kept_to = to.max(group.kept_to);
                 group.old_copy.set(None);
             }
@@ -237,11 +238,11 @@ impl Shard {
         let (mut items, mut places, mut ended, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
         while let Some(mut copy) = self.cleaning.queue.pop_front() {
             let Copying { at, uid, base, to, .. } = copy;
-            if !self.is_copied(at, uid) || self.groups[at as usize].gone > base.0 {
+            if !self.is_copied(at, uid) || self.groups[at].gone > base.0 {
                 // The group was trimmed further or removed. The next retention scan reconsiders it.
                 continue;
             }
-            let group = &self.groups[at as usize];
+            let group = &self.groups[at];
             if !copy.begun {
                 copy.begun = true;
                 let anchor = group.anchor_at(base.0);
@@ -293,8 +294,8 @@ impl Shard {
         }
     }
 
-    fn cleaning_failed(&mut self, at: u32, reason: &str) {
-        let group = self.groups[at as usize].names.id;
+    fn cleaning_failed(&mut self, at: GroupIdx, reason: &str) {
+        let group = self.groups[at].names.id;
         tracing::error!(group, reason, "compaction failed: the WAL keeps growing until a retry succeeds");
         self.cleaning.queue.clear();
         self.cleaning.lot = None;
@@ -360,7 +361,7 @@ impl Shard {
     /// Records the locations of a WAL frame's tracked records, once the frame's own location is known.
     pub(super) fn note_places(
         &mut self,
-        tracked: &[(u32, Tracked, synod_wal::frame::RecordSpan)],
+        tracked: &[(GroupIdx, Tracked, synod_wal::frame::RecordSpan)],
         (generation, offset): (u64, u64),
         sequence: u64,
     ) {
@@ -369,7 +370,7 @@ impl Shard {
                 RecordPlace { generation, offset: offset + u64::from(span.start), bytes: span.end - span.start };
             match *tracked {
                 Tracked::State { slot, next_index, written } => {
-                    self.groups[*at as usize].anchors.insert(Anchor { slot, next_index, written, place, sequence });
+                    self.groups[*at].anchors.insert(Anchor { slot, next_index, written, place, sequence });
                     self.retention.looked.anchored = sequence;
                 }
                 Tracked::Base { .. } | Tracked::Copy { .. } => {

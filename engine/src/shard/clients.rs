@@ -178,7 +178,7 @@ impl Shard {
             return Err(Rejection::TooLarge);
         }
         if self.placement.shard(group) == self.shard.0 {
-            let at = self.group_at(group).ok_or_else(|| self.not_here(group))?;
+            let at = self.groups.find(group).ok_or_else(|| self.not_here(group))?;
             self.admit(at, 0, self.now_ns)?;
         }
         self.large.budget.take(bytes)
@@ -193,23 +193,13 @@ impl Shard {
     /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's
     /// groups with ids above `behind`.
     pub(crate) fn infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
-        let places =
-            if group >= SHARDS { self.places_after(behind) } else { self.electorate_at(group).into_iter().collect() };
+        let places = if group >= SHARDS {
+            self.groups.page_after(behind)
+        } else {
+            self.groups.find_group_or_catalog(group).into_iter().collect()
+        };
         let groups = places.into_iter().map(|at| self.group_info(at)).collect();
         ReplyV1::Info { node: self.node, process: std::process::id(), shards: self.shard.1 as u32, groups }
-    }
-
-    /// One page of user-visible groups with ids above `after`, sorted by id. Avoids a full scan: there may be very many
-    /// static groups, and they are already sorted.
-    pub(super) fn places_after(&self, after: GroupId) -> Vec<u32> {
-        let number = |at: u32| self.groups[at as usize].names.id;
-        let begin = usize::try_from(after / self.shard.1 as u64).unwrap_or(usize::MAX);
-        let configured = self.by_id.iter().skip(begin).flatten().copied().filter(|at| number(*at) > after);
-        let others = self.moves.guests().chain(self.made.places()).filter(|at| number(*at) > after);
-        let mut places: Vec<u32> = configured.take(GROUPS_TOLD_MAX).chain(others).collect();
-        places.sort_unstable_by_key(|at| number(*at));
-        places.truncate(GROUPS_TOLD_MAX);
-        places
     }
 
     pub(crate) fn reply_append(&mut self, connection: u64, request: u64, outcome: Outcome) {

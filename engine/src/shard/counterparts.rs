@@ -16,6 +16,7 @@ use super::support::Granted;
 use super::{Notice, Shard};
 use crate::api::outcome::NodeId;
 use crate::api::shard_map::ShardOf;
+use crate::state::group_idx::GroupIdx;
 
 /// Votes and reads store a peer index in 16 bits. This leaves headroom for nodes registered later.
 const PEERS_MAX: usize = 1 << 15;
@@ -67,9 +68,9 @@ impl Shard {
 
     /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
     /// count.
-    pub(super) fn is_counterpart(&self, at: u32, peer: &Peer) -> bool {
+    pub(super) fn is_counterpart(&self, at: GroupIdx, peer: &Peer) -> bool {
         peer.shard.is_some_and(|ShardOf { shard, shards }| {
-            let home = self.groups[at as usize].names.home;
+            let home = self.groups[at].names.home;
             shards == self.shard.1
                 || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard.0
                 || is_any(AnyBug::AnyShardStandsForItsNode)
@@ -77,17 +78,17 @@ impl Shard {
     }
 
     /// A group's counterpart on the node with this index.
-    pub(super) fn counterpart(&self, at: u32, place: usize) -> Option<usize> {
+    pub(super) fn counterpart(&self, at: GroupIdx, place: usize) -> Option<usize> {
         self.nodes.peers(place).iter().copied().find(|peer| self.is_counterpart(at, &self.peers[*peer]))
     }
 
     /// A group's counterpart on a node.
-    pub(super) fn peer_on(&self, at: u32, node: NodeId) -> Option<usize> {
+    pub(super) fn peer_on(&self, at: GroupIdx, node: NodeId) -> Option<usize> {
         self.counterpart(at, self.nodes.place(node)?)
     }
 
     /// A group's counterparts on all nodes.
-    pub(super) fn counterparts(&self, at: u32) -> impl Iterator<Item = &Peer> {
+    pub(super) fn counterparts(&self, at: GroupIdx) -> impl Iterator<Item = &Peer> {
         self.peers.iter().filter(move |peer| self.is_counterpart(at, peer))
     }
 

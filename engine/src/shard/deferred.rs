@@ -11,6 +11,7 @@ use super::request::ShardRequest;
 use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
 use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 #[derive(Default)]
 pub(super) struct Deferred {
@@ -59,11 +60,11 @@ impl Deferred {
 impl Shard {
     /// Whether this node leads the group, and its `before_propose` hook is unavailable because of an apply job.
     fn awaits_preparation(&self, group: GroupId) -> bool {
-        let awaits = |at: u32| {
-            let group = &self.groups[at as usize];
+        let awaits = |at: GroupIdx| {
+            let group = &self.groups[at];
             group.prepares && group.is_machine_lent() && group.replica.epoch().is_some()
         };
-        !self.stopping && self.group_at(group).is_some_and(awaits)
+        !self.stopping && self.groups.find(group).is_some_and(awaits)
     }
 
     /// Queues the request if it must wait; otherwise returns it.

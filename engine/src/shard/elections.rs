@@ -20,6 +20,7 @@ use super::group::Group;
 use super::links::Peer;
 use super::pulse::HEARTBEAT_NS;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Enough concurrent elections to share WAL frames and syncs, but few enough to finish within their timeouts.
@@ -63,9 +64,9 @@ pub(crate) enum Election {
 /// The timers and elections of a shard's groups.
 #[derive(Debug)]
 pub(crate) struct Elections {
-    timers: BTreeSet<(u64, u32)>,
+    timers: BTreeSet<(u64, GroupIdx)>,
     /// A FIFO queue with each [`Election::Due`] group once, plus stale entries.
-    due: VecDeque<u32>,
+    due: VecDeque<GroupIdx>,
     running: usize,
     pub(crate) max: usize,
     /// How long the last WAL frame took to become durable.
@@ -116,8 +117,8 @@ impl Group {
 }
 
 impl Shard {
-    pub(super) fn arm_timer(&mut self, at: u32, rearm: bool) {
-        let group = &self.groups[at as usize];
+    pub(super) fn arm_timer(&mut self, at: GroupIdx, rearm: bool) {
+        let group = &self.groups[at];
         let (wanted, armed, election) = (group.replica.timer(), group.timer.0, group.election);
         if wanted == armed && !rearm {
             return;
@@ -125,14 +126,14 @@ impl Shard {
         let deadline = match wanted {
             Timer::Off => None,
             Timer::Election => {
-                let new = self.groups[at as usize].replica.promised() == Ballot::ZERO;
+                let new = self.groups[at].replica.promised() == Ballot::ZERO;
                 // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
-                let defers = self.shuns_leadership() || self.groups[at as usize].transfer.is_some();
+                let defers = self.shuns_leadership() || self.groups[at].transfer.is_some();
                 let range = match election {
                     Election::Running => ELECTION_NS,
                     Election::Ordered => ELECTION_FIRST_NS,
                     Election::None | Election::Due if defers => ELECTION_FIRST_NS,
-                    Election::None | Election::Due if self.groups[at as usize].early_tries > 0 => ELECTION_PREFERRED_NS,
+                    Election::None | Election::Due if self.groups[at].early_tries > 0 => ELECTION_PREFERRED_NS,
                     Election::None | Election::Due if new => ELECTION_FIRST_NS,
                     Election::None | Election::Due => ELECTION_NS,
                 };
@@ -148,14 +149,14 @@ impl Shard {
             Timer::Learn if self.asks_rarely(at) => Some(self.now_ns + LEARN_RARELY_NS),
             Timer::Learn => Some(self.now_ns + self.timeouts.scaled(LEARN_NS)),
         };
-        self.groups[at as usize].timer = (wanted, deadline);
+        self.groups[at].timer = (wanted, deadline);
         self.queue_timer(at);
     }
 
     /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
     /// timer for every slot.
-    fn queue_timer(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    fn queue_timer(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let Some(deadline) = group.timer.1 else { return };
         if group.timer_queued.is_none_or(|queued| deadline < queued) {
             if let Some(queued) = group.timer_queued.replace(deadline) {
@@ -167,9 +168,9 @@ impl Shard {
 
     /// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica
     /// that waited out each such peer would never catch up.
-    fn asks_in_vain(&self, at: u32) -> bool {
-        let Some(asked) = self.groups[at as usize].replica.asks() else { return false };
-        let votes = self.groups[at as usize].replica.votes();
+    fn asks_in_vain(&self, at: GroupIdx) -> bool {
+        let Some(asked) = self.groups[at].replica.asks() else { return false };
+        let votes = self.groups[at].replica.votes();
         let in_vain = self.peer_of(at, asked).is_none_or(|peer| {
             // A witness has no values for a learner.
             !self.peers[peer].is_up() || !votes && self.replica_of(at, peer).is_witness()
@@ -199,30 +200,30 @@ impl Shard {
             && deadline + grace_ns <= self.now_ns
         {
             self.elections.timers.pop_first();
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             group.timer_queued = None;
             if group.timer.1.take_if(|due| *due == deadline).is_none() {
                 self.queue_timer(at);
                 continue;
             }
             self.end_election(at);
-            let election = self.groups[at as usize].timer.0 == Timer::Election;
+            let election = self.groups[at].timer.0 == Timer::Election;
             // The preferred leader is queued even while votes are blocked, so that it goes first.
-            let early = election && self.groups[at as usize].early_tries > 0;
+            let early = election && self.groups[at].early_tries > 0;
             if self.wal_stuck() || self.yields(at) || !self.may_vote() && !early || self.learn_waits(at) {
                 mark(Mark::TimerPutOff);
                 self.arm_timer(at, true);
             } else if election {
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 if group.election != Election::Due {
                     group.election = Election::Due;
                     self.elections.due.push_back(at);
                 }
             } else {
-                let in_vain = &mut self.groups[at as usize].asking.in_vain;
+                let in_vain = &mut self.groups[at].asking.in_vain;
                 *in_vain = in_vain.saturating_add(1);
                 self.act(at, &[], |r, out| r.timeout(out));
-                if self.groups[at as usize].timer.1.is_none() {
+                if self.groups[at].timer.1.is_none() {
                     self.arm_timer(at, true);
                 }
             }
@@ -236,7 +237,7 @@ impl Shard {
             return;
         }
         while let Some(at) = self.elections.due.front().copied() {
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             if group.timer != (Timer::Election, None) {
                 // Stale entry: the replica has since heard from a leader or a candidate.
                 self.elections.due.pop_front();
@@ -254,42 +255,42 @@ impl Shard {
                 self.arm_timer(at, true);
                 continue;
             }
-            self.groups[at as usize].election = Election::Running;
+            self.groups[at].election = Election::Running;
             self.elections.running += 1;
-            let tries = &mut self.groups[at as usize].early_tries;
+            let tries = &mut self.groups[at].early_tries;
             *tries = tries.saturating_sub(1);
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             group.replica.campaign_above(group.apply.epoch());
             self.act(at, &[], |r, out| r.timeout(out));
-            if self.groups[at as usize].timer == (Timer::Election, None) {
+            if self.groups[at].timer == (Timer::Election, None) {
                 self.arm_timer(at, true);
             }
         }
     }
 
     /// Ends the group's election if it has a leader now. Called after each replica event.
-    pub(super) fn note_election(&mut self, at: u32) {
-        let group = &self.groups[at as usize];
+    pub(super) fn note_election(&mut self, at: GroupIdx) {
+        let group = &self.groups[at];
         if matches!(group.election, Election::Running | Election::Ordered) && !group.is_electing() {
             self.end_election(at);
         }
     }
 
     /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
-    pub(super) fn note_successor(&mut self, at: u32, vote: &Vote<Payload>) {
-        let group = &self.groups[at as usize];
+    pub(super) fn note_successor(&mut self, at: GroupIdx, vote: &Vote<Payload>) {
+        let group = &self.groups[at];
         if let Vote::Prepare { ballot, order, .. } = vote
             && *order != Ballot::ZERO
             && *ballot > group.replica.promised()
         {
             self.end_election(at);
-            self.groups[at as usize].election = Election::Ordered;
+            self.groups[at].election = Election::Ordered;
         }
     }
 
     /// Stops counting the group's election towards the limit.
-    fn end_election(&mut self, at: u32) {
-        let election = &mut self.groups[at as usize].election;
+    fn end_election(&mut self, at: GroupIdx) {
+        let election = &mut self.groups[at].election;
         self.elections.running -= usize::from(*election == Election::Running);
         if *election != Election::Due {
             *election = Election::None;
@@ -297,10 +298,10 @@ impl Shard {
     }
 
     /// Cancels the election and timer of a removed or frozen group.
-    pub(super) fn forget_election(&mut self, at: u32) {
+    pub(super) fn forget_election(&mut self, at: GroupIdx) {
         self.end_election(at);
-        self.groups[at as usize].timer.1 = None;
-        if let Some(deadline) = self.groups[at as usize].timer_queued.take() {
+        self.groups[at].timer.1 = None;
+        if let Some(deadline) = self.groups[at].timer_queued.take() {
             self.elections.timers.remove(&(deadline, at));
         }
     }
@@ -317,8 +318,8 @@ impl Shard {
             return;
         }
         self.elections.silent_peers = (silent, self.next_sweep_ns(SILENT_AGAIN_NS));
-        for at in 0..self.groups.len() as u32 {
-            let replica = &self.groups[at as usize].replica;
+        for at in self.groups.indexes() {
+            let replica = &self.groups[at].replica;
             let quorums = replica.quorums();
             if replica.leads()
                 && (all_gone || self.yields(at) || self.reachable(at, replica.configuration()) < quorums.phase_2)

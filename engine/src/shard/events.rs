@@ -6,6 +6,7 @@ use synod_core::Ballot;
 
 use super::Shard;
 use crate::api::outcome::{Epoch, GroupId, NodeId};
+use crate::state::group_idx::GroupIdx;
 
 /// Something that happened to a group or a shard, as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -152,9 +153,9 @@ impl Shard {
     }
 
     /// Reports a leader change to the listener, if there is one.
-    pub(super) fn tell_leader(&mut self, at: u32) {
+    pub(super) fn tell_leader(&mut self, at: GroupIdx) {
         let Some(listener) = &self.events else { return };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         // Fast path: no change.
         if group.told_leader == group.replica.leader() {
             return;
@@ -165,21 +166,21 @@ impl Shard {
         }
         let leader = epoch.and_then(|ballot| Some(group.replica.configuration().voter(ballot.member)?.node));
         listener(&Event::LeaderChanged { group: group.names.id, leader, epoch: epoch.map(Epoch) });
-        self.groups[at as usize].told_leader = epoch;
+        self.groups[at].told_leader = epoch;
         self.measures.leader_changes += u64::from(leader.is_some());
     }
 
     /// The ballot of the group's leader. This node counts as leader only once it accepts proposals.
-    fn leading_ballot(&self, at: u32) -> Option<Ballot> {
-        let replica = &self.groups[at as usize].replica;
+    fn leading_ballot(&self, at: GroupIdx) -> Option<Ballot> {
+        let replica = &self.groups[at].replica;
         let ballot = replica.leader()?;
         let own = replica.configuration().voter(ballot.member).is_some_and(|voter| voter.node == self.node);
         if own { replica.epoch() } else { Some(ballot) }
     }
 
-    pub(super) fn tell_configuration(&self, at: u32) {
+    pub(super) fn tell_configuration(&self, at: GroupIdx) {
         let Some(listener) = &self.events else { return };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let configuration = group.replica.configuration();
         if !group.kind.is_visible() {
             return;

@@ -27,6 +27,7 @@ use super::group::{Group, Pending};
 use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 /// A shard's apply queues and jobs.
 #[derive(Default)]
@@ -35,9 +36,9 @@ pub(crate) struct Feeding {
     limits: Option<(usize, usize)>,
     bytes: usize,
     /// Groups that may have work for an apply thread. May contain duplicates.
-    due: Vec<u32>,
+    due: Vec<GroupIdx>,
     /// Groups whose next batch did not fit in the queues.
-    starved: BTreeSet<u32>,
+    starved: BTreeSet<GroupIdx>,
     jobs: Vec<ApplyJob>,
     loans: usize,
     /// The number of finished jobs.
@@ -105,9 +106,9 @@ impl Group {
 
 impl Shard {
     /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
-    pub(super) fn may_hand_over(&mut self, at: u32) -> bool {
+    pub(super) fn may_hand_over(&mut self, at: GroupIdx) -> bool {
         let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let is_full = group.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
         let has_room = !is_full && self.feeding.bytes <= all_bytes || !group.has_machine();
         if !has_room {
@@ -118,19 +119,19 @@ impl Shard {
     }
 
     /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
-    pub(super) fn hand_over(&mut self, at: u32, slot: Slot, first_index: u64, body: &[u8]) {
-        let needed_index = self.groups[at as usize].machine_next;
+    pub(super) fn hand_over(&mut self, at: GroupIdx, slot: Slot, first_index: u64, body: &[u8]) {
+        let needed_index = self.groups[at].machine_next;
         self.deliver(at, Delivery { slot, first_index, needed_index, large: None, bytes: body });
     }
 
     /// Delivers a reassembled large entry whose last part is in `slot`.
-    pub(super) fn hand_over_large(&mut self, at: u32, slot: Slot, index: u64, entry: Vec<u8>) {
-        let (needed_index, large) = (self.groups[at as usize].machine_next, Some((entry.len() as u32).to_le_bytes()));
+    pub(super) fn hand_over_large(&mut self, at: GroupIdx, slot: Slot, index: u64, entry: Vec<u8>) {
+        let (needed_index, large) = (self.groups[at].machine_next, Some((entry.len() as u32).to_le_bytes()));
         self.deliver(at, Delivery { slot, first_index: index, needed_index, large, bytes: entry });
     }
 
-    fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(&mut self, at: u32, delivery: Delivery<B>) {
-        let group = &mut self.groups[at as usize];
+    fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(&mut self, at: GroupIdx, delivery: Delivery<B>) {
+        let group = &mut self.groups[at];
         if group.machine.is_none() && !group.is_machine_lent() || self.fatal.is_some() {
             return;
         }
@@ -159,40 +160,40 @@ impl Shard {
     }
 
     /// Returns the group's queue, and schedules a check for work at the end of the turn.
-    fn queue_of(&mut self, at: u32) -> &mut ApplyQueue {
+    fn queue_of(&mut self, at: GroupIdx) -> &mut ApplyQueue {
         self.feeding.due.push(at);
-        self.groups[at as usize].queue.get_or_insert_default()
+        self.groups[at].queue.get_or_insert_default()
     }
 
     /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
-    pub(super) fn queue_query(&mut self, at: u32, query: Query) {
-        debug_assert!(self.feeding.has_threads() && self.groups[at as usize].machine.is_some());
+    pub(super) fn queue_query(&mut self, at: GroupIdx, query: Query) {
+        debug_assert!(self.feeding.has_threads() && self.groups[at].machine.is_some());
         self.queue_of(at).push_query(query);
     }
 
     /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
-    pub(super) fn queue_checkpoint(&mut self, at: u32, state: ApplyState) {
+    pub(super) fn queue_checkpoint(&mut self, at: GroupIdx, state: ApplyState) {
         self.queue_of(at).plan_checkpoint(state);
     }
 
     /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
-    pub(super) fn cancel_queued_checkpoint(&mut self, at: u32) {
-        if self.groups[at as usize].queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some() {
+    pub(super) fn cancel_queued_checkpoint(&mut self, at: GroupIdx) {
+        if self.groups[at].queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some() {
             self.end_checkpoint(at);
         }
     }
 
     /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
-    pub(super) fn note_unanswered(&mut self, at: u32, pending: &Pending) {
-        let index = self.groups[at as usize].apply.next_index - 1;
+    pub(super) fn note_unanswered(&mut self, at: GroupIdx, pending: &Pending) {
+        let index = self.groups[at].apply.next_index - 1;
         if self.feeding.has_threads() && self.awaits_machine(at, index) {
             self.queue_of(at).note_unanswered(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
         }
     }
 
     /// Whether an outcome must wait for the state machine to apply `index`.
-    pub(super) fn awaits_machine(&self, at: u32, index: u64) -> bool {
-        let group = &self.groups[at as usize];
+    pub(super) fn awaits_machine(&self, at: GroupIdx, index: u64) -> bool {
+        let group = &self.groups[at];
         if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
             group.applied_next() <= index && group.has_machine() && !group.checkpoints.lacks
         } else {
@@ -201,14 +202,14 @@ impl Shard {
     }
 
     /// Whether an apply thread still has work to do for the group.
-    pub(super) fn is_applying(&self, at: u32) -> bool {
-        self.groups[at as usize].is_machine_busy() || self.feeding.starved.contains(&at)
+    pub(super) fn is_applying(&self, at: GroupIdx) -> bool {
+        self.groups[at].is_machine_busy() || self.feeding.starved.contains(&at)
     }
 
     /// Turns the work queued in this turn into jobs.
     pub(super) fn lend_machines(&mut self) {
         while let Some(at) = self.feeding.due.pop() {
-            let Group { names, queue, machine, answers, machine_next, .. } = &mut self.groups[at as usize];
+            let Group { names, queue, machine, answers, machine_next, .. } = &mut self.groups[at];
             let job = queue.as_mut().and_then(|queue| queue.lend((at, names.id), machine, answers, *machine_next));
             self.feeding.loans += usize::from(job.is_some());
             self.feeding.jobs.extend(job);
@@ -219,12 +220,12 @@ impl Shard {
     /// Takes back a state machine from a finished job.
     pub(crate) fn on_applied_job(&mut self, ApplyDone { at, machine, result }: ApplyDone) {
         assert!(self.feeding.loans > 0, "a job finishes once");
-        assert!(self.groups[at as usize].machine.is_none(), "a state machine has one owner");
+        assert!(self.groups[at].machine.is_none(), "a state machine has one owner");
         self.feeding.loans -= 1;
         self.feeding.ended += 1;
         let number = self.feeding.ended;
         self.feeding.bytes -= self.queue_of(at).end_loan(number);
-        self.groups[at as usize].machine = Some(machine);
+        self.groups[at].machine = Some(machine);
         match result {
             Err(reason) => return self.fail(reason),
             Ok(None) => {}
@@ -236,8 +237,8 @@ impl Shard {
     }
 
     /// Shrinks the backlog after the state machine has applied entries or was restored.
-    pub(super) fn note_machine_progress(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_machine_progress(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let next_index = group.applied_next();
         group.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
     }
@@ -246,15 +247,15 @@ impl Shard {
     fn feed_starved(&mut self) {
         let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
         let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
-        starved.sort_by_key(|at| self.groups[*at as usize].queue.as_deref().map(order));
+        starved.sort_by_key(|at| self.groups[*at].queue.as_deref().map(order));
         starved.into_iter().for_each(|at| self.feed_machine(at));
     }
 
     /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
-    pub(super) fn forget_queue(&mut self, at: u32) {
+    pub(super) fn forget_queue(&mut self, at: GroupIdx) {
         self.cancel_queued_checkpoint(at);
         self.feeding.starved.remove(&at);
-        if let Some(queue) = self.groups[at as usize].queue.take() {
+        if let Some(queue) = self.groups[at].queue.take() {
             assert!(!queue.is_lent(), "a group cannot leave during an apply job");
             assert!(queue.bytes() <= self.feeding.bytes);
             self.feeding.bytes -= queue.bytes();

@@ -17,6 +17,7 @@ use crate::codec::persist::base_record;
 use crate::state::apply::ApplyState;
 use crate::state::directory::Order;
 use crate::state::formats::{of_header, of_state};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{BatchHeader, Payload};
 use crate::state::sessions::command::{Command, is_command, is_session};
 
@@ -58,15 +59,15 @@ impl Shard {
     }
 
     /// Records the formats that a group's state machine needs after a restore.
-    pub(crate) fn require_formats_of_state(&mut self, at: u32) {
-        let formats = self.groups[at as usize].machine.as_ref().map(|machine| machine.formats_of_state());
+    pub(crate) fn require_formats_of_state(&mut self, at: GroupIdx) {
+        let formats = self.groups[at].machine.as_ref().map(|machine| machine.formats_of_state());
         formats.into_iter().flatten().for_each(|format| self.require_format(format));
     }
 
     /// Records the formats and fence that a record needs, before it is appended. `received` is the buffer with its
     /// value.
     #[inline]
-    pub(super) fn guard_record(&mut self, at: u32, record: &Record<Payload>, received: &[u8]) {
+    pub(super) fn guard_record(&mut self, at: GroupIdx, record: &Record<Payload>, received: &[u8]) {
         match record {
             Record::Accept { value, .. } | Record::Learned { value, .. } => {
                 let Body::Batch(payload) = &value.body else { return };
@@ -74,12 +75,12 @@ impl Shard {
                 if header.client != 0 && !is_session(header.client) {
                     self.guard_header(header);
                 }
-                if self.groups[at as usize].has_unused_formats && !value.is_stub() && !is_command(header.client) {
+                if self.groups[at].has_unused_formats && !value.is_stub() && !is_command(header.client) {
                     self.guard_entries(at, payload, received);
                 }
             }
             Record::Installed { .. } => {
-                let state = &self.groups[at as usize].apply;
+                let state = &self.groups[at].apply;
                 let (format, needs_fence) = (of_state(state), state.keep.is_some());
                 format.into_iter().for_each(|format| self.require_format(format));
                 self.fence_if(needs_fence);
@@ -94,8 +95,8 @@ impl Shard {
         self.fence_if(sets_retention || matches!(Order::of(client, sequence), Some(Order::Piece(_))));
     }
 
-    fn guard_entries(&mut self, at: u32, payload: &Payload, received: &[u8]) {
-        let group = &mut self.groups[at as usize];
+    fn guard_entries(&mut self, at: GroupIdx, payload: &Payload, received: &[u8]) {
+        let group = &mut self.groups[at];
         debug_assert!(!group.unused_formats.is_empty(), "`has_unused_formats` is up to date");
         let (unused, mut needed) = (&mut group.unused_formats, Vec::new());
         payload.with_parts(received, |parts| match (payload.header().part, parts) {

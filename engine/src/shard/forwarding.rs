@@ -184,7 +184,7 @@ impl Shard {
             let Some(mut submitter) = self.forwarding.submitters.remove(&key) else { continue };
             self.forwarding.bytes -= submitter.bytes();
             let (group, home) = (key.0, self.placement.shard(key.0));
-            if home != self.shard.0 && self.group_at(group).is_none() {
+            if home != self.shard.0 && self.groups.find(group).is_none() {
                 self.forwarding.active.remove(&key);
                 if !submitter.is_idle() {
                     self.pass_submitter(group, home, submitter);
@@ -205,15 +205,15 @@ impl Shard {
 
     fn step_submitter(&mut self, group: GroupId, submitter: &mut Submitter) {
         let (now_ns, timeout_ns) = (self.now_ns, self.timeouts.scaled(RESPONSE_NS));
-        if self.group_at(group).is_none() && self.not_here(group) == Rejection::UnknownGroup {
+        if self.groups.find(group).is_none() && self.not_here(group) == Rejection::UnknownGroup {
             return submitter.fail_all(Rejection::UnknownGroup.into());
         }
-        let at = self.group_at(group).filter(|_| !self.is_witness());
+        let at = self.groups.find(group).filter(|_| !self.is_witness());
         submitter.identified.finish(
             |committed| at.is_none_or(|at| self.has_applied(at, committed)),
             |committed| self.recall_answers(at?, committed),
         );
-        let copy = at.map(|at| &self.groups[at as usize]);
+        let copy = at.map(|at| &self.groups[at]);
         let (has_copy, votes) = (copy.is_some(), copy.is_some_and(|copy| copy.replica.votes()));
         submitter.end_lost(|session, sequence, since_ns| match copy {
             Some(copy) => copy.apply.sessions.has_committed(session ^ copy.kind.session_mark(), sequence, 1),
@@ -259,7 +259,7 @@ impl Shard {
 
     /// The peers that have a replica of a group, whether this node has one or not.
     fn replicas_of(&self, group: GroupId) -> Vec<usize> {
-        match (self.group_at(group), self.directory_of(group)) {
+        match (self.groups.find(group), self.directory_of(group)) {
             (Some(at), _) => self.sharers(at),
             (None, Some((place, _))) => self.holders_of(group).filter_map(|node| self.peer_on(place, node)).collect(),
             (None, None) => Vec::new(),
@@ -285,9 +285,9 @@ impl Shard {
         if let Some(epoch) = self.leads_at(group) {
             return Some(Ok(Route { peer: None, epoch }));
         }
-        let (peer, epoch) = match self.group_at(group).filter(|at| self.groups[*at as usize].replica.votes()) {
+        let (peer, epoch) = match self.groups.find(group).filter(|at| self.groups[*at].replica.votes()) {
             Some(at) => {
-                let ballot = self.groups[at as usize].replica.leader()?;
+                let ballot = self.groups[at].replica.leader()?;
                 (self.peer_of(at, ballot.member)?, ballot.pack())
             }
             None => self.locate(group, submitter)?,
@@ -347,7 +347,7 @@ impl Shard {
     pub(super) fn on_forwarding(&mut self, peer: usize, connection: u64, body: &[u8]) -> Result<(), Malformed> {
         let (group, message, tail) = ForwardMessage::decode(body)?;
         let (now_ns, node) = (self.now_ns, self.peers[peer].node);
-        let at = self.group_at(group).filter(|at| self.is_counterpart(*at, &self.peers[peer]));
+        let at = self.groups.find(group).filter(|at| self.is_counterpart(*at, &self.peers[peer]));
         match message {
             ForwardMessage::Interest => at.into_iter().for_each(|at| {
                 self.note_interest(at, peer);

@@ -16,6 +16,7 @@ use synod_wal::record::{RecordHeader, record_bytes};
 
 use super::links::Part;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// The minimum initial size of a frame's buffer, which grows on demand.
@@ -24,7 +25,7 @@ const FRAME_BYTES_MIN: usize = 4 << 10;
 /// A value in a WAL frame, to be entered into the WAL index.
 #[derive(Debug)]
 pub(crate) struct Held {
-    pub(crate) group: u32,
+    pub(crate) group: GroupIdx,
     pub(crate) slot: Slot,
     pub(crate) ballot: Ballot,
     pub(crate) span: RecordSpan,
@@ -50,7 +51,7 @@ pub(crate) struct Filling {
     pub(crate) frame: Rc<SharedFrame>,
     pub(crate) waits: Waits,
     pub(crate) held: Vec<Held>,
-    pub(crate) tracked: Vec<(u32, Tracked, RecordSpan)>,
+    pub(crate) tracked: Vec<(GroupIdx, Tracked, RecordSpan)>,
     /// Records to send once the frame is sealed: (peer, records).
     pub(crate) sends: Vec<(u16, Part)>,
     /// Whether this is an empty marker frame: see [`Frames::push_mark`].
@@ -61,15 +62,15 @@ pub(crate) struct Filling {
 #[derive(Debug, Default)]
 pub(crate) struct Waits {
     /// The sequence number of each group's last record in the frame.
-    pub(crate) marks: Vec<(u32, RecordSeq)>,
+    pub(crate) marks: Vec<(GroupIdx, RecordSeq)>,
     /// (peer, group, vote).
-    pub(crate) votes: Vec<(u16, u32, Vote<Payload>)>,
+    pub(crate) votes: Vec<(u16, GroupIdx, Vote<Payload>)>,
 }
 
 impl Waits {
     /// Queues a vote. While the disk is stalled, candidates and leaders keep retrying, so superseded votes are dropped
     /// before the list reallocates.
-    pub(crate) fn push_vote(&mut self, peer: u16, group: u32, vote: Vote<Payload>) {
+    pub(crate) fn push_vote(&mut self, peer: u16, group: GroupIdx, vote: Vote<Payload>) {
         if self.votes.len() == self.votes.capacity() && self.votes.len() >= VOTES_MIN + self.marks.len() {
             self.drop_replaced();
         }
@@ -186,7 +187,7 @@ impl Frames {
     }
 
     /// Drops all pending work of a removed group.
-    pub(crate) fn forget_group(&mut self, at: u32) {
+    pub(crate) fn forget_group(&mut self, at: GroupIdx) {
         self.filling.iter_mut().for_each(|filling| {
             filling.held.retain(|held| held.group != at);
             filling.tracked.retain(|(group, ..)| *group != at);
@@ -231,9 +232,17 @@ mod tests {
             value: synod_core::Value { origin: ballot(1), body: synod_core::Body::Noop },
         };
         for round in 2..5000 {
-            waits.push_vote(0, 7, Vote::Accepted { ballot: ballot(1), up_to: Slot(round), stable: Slot(0) });
-            waits.push_vote(0, 7, Vote::Promise { ballot: ballot(round), attempt: 1, chosen: Slot(0), reports: 1 });
-            waits.push_vote(0, 7, report(round));
+            waits.push_vote(
+                0,
+                GroupIdx::new(7),
+                Vote::Accepted { ballot: ballot(1), up_to: Slot(round), stable: Slot(0) },
+            );
+            waits.push_vote(
+                0,
+                GroupIdx::new(7),
+                Vote::Promise { ballot: ballot(round), attempt: 1, chosen: Slot(0), reports: 1 },
+            );
+            waits.push_vote(0, GroupIdx::new(7), report(round));
         }
         assert!(waits.votes.len() <= 2 * VOTES_MIN, "{} votes wait", waits.votes.len());
         waits.drop_replaced();

@@ -16,6 +16,7 @@ use crate::codec::persist::base_of;
 use crate::codec::wire;
 use crate::data_dir::peers::Genesis;
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::replica_in;
 
 /// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
@@ -24,23 +25,23 @@ const ASK_FOR_ENTRIES_NS: u64 = 5_000_000_000;
 
 impl Shard {
     /// The member id by which a group addresses a peer's replica.
-    pub(super) fn address(&self, at: u32, peer: usize) -> MemberId {
-        let configuration = self.groups[at as usize].replica.configuration();
+    pub(super) fn address(&self, at: GroupIdx, peer: usize) -> MemberId {
+        let configuration = self.groups[at].replica.configuration();
         configuration.member_of(self.replica_of(at, peer)).unwrap_or_else(|| MemberId::learner(self.peers[peer].place))
     }
 
     /// The id of a group's replica on a peer.
-    pub(super) fn replica_of(&self, at: u32, peer: usize) -> ReplicaId {
+    pub(super) fn replica_of(&self, at: GroupIdx, peer: usize) -> ReplicaId {
         self.replica_on(at, &self.peers[peer])
     }
 
     /// Like [`Shard::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
     /// rules cover only groups whose home is this shard.
-    pub(super) fn replica_on(&self, at: u32, peer: &Peer) -> ReplicaId {
+    pub(super) fn replica_on(&self, at: GroupIdx, peer: &Peer) -> ReplicaId {
         if !self.is_counterpart(at, peer) {
             return ReplicaId(0);
         }
-        let GroupNames { uid, home, .. } = self.groups[at as usize].names;
+        let GroupNames { uid, home, .. } = self.groups[at].names;
         let by_rule = || if self.shard_map.shard_of(home) == self.shard.0 { peer.names.of(home) } else { 0 };
         replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
     }
@@ -51,11 +52,11 @@ impl Shard {
     }
 
     /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
-    pub(super) fn peer_of(&self, at: u32, member: MemberId) -> Option<usize> {
+    pub(super) fn peer_of(&self, at: GroupIdx, member: MemberId) -> Option<usize> {
         if let Some(place) = member.learner_peer() {
             return self.counterpart(at, place);
         }
-        let voter = self.groups[at as usize].replica.voter(member)?;
+        let voter = self.groups[at].replica.voter(member)?;
         self.peer_on(at, voter.node).filter(|peer| self.replica_of(at, *peer) == voter.replica)
     }
 
@@ -79,8 +80,8 @@ impl Shard {
         let genesis = Configuration::genesis(founders.into_iter().map(|(node, replica)| (node, ReplicaId(replica))));
         self.made.found(first_shard, &genesis);
         let first_shards = self.shard_map.first_shards;
-        for at in 0..self.groups.len() as u32 {
-            let group = &self.groups[at as usize];
+        for at in self.groups.indexes() {
+            let group = &self.groups[at];
             if group.names.home % first_shards != first_shard as u64 {
                 continue;
             }
@@ -99,8 +100,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn note_configuration(&mut self, at: u32) {
-        let group = &self.groups[at as usize];
+    pub(super) fn note_configuration(&mut self, at: GroupIdx) {
+        let group = &self.groups[at];
         let configuration = group.replica.configuration();
         if configuration.version > 0 {
             let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
@@ -112,14 +113,14 @@ impl Shard {
 
     /// Promotes a learner that has caught up with this leader. It replaces its node's previous replica, which no longer
     /// exists.
-    pub(super) fn give_vote(&mut self, at: u32, learner: MemberId) {
+    pub(super) fn give_vote(&mut self, at: GroupIdx, learner: MemberId) {
         let Some(place) = learner.learner_peer().and_then(|node| self.counterpart(at, node)) else { return };
         if !self.is_current(at, place) {
             return;
         }
         self.propose_change(at, Some(place));
         let (node, replica) = (self.peers[place].node, self.replica_of(at, place));
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         // Wait until enough voters of the new configuration are reachable: otherwise it could not elect a leader.
         let next = group.replica.configuration().replace(node, replica).filter(|next| self.works(at, next));
         if let Some(next) = next {
@@ -134,8 +135,8 @@ impl Shard {
 
     /// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
     /// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
-    pub(super) fn send_state(&mut self, at: u32, peer: u16) {
-        let group = &self.groups[at as usize];
+    pub(super) fn send_state(&mut self, at: GroupIdx, peer: u16) {
+        let group = &self.groups[at];
         let is_kept = self.keep_of(group).is_some() && !self.replica_of(at, peer as usize).is_witness();
         let begin =
             group.anchor_at(group.gone).filter(|anchor| is_kept && anchor.sequence <= self.writer.durable_through());
@@ -145,8 +146,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn on_begin_read(&mut self, at: u32, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
-        let uid = self.groups[at as usize].names.uid;
+    pub(super) fn on_begin_read(&mut self, at: GroupIdx, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
+        let uid = self.groups[at].names.uid;
         let record = result.into_iter().next().and_then(Result::ok);
         let state = record.as_deref().and_then(record_of).and_then(|(header, body)| base_of(&header, body));
         match state {
@@ -155,8 +156,8 @@ impl Shard {
         }
     }
 
-    fn send_newest_state(&mut self, at: u32, peer: u16) {
-        let group = &self.groups[at as usize];
+    fn send_newest_state(&mut self, at: GroupIdx, peer: u16) {
+        let group = &self.groups[at];
         let (uid, state) = (group.names.uid, group.apply.settled());
         self.push_state(peer, uid, &state);
     }
@@ -169,12 +170,11 @@ impl Shard {
     }
 
     /// Installs a peer's apply state in place of slots that the peer has trimmed and this replica lacks.
-    pub(super) fn install(&mut self, at: u32, peer: usize, state: ApplyState) {
+    pub(super) fn install(&mut self, at: GroupIdx, peer: usize, state: ApplyState) {
         let sharers = self.sharers(at);
         // A lagging state machine still needs the current log. The replica will retry.
-        let is_behind =
-            self.is_applying(at) && self.groups[at as usize].machine_next < self.groups[at as usize].apply.next_index;
-        let group = &mut self.groups[at as usize];
+        let is_behind = self.is_applying(at) && self.groups[at].machine_next < self.groups[at].apply.next_index;
+        let group = &mut self.groups[at];
         let is_restored = group.checkpoints.away || group.checkpoints.restore.is_some();
         if !group.replica.can_install(state.slot) || is_restored || is_behind {
             return;
@@ -237,9 +237,9 @@ impl Shard {
     }
 
     /// Like [`Shard::install`], but unconditional: the state machine needs no skipped entry, or gets a checkpoint.
-    pub(super) fn install_state(&mut self, at: u32, mut state: ApplyState) {
+    pub(super) fn install_state(&mut self, at: GroupIdx, mut state: ApplyState) {
         self.cancel_queued_checkpoint(at);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         // Checkpoints, and states from older releases, lack the retention policy.
         state.keep = state.keep.or(group.apply.keep);
         let (slot, configuration) = (state.slot, state.configuration.clone().unwrap_or_default());
@@ -256,7 +256,7 @@ impl Shard {
         self.act(at, &[], |r, out| {
             r.install(slot, configuration, out);
         });
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         if group.kind == GroupKind::Directory {
             self.made.note_applied(group.names.home);
         }

@@ -12,12 +12,13 @@ use super::Shard;
 use crate::codec::wire;
 use crate::codec::wire::forwarding::ForwardMessage;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// The duration of a subscription. A follower renews it after half this time.
 const INTEREST_NS: u64 = 1_000_000_000;
 
 /// Expiry times, by group and peer.
-type Periods = BTreeMap<(u32, usize), u64>;
+type Periods = BTreeMap<(GroupIdx, usize), u64>;
 
 #[derive(Default)]
 pub(super) struct Interest {
@@ -41,11 +42,11 @@ impl Interest {
 
 impl Shard {
     /// Subscribes to the leader's hints if a local reader waits for a value that may already be chosen.
-    pub(super) fn show_interest(&mut self, at: u32) {
+    pub(super) fn show_interest(&mut self, at: GroupIdx) {
         if self.reads.waiters + self.points.waiting() == 0 {
             return;
         }
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let log = group.replica.log();
         let is_awaited = log.last() > log.chosen() && !(group.waiters.is_empty() && group.points.is_empty());
         let Some(leader) = group.follows.filter(|_| is_awaited) else { return };
@@ -56,14 +57,14 @@ impl Shard {
     }
 
     /// Subscribes a peer to a group's hints.
-    pub(super) fn note_interest(&mut self, at: u32, peer: usize) {
+    pub(super) fn note_interest(&mut self, at: GroupIdx, peer: usize) {
         self.interest.followers.insert((at, peer), self.now_ns + INTEREST_NS);
     }
 
     /// Sends hints to a group's subscribers after its commit index has advanced.
-    pub(super) fn hint_interested(&mut self, at: u32) {
+    pub(super) fn hint_interested(&mut self, at: GroupIdx) {
         let mut from = 0;
-        while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((at, from)..(at + 1, 0)).next() {
+        while let Some((&(_, peer), &until_ns)) = self.interest.followers.range((at, from)..=(at, usize::MAX)).next() {
             if until_ns > self.now_ns {
                 self.hint_now(at, peer);
             }
@@ -72,8 +73,8 @@ impl Shard {
     }
 
     /// Sends a voter the commit index, if this replica leads.
-    pub(super) fn hint_now(&mut self, at: u32, peer: usize) {
-        let group = &self.groups[at as usize];
+    pub(super) fn hint_now(&mut self, at: GroupIdx, peer: usize) {
+        let group = &self.groups[at];
         let votes = self.address(at, peer).learner_peer().is_none();
         if let Some(hint) = group.replica.hint_in_flight().filter(|_| votes && !group.still) {
             mark(Mark::HintAwaited);

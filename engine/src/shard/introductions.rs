@@ -80,11 +80,11 @@ impl Shard {
     /// change.
     fn regroup(&mut self) {
         self.made.maker.peers = self.nodes.len();
-        for at in 0..self.groups.len() as u32 {
+        for at in self.groups.indexes() {
             if self.is_gone(at) {
                 continue;
             }
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             group.replica.peers_grew(self.nodes.len());
             let (id, config) = (group.names.id, &self.made.maker.config);
             if group.kind.is_visible() {
@@ -92,11 +92,11 @@ impl Shard {
             }
             if self.started {
                 self.arm_timer(at, false);
-                if self.groups[at as usize].replica.leads() {
+                if self.groups[at].replica.leads() {
                     self.note_stray(at);
                 }
             } else {
-                self.groups[at as usize].early_tries = early_tries(config.prefers(id));
+                self.groups[at].early_tries = early_tries(config.prefers(id));
             }
         }
     }

@@ -32,6 +32,7 @@ use crate::client::protocol::ReplyV1;
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::shard::request::ReplyTo;
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::{Cutting, LargeBudget, LargePermit, PartOf};
 use crate::state::payload::{BatchHeader, PART, Payload, Place};
 use crate::state::sessions::command::is_session;
@@ -76,7 +77,7 @@ impl LargeEntry {
 #[derive(Debug)]
 pub(super) struct Gather {
     number: u64,
-    group: u32,
+    group: GroupIdx,
     index: u64,
     first: Slot,
     last: Slot,
@@ -126,7 +127,7 @@ pub(crate) struct Large {
     /// The last turn stopped at [`GATHER_PARTS_PER_TURN`], so the next one has work even without an event.
     goes_on: bool,
     /// Groups with outcomes deferred until the state machine catches up. May include groups that have none left.
-    holding: Vec<u32>,
+    holding: Vec<GroupIdx>,
 }
 
 impl Large {
@@ -168,13 +169,13 @@ impl Shard {
     /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
     pub(crate) fn propose_any(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         mut entries: Entries,
         session: Option<(u64, u64)>,
         mut run: Run,
         permit: Option<LargePermit>,
     ) -> Result<(), (Run, Rejection)> {
-        if self.groups[at as usize].prepares && !self.is_repeated(at, session, entries.len()) {
+        if self.groups[at].prepares && !self.is_repeated(at, session, entries.len()) {
             if let Err(rejection) = self.admit(at, 0, run.submitted_ns) {
                 return Err((run, rejection));
             }
@@ -198,15 +199,15 @@ impl Shard {
 
     /// Whether these entries are already committed in their session. A retry must learn their position, even if
     /// `before_propose` would now reject them.
-    fn is_repeated(&self, at: u32, session: Option<(u64, u64)>, entries: usize) -> bool {
-        let sessions = &self.groups[at as usize].apply.sessions;
+    fn is_repeated(&self, at: GroupIdx, session: Option<(u64, u64)>, entries: usize) -> bool {
+        let sessions = &self.groups[at].apply.sessions;
         self.session_here(at, session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
     }
 
     /// Queues an entry that must be split.
     pub(super) fn propose_large(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         entries: Entries,
         session: Option<(u64, u64)>,
         run: Run,
@@ -242,16 +243,16 @@ impl Shard {
             large: Some(Box::new(large)),
             ..Default::default()
         };
-        self.groups[at as usize].open.push_back(batch);
+        self.groups[at].open.push_back(batch);
         self.note_dirty(at, weight);
         Ok(())
     }
 
     /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
     /// maps to no existing session.
-    pub(super) fn session_here(&self, at: u32, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
+    pub(super) fn session_here(&self, at: GroupIdx, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
         session.map(|(id, sequence)| {
-            let mark = if is_session(id) { self.groups[at as usize].kind.session_mark() } else { 0 };
+            let mark = if is_session(id) { self.groups[at].kind.session_mark() } else { 0 };
             (id ^ mark, sequence)
         })
     }
@@ -259,28 +260,28 @@ impl Shard {
     /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
     /// batches queued behind them.
     pub(super) fn cut_short(&mut self) {
-        let cut: Vec<u32> = self.proposals.dirty.iter().copied().filter(|at| self.is_cut_short(*at)).collect();
+        let cut: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(|at| self.is_cut_short(*at)).collect();
         for at in cut {
             let rejection = self.overloaded(Overload::Group);
             self.reject_open(at, rejection);
         }
     }
 
-    fn is_cut_short(&self, at: u32) -> bool {
-        let group = &self.groups[at as usize];
+    fn is_cut_short(&self, at: GroupIdx) -> bool {
+        let group = &self.groups[at];
         let large = group.open.front().and_then(|batch| batch.large.as_ref());
         large.is_some_and(|large| large.origin.is_some_and(|origin| group.replica.epoch() != Some(origin)))
     }
 
     /// Whether the next part of a group's large entry has to wait.
-    pub(super) fn part_waits(&self, at: u32) -> bool {
-        self.groups[at as usize].pending.len() >= PARTS_IN_FLIGHT_MAX || self.is_cut_short(at)
+    pub(super) fn part_waits(&self, at: GroupIdx) -> bool {
+        self.groups[at].pending.len() >= PARTS_IN_FLIGHT_MAX || self.is_cut_short(at)
     }
 
     /// Proposes the next part of the large entry at the head of a group's queue.
-    pub(super) fn close_part(&mut self, at: u32) {
+    pub(super) fn close_part(&mut self, at: GroupIdx) {
         let now_ns = self.now_ns;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let origin = group.replica.epoch().expect("only a leader proposes");
         let batch = group.open.front_mut().expect("a large entry is first in the queue");
         let large = batch.large.as_mut().expect("a large entry is first in the queue");
@@ -324,10 +325,10 @@ impl Shard {
     // ---- outcomes ----
 
     /// Queues a run's outcome for delivery in this turn, or defers it until the state machine has caught up.
-    pub(super) fn note_outcome(&mut self, at: u32, run: Run, outcome: Outcome) {
-        let index = self.groups[at as usize].apply.next_index - 1;
+    pub(super) fn note_outcome(&mut self, at: GroupIdx, run: Run, outcome: Outcome) {
+        let index = self.groups[at].apply.next_index - 1;
         let awaits = self.awaits_machine(at, index);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if group.held.is_empty() && !awaits {
             self.proposals.completions.push((run, at, outcome));
             return;
@@ -340,8 +341,8 @@ impl Shard {
     }
 
     /// Queues a run's failure behind the group's deferred outcomes.
-    pub(super) fn note_failure(&mut self, at: u32, run: Run, error: ProposeError) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_failure(&mut self, at: GroupIdx, run: Run, error: ProposeError) {
+        let group = &mut self.groups[at];
         match group.held.back() {
             Some((index, ..)) => {
                 let index = *index;
@@ -355,9 +356,9 @@ impl Shard {
     pub(super) fn release_held(&mut self) {
         let mut holding = std::mem::take(&mut self.large.holding);
         holding.retain(|at| {
-            let held = &self.groups[*at as usize].held;
+            let held = &self.groups[*at].held;
             let count = held.partition_point(|(index, ..)| !self.awaits_machine(*at, *index));
-            let held = &mut self.groups[*at as usize].held;
+            let held = &mut self.groups[*at].held;
             self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *at, outcome)));
             !held.is_empty()
         });
@@ -368,8 +369,8 @@ impl Shard {
     // ---- reassembly ----
 
     /// Starts reassembling the entry at position `place` in the group's `indexes`, for the state machine.
-    pub(super) fn gather_for_machine(&mut self, at: u32, place: usize) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn gather_for_machine(&mut self, at: GroupIdx, place: usize) {
+        let group = &mut self.groups[at];
         assert!(!group.feeding, "a group has one replay at a time");
         group.feeding = true;
         group.gathers_from = Some(group.indexes[place].0);
@@ -377,7 +378,7 @@ impl Shard {
     }
 
     /// Like [`Shard::reassemble_for_machine`], for a reader.
-    pub(super) fn gather_for_reader(&mut self, at: u32, place: usize, request: ReadRequest) {
+    pub(super) fn gather_for_reader(&mut self, at: GroupIdx, place: usize, request: ReadRequest) {
         let readers = self.large.gathers.iter().filter(|gather| matches!(gather.goal, Goal::Reader(_))).count();
         if readers >= LARGE_READS_MAX {
             return self.answer(request.reply, Err(ReadError::Overloaded));
@@ -386,8 +387,8 @@ impl Shard {
         self.gather(at, place, Goal::Reader(request));
     }
 
-    fn gather(&mut self, at: u32, place: usize, goal: Goal) {
-        let group = &self.groups[at as usize];
+    fn gather(&mut self, at: GroupIdx, place: usize, goal: Goal) {
+        let group = &self.groups[at];
         let (first, index) = group.indexes[place];
         let last = Slot(first.0 + group.indexes.slots(first) - 1);
         debug_assert!(first < last, "a large entry has several parts");
@@ -433,7 +434,7 @@ impl Shard {
     }
 
     fn step_gather(&mut self, gather: &mut Gather, parts: &mut usize) -> Step {
-        let group = &self.groups[gather.group as usize];
+        let group = &self.groups[gather.group];
         let at = group.indexes.partition_point(|(slot, _)| *slot < gather.first);
         if group.indexes.get(at) != Some(&(gather.first, gather.index)) {
             return if gather.reading { Step::Waits } else { Step::Gone };
@@ -493,7 +494,7 @@ impl Shard {
     fn gathered(&mut self, gather: Gather) {
         assert!(!gather.reading && gather.next > gather.last, "only complete entries are delivered");
         let Gather { group: at, index, last, bytes, goal, .. } = gather;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         match goal {
             Goal::Machine => {
                 mark(Mark::LargeHandedOver);
@@ -513,7 +514,7 @@ impl Shard {
     /// Aborts a reassembly. Without a `reason`, the entry was trimmed or replaced by a checkpoint.
     fn give_up(&mut self, gather: Gather, reason: Option<String>) {
         let at = gather.group;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         match (gather.goal, reason) {
             (Goal::Machine, Some(reason)) => {
                 self.fatal = Some(format!("group {} cannot be replayed: {reason}", group.names.id));
@@ -532,7 +533,7 @@ impl Shard {
     }
 
     /// Cancels the reassemblies of a removed group, and releases its deferred outcomes.
-    pub(super) fn forget_large(&mut self, at: u32, error: &ReadError) {
+    pub(super) fn forget_large(&mut self, at: GroupIdx, error: &ReadError) {
         let (of, others) = std::mem::take(&mut self.large.gathers).into_iter().partition(|gather| gather.group == at);
         self.large.gathers = others;
         let of: VecDeque<Gather> = of;
@@ -542,7 +543,7 @@ impl Shard {
             }
         }
         self.large.holding.retain(|of| *of != at);
-        let held = std::mem::take(&mut self.groups[at as usize].held);
+        let held = std::mem::take(&mut self.groups[at].held);
         self.proposals.completions.extend(held.into_iter().map(|(_, run, outcome)| (run, at, outcome)));
     }
 
@@ -551,10 +552,10 @@ impl Shard {
     /// Reads one part of the large entry at an index.
     pub(crate) fn read_part(&mut self, id: GroupId, index: u64, part: u32, reply: ReplyTo<ReplyV1>) {
         let failed = |text: &str| ReplyV1::Failed { text: text.into() };
-        let Some(at) = self.group_at(id) else {
+        let Some(at) = self.groups.find(id) else {
             return self.answer(reply, failed(&self.not_readable_here(id).to_string()));
         };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let (first_index, next_index) = (group.first_index(), group.apply.next_index);
         if index < first_index {
             return self.answer(reply, ReplyV1::Trimmed { first_index });

@@ -9,6 +9,7 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::ReadError;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, READER_NAME_BYTES_MAX, ReaderPlace};
 use crate::client::protocol::SHARDS;
+use crate::state::group_idx::GroupIdx;
 
 /// An upper bound on the encoded size of one log or reader in a response, excluding its name.
 const TOLD_BYTES: usize = 128;
@@ -22,7 +23,7 @@ impl Shard {
     pub(super) fn tell_of_logs(&mut self, request: &LogRequest) -> Result<LogReply, ReadError> {
         Ok(match *request {
             LogRequest::Logs { group, after } => {
-                let places = if group >= SHARDS { self.places_after(after) } else { self.place_of(group)? };
+                let places = if group >= SHARDS { self.groups.page_after(after) } else { self.place_of(group)? };
                 self.logs_reply(places)
             }
             LogRequest::Hold { group, id, index, lease_ms } => {
@@ -57,13 +58,13 @@ impl Shard {
         })
     }
 
-    fn logs_reply(&self, places: Vec<u32>) -> LogReply {
+    fn logs_reply(&self, places: Vec<GroupIdx>) -> LogReply {
         let room_bytes = self.room_until_trimmed();
         LogReply::Logs { logs: places.into_iter().map(|at| self.log_info(at, room_bytes)).collect() }
     }
 
-    fn log_info(&self, at: u32, room_bytes: u64) -> LogInfo {
-        let group = &self.groups[at as usize];
+    fn log_info(&self, at: GroupIdx, room_bytes: u64) -> LogInfo {
+        let group = &self.groups[at];
         LogInfo {
             group: group.names.id,
             uid: group.names.uid,
@@ -79,18 +80,18 @@ impl Shard {
     }
 
     /// The index of a group or catalog; empty if there is no such group.
-    fn place_of(&self, group: GroupId) -> Result<Vec<u32>, ReadError> {
-        match (self.electorate_at(group), self.not_readable_here(group)) {
+    fn place_of(&self, group: GroupId) -> Result<Vec<GroupIdx>, ReadError> {
+        match (self.groups.find_group_or_catalog(group), self.not_readable_here(group)) {
             (None, ReadError::Moving) => Err(ReadError::Moving),
             (at, _) => Ok(at.into_iter().collect()),
         }
     }
 
     /// The indexes of the groups with cursors and ids above `after`, sorted by id.
-    fn read_after(&self, after: GroupId) -> Vec<u32> {
-        let number = |at: u32| self.groups[at as usize].names.id;
-        let is_read = |at: &u32| number(*at) > after && self.readers(*at).next().is_some();
-        let mut places: Vec<u32> = (0..self.groups.len() as u32).filter(is_read).collect();
+    fn read_after(&self, after: GroupId) -> Vec<GroupIdx> {
+        let number = |at: GroupIdx| self.groups[at].names.id;
+        let is_read = |at: &GroupIdx| number(*at) > after && self.readers(*at).next().is_some();
+        let mut places: Vec<GroupIdx> = self.groups.indexes().filter(is_read).collect();
         places.sort_unstable_by_key(|at| number(*at));
         places
     }

@@ -41,6 +41,7 @@ use crate::data_dir::meta::{MovedGroup, made_guests};
 use crate::shard::request::ReplyTo;
 use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, Made, On, Order};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::placements::{Assignment, Command, Stage, replica_in};
 use receipts::Receipts;
@@ -133,7 +134,7 @@ impl Maker {
 struct PendingOrder {
     change: GroupChange,
     /// The catalog's group index.
-    directory: u32,
+    directory: GroupIdx,
     /// The catalog slot that created the group; `None` for a new or a static group.
     made: Option<Slot>,
     /// The outcome of the proposal.
@@ -146,11 +147,8 @@ struct PendingOrder {
 pub(crate) struct MadeGroups {
     pub(crate) maker: Maker,
     pub(super) receipts: Receipts,
-    /// Each catalog's group index, by catalog number.
-    directories: BTreeMap<u64, u32>,
-    by_id: HashMap<GroupId, u32>,
     /// The dynamic groups whose home is this shard.
-    by_slot: BTreeMap<(u64, Slot), u32>,
+    by_slot: BTreeMap<(u64, Slot), GroupIdx>,
     /// Creation parameters of migrated groups, whose catalogs are on other shards.
     guests: BTreeMap<(u64, Slot), Birth>,
     /// Groups that have migrated back here but have no replica, as after the WAL was reset: id and migration number.
@@ -164,7 +162,7 @@ pub(crate) struct MadeGroups {
     /// The WAL frame that records the latest deletions. No segment is reclaimed until it is durable.
     deleting: Option<u64>,
     /// Groups that are being dropped.
-    ending: BTreeMap<(u64, Slot), u32>,
+    ending: BTreeMap<(u64, Slot), GroupIdx>,
     orders: Vec<PendingOrder>,
     /// The number of tombstones left by deleted groups.
     dropped: usize,
@@ -186,8 +184,7 @@ impl MadeGroups {
         let mut made = Self {
             maker,
             receipts: Receipts::default(),
-            directories: BTreeMap::new(),
-            by_id: HashMap::new(),
+
             by_slot: BTreeMap::new(),
             guests: guests.collect(),
             noted: noted.map(|moved| (made(moved), (moved.group, moved.number))).collect(),
@@ -202,31 +199,25 @@ impl MadeGroups {
             forget_again: BTreeMap::new(),
         };
         for (at, group) in groups.iter().enumerate() {
-            made.enter(at as u32, group);
+            made.enter(GroupIdx::new(at), group);
         }
         made
     }
 
-    fn enter(&mut self, at: u32, group: &Group) {
-        match group.kind {
-            GroupKind::Directory => drop(self.directories.insert(group.names.home, at)),
-            GroupKind::Made(slot) => {
-                let made = (group.names.home, slot);
-                if !self.guests.contains_key(&made) {
-                    self.by_id.insert(group.names.id, at);
-                    self.by_slot.insert(made, at);
-                    self.noted.remove(&made);
-                }
-                if group.ending {
-                    self.ending.insert(made, at);
-                }
-            }
-            GroupKind::Configured | GroupKind::Gone => {}
+    fn enter(&mut self, at: GroupIdx, group: &Group) {
+        let GroupKind::Made(slot) = group.kind else { return };
+        let made = (group.names.home, slot);
+        if !self.guests.contains_key(&made) {
+            self.by_slot.insert(made, at);
+            self.noted.remove(&made);
+        }
+        if group.ending {
+            self.ending.insert(made, at);
         }
     }
 
     /// Registers a group that has migrated here. `birth` is given if its catalog is on another shard.
-    pub(super) fn arrive(&mut self, at: u32, group: &Group, birth: Option<Birth>) {
+    pub(super) fn arrive(&mut self, at: GroupIdx, group: &Group, birth: Option<Birth>) {
         if let (GroupKind::Made(slot), Some(birth)) = (group.kind, birth) {
             self.guests.insert((group.names.home, slot), birth);
         }
@@ -235,20 +226,17 @@ impl MadeGroups {
     }
 
     /// Unregisters a group that was deleted or has left this shard.
-    pub(super) fn leave(&mut self, at: u32, (id, made): (GroupId, (u64, Slot))) {
+    pub(super) fn leave(&mut self, made: (u64, Slot)) {
         self.by_slot.remove(&made);
         self.guests.remove(&made);
         self.ending.remove(&made);
         self.forget_again.remove(&made);
-        if self.by_id.get(&id) == Some(&at) {
-            self.by_id.remove(&id);
-        }
     }
 
     /// Unregisters a replica that moves to another node. Its `meta` entry, if any, remains until the group is dropped.
-    pub(super) fn leave_node(&mut self, at: u32, group: &Group, slot: Slot) {
+    pub(super) fn leave_node(&mut self, group: &Group, slot: Slot) {
         let (id, made) = (group.names.id, (group.names.home, slot));
-        self.leave(at, (id, made));
+        self.leave(made);
         if group.arrival > 0 {
             self.noted.insert(made, (id, group.arrival));
         }
@@ -256,29 +244,12 @@ impl MadeGroups {
 
     /// Schedules a reconciliation after a migration ends: catalog changes were ignored during the migration.
     pub(super) fn note_left(&mut self, directory: u64) {
-        if self.directories.contains_key(&directory) {
-            self.changed.insert(directory);
-        }
+        self.changed.insert(directory);
     }
 
     /// Schedules a retry of incomplete reconciliations.
     pub(super) fn follow_again(&mut self) {
         self.changed.append(&mut self.unfinished);
-    }
-
-    /// A catalog's group index, if the catalog is on this shard.
-    pub(crate) fn directory(&self, number: u64) -> Option<u32> {
-        self.directories.get(&number).copied()
-    }
-
-    /// The index of a dynamic group whose home is this shard.
-    pub(super) fn place(&self, id: GroupId) -> Option<u32> {
-        self.by_id.get(&id).copied()
-    }
-
-    /// The indexes of the dynamic groups whose home is this shard.
-    pub(super) fn places(&self) -> impl Iterator<Item = u32> {
-        self.by_id.values().copied()
     }
 
     /// The initial members of one of the cluster's original shards, if known.
@@ -321,19 +292,21 @@ impl Shard {
     /// Creates and deletes groups to match the changed catalogs.
     pub(super) fn follow_directories(&mut self) {
         while let Some(number) = self.made.changed.pop_first() {
-            self.follow_directory(number);
-            self.moves.look_soon();
+            // A group that migrated here belongs to a catalog on another shard.
+            if let Some(place) = self.groups.catalog(number) {
+                self.follow_directory(number, place);
+                self.moves.look_soon();
+            }
         }
     }
 
-    fn follow_directory(&mut self, number: u64) {
-        let place = self.made.directories[&number];
+    fn follow_directory(&mut self, number: u64, place: GroupIdx) {
         self.note_placements(place, true);
-        let applied = self.groups[place as usize].apply.slot;
-        let directory = &self.groups[place as usize].apply.directory;
+        let applied = self.groups[place].apply.slot;
+        let directory = &self.groups[place].apply.directory;
         let here = &self.made.by_slot;
         let ours = (number, Slot::ZERO)..(number + 1, Slot::ZERO);
-        let gone: Vec<u32> = here
+        let gone: Vec<GroupIdx> = here
             .range(ours.clone())
             .filter(|((_, slot), _)| directory.get(*slot).is_none())
             .map(|(_, at)| *at)
@@ -346,15 +319,13 @@ impl Shard {
             .map(|(slot, made)| (slot, made.clone()))
             .collect();
         // Defer a group that is migrating or on an apply thread, and a new group whose id is still in use.
-        let is_lent = |at: u32| self.groups[at as usize].is_machine_lent();
+        let is_lent = |at: GroupIdx| self.groups[at].is_machine_lent();
         let busy = |id: GroupId| {
-            self.moves.is_moving(id) || self.placement.away(id).is_some() || self.group_at(id).is_some_and(is_lent)
+            self.moves.is_moving(id) || self.placement.away(id).is_some() || self.groups.find(id).is_some_and(is_lent)
         };
         let all = gone.len() + new.len();
-        let gone: Vec<u32> = gone
-            .into_iter()
-            .filter(|at| !self.moves.is_moving(self.groups[*at as usize].names.id) && !is_lent(*at))
-            .collect();
+        let gone: Vec<GroupIdx> =
+            gone.into_iter().filter(|at| !self.moves.is_moving(self.groups[*at].names.id) && !is_lent(*at)).collect();
         let new: Vec<(Slot, Made)> = new.into_iter().filter(|(_, made)| !busy(made.id)).collect();
         if gone.len() + new.len() < all {
             self.made.unfinished.insert(number);
@@ -365,7 +336,7 @@ impl Shard {
             self.made.noted.range(ours.clone()).filter(over).map(|(made, noted)| (*made, *noted)).collect();
         // The state machine deletes its data before the WAL forgets the group, so a crash repeats the call.
         for at in &gone {
-            if let Some(machine) = &mut self.groups[*at as usize].machine {
+            if let Some(machine) = &mut self.groups[*at].machine {
                 machine.dropped();
             }
         }
@@ -385,15 +356,15 @@ impl Shard {
                 self.begin_group(at);
             }
         }
-        let directory = &self.groups[place as usize].apply.directory;
-        let ends = |((_, slot), _): &(&(u64, Slot), &u32)| directory.get(*slot).is_some_and(|made| made.ending);
-        let ending: Vec<u32> = self.made.by_slot.range(ours).filter(ends).map(|(_, at)| *at).collect();
+        let directory = &self.groups[place].apply.directory;
+        let ends = |((_, slot), _): &(&(u64, Slot), &GroupIdx)| directory.get(*slot).is_some_and(|made| made.ending);
+        let ending: Vec<GroupIdx> = self.made.by_slot.range(ours).filter(ends).map(|(_, at)| *at).collect();
         ending.into_iter().for_each(|at| self.end_group(at));
     }
 
     /// Adds an empty replica of the group created in catalog slot `slot` (0 for a static group). `None` on a fatal
     /// error.
-    pub(super) fn add_group(&mut self, id: GroupId, slot: Slot, stay: u64) -> Option<u32> {
+    pub(super) fn add_group(&mut self, id: GroupId, slot: Slot, stay: u64) -> Option<GroupIdx> {
         let (maker, home, kind) = (&self.made.maker, self.shard_map.home(id), GroupKind::of(slot));
         let uid = maker.config.uid_of_group(id, slot);
         let machine = if kind == GroupKind::Configured { maker.machine(id) } else { maker.new_machine(id) };
@@ -412,23 +383,18 @@ impl Shard {
         group.begins = self.writer.newest_generation();
         group.arrival = self.made.noted.get(&(home, slot)).map_or(0, |(_, number)| *number);
         group.early_tries = early_tries(maker.config.prefers(id));
-        let at = self.groups.len() as u32;
-        self.made.enter(at, &group);
-        if kind == GroupKind::Configured {
-            self.enter_configured(id, at);
-        }
-        self.by_uid.insert(uid, at);
-        self.groups.push(group);
+        let at = self.groups.push(group);
+        self.made.enter(at, &self.groups[at]);
         Some(at)
     }
 
     /// Starts a replica that [`Self::add_group`] has added.
-    pub(super) fn begin_group(&mut self, at: u32) {
+    pub(super) fn begin_group(&mut self, at: GroupIdx) {
         self.connect_group(at);
         if self.started {
             self.arm_timer(at, true);
         }
-        let Group { names: GroupNames { id, uid, .. }, stay, .. } = self.groups[at as usize];
+        let Group { names: GroupNames { id, uid, .. }, stay, .. } = self.groups[at];
         if stay == 0 {
             tracing::info!(group = id, uid = format!("{uid:032x}"), "a group is made");
             self.tell_event(Event::GroupMade { group: id });
@@ -439,8 +405,8 @@ impl Shard {
     }
 
     /// Deletes a dynamic group: fails its pending requests and leaves a tombstone.
-    fn delete_group(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    fn delete_group(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let GroupKind::Made(slot) = group.kind else { unreachable!("only these are deleted") };
         let GroupNames { id, uid, home } = group.names;
         tracing::info!(group = id, uid = format!("{uid:032x}"), "a group is dropped");
@@ -448,7 +414,7 @@ impl Shard {
         let arrival = group.arrival;
         let change = MembershipError::Rejected(Rejection::UnknownGroup);
         self.retire(at, TransferError::UnknownGroup(id), change, &ReadError::UnknownGroup(id));
-        self.made.leave(at, (id, (home, slot)));
+        self.made.leave((home, slot));
         self.made.maker.names.forget(uid);
         self.peers.iter_mut().for_each(|peer| peer.names.forget(uid));
         self.made.dropped += 1;
@@ -462,34 +428,33 @@ impl Shard {
 
     /// The creation parameters of a dynamic group, if known on this shard.
     pub(super) fn birth_of(&self, directory: u64, made: Slot) -> Option<&Birth> {
-        match self.made.directory(directory) {
-            Some(place) => self.groups[place as usize].apply.directory.get(made).map(|made| &made.birth),
+        match self.groups.catalog(directory) {
+            Some(place) => self.groups[place].apply.directory.get(made).map(|made| &made.birth),
             None => self.made.guests.get(&(directory, made)),
         }
     }
 
     /// Applies the catalog's status to a migrated group. The catalog's shard repeats it, so it can be ignored for now.
     pub(super) fn heed(&mut self, id: GroupId, made: Slot, fate: Fate) {
-        let Some(at) = self.group_at(id).filter(|at| self.groups[*at as usize].kind == GroupKind::Made(made)) else {
+        let Some(at) = self.groups.find(id).filter(|at| self.groups[*at].kind == GroupKind::Made(made)) else {
             return;
         };
         match fate {
             _ if self.moves.is_moving(id) => {}
-            Fate::Gone if self.groups[at as usize].is_machine_lent() => {}
+            Fate::Gone if self.groups[at].is_machine_lent() => {}
             Fate::Ends => self.end_group(at),
             Fate::Gone => {
                 // As on the home shard, the state machine deletes its data before the node forgets the group.
-                if let Some(machine) = &mut self.groups[at as usize].machine {
+                if let Some(machine) = &mut self.groups[at].machine {
                     machine.dropped();
                 }
                 self.delete_group(at);
-                self.moves.leave(id);
             }
         }
     }
 
-    fn end_group(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    fn end_group(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let GroupKind::Made(slot) = group.kind else { unreachable!("only these end") };
         self.made.ending.insert((group.names.home, slot), at);
         if !std::mem::replace(&mut group.ending, true) {
@@ -498,8 +463,8 @@ impl Shard {
     }
 
     /// Removes a group from this shard: fails its pending requests and replaces it with a tombstone.
-    pub(super) fn retire(&mut self, at: u32, transfer: TransferError, change: MembershipError, read: &ReadError) {
-        let GroupNames { id, uid, home } = self.groups[at as usize].names;
+    pub(super) fn retire(&mut self, at: GroupIdx, transfer: TransferError, change: MembershipError, read: &ReadError) {
+        let GroupNames { id, uid, home } = self.groups[at].names;
         self.note_departure(at);
         self.forget_election(at);
         self.forget_placement(at);
@@ -507,7 +472,7 @@ impl Shard {
         self.forget_large(at, read);
         self.forget_queue(at);
         let waiters = self.take_waiters(at);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let pending = group.change.take();
         let kept = std::mem::take(&mut group.checkpoints);
         if let Some(pending) = pending {
@@ -533,22 +498,22 @@ impl Shard {
         self.cached.iter_mut().for_each(|held| held.retain(|(of, _)| *of != at));
         self.frames.forget_group(at);
         self.index.remove(uid);
-        self.by_uid.remove(&uid);
-        let UnderWay { proposals, reads, orders, state: _ } = self.groups[at as usize].under_way();
+
+        let UnderWay { proposals, reads, orders, state: _ } = self.groups[at].under_way();
         assert!(!proposals && !reads && !orders, "whoever waits for a group is told before it is gone");
-        self.groups[at as usize] = self.made.maker.tombstone(GroupNames { id, uid, home });
+        self.groups.remove(at, self.made.maker.tombstone(GroupNames { id, uid, home }));
     }
 
     /// Whether this index holds a tombstone: its group was deleted, has left, or has yet to arrive.
-    pub(super) fn is_gone(&self, at: u32) -> bool {
-        matches!(self.groups[at as usize].kind, GroupKind::Gone)
+    pub(super) fn is_gone(&self, at: GroupIdx) -> bool {
+        matches!(self.groups[at].kind, GroupKind::Gone)
     }
 
     /// Advances the groups that are being dropped. Called on ticks.
     pub(super) fn end_groups(&mut self) {
-        let places: Vec<((u64, Slot), u32)> = self.made.ending.iter().map(|(made, at)| (*made, *at)).collect();
+        let places: Vec<((u64, Slot), GroupIdx)> = self.made.ending.iter().map(|(made, at)| (*made, *at)).collect();
         for ((directory, slot), at) in places {
-            let replica = &self.groups[at as usize].replica;
+            let replica = &self.groups[at].replica;
             if replica.configuration().is_end() {
                 self.tell_end((directory, slot), at);
             } else if replica.epoch().is_some() {
@@ -561,17 +526,17 @@ impl Shard {
     }
 
     /// Periodically notifies the catalog's shard that a group's final slot is chosen.
-    fn tell_end(&mut self, made: (u64, Slot), at: u32) {
+    fn tell_end(&mut self, made: (u64, Slot), at: GroupIdx) {
         if self.made.forget_again.get(&made).is_none_or(|due_ns| *due_ns <= self.now_ns) {
             self.made.forget_again.insert(made, self.now_ns + FORGET_AGAIN_NS);
-            self.send_end(self.groups[at as usize].names.id, made.1);
+            self.send_end(self.groups[at].names.id, made.1);
         }
     }
 
     /// Proposes to forget a group whose final slot is chosen, if this node leads its catalog.
     pub(super) fn forget_group(&mut self, id: GroupId, made: Slot) {
         let directory =
-            self.made.directory(self.shard_map.directory(id)).expect("it was sent to the directory's shard");
+            self.groups.catalog(self.shard_map.directory(id)).expect("it was sent to the directory's shard");
         if self.epoch_of(directory).is_some() {
             // The command is retried if it is rejected or lost in a leader change.
             let _ = self.propose_order(directory, Order::Forget { made }, |_| ());
@@ -580,7 +545,7 @@ impl Shard {
 
     pub(super) fn propose_order(
         &mut self,
-        directory: u32,
+        directory: GroupIdx,
         order: Order,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<(), Rejection> {
@@ -590,7 +555,7 @@ impl Shard {
     /// Proposes a catalog command with a client's idempotency token: see [`receipts`].
     pub(super) fn propose_order_with(
         &mut self,
-        directory: u32,
+        directory: GroupIdx,
         order: Order,
         token: Option<u64>,
         reply: impl FnOnce(Outcome) + Send + 'static,
@@ -646,7 +611,7 @@ impl Shard {
         change: GroupChange,
         token: Option<u64>,
         told: &Arc<Mutex<Option<Outcome>>>,
-    ) -> Result<(u32, Option<Slot>), GroupError> {
+    ) -> Result<(GroupIdx, Option<Slot>), GroupError> {
         let id = change.group();
         if self.stopping {
             return Err(Rejection::Stopping.into());
@@ -673,7 +638,7 @@ impl Shard {
             GroupChange::Create(..) | GroupChange::Drop(..) | GroupChange::Place(..) => {}
         }
         let number = self.shard_map.directory(id);
-        let directory = self.made.directory(number).expect("who sends the order asks the shard of the directory");
+        let directory = self.groups.catalog(number).expect("who sends the order asks the shard of the directory");
         if self.epoch_of(directory).is_none() {
             return Err(Rejection::NotLeader { leader: self.leader_of(directory) }.into());
         }
@@ -686,10 +651,10 @@ impl Shard {
             self.propose_command(directory, &Command::Set { id, version, policy, nodes: Vec::new() }, tell)?;
             return Ok((directory, Some(Slot::ZERO)));
         }
-        let list = &self.groups[directory as usize].apply.directory;
+        let list = &self.groups[directory].apply.directory;
         let found = list.find(id).map(|(slot, made)| (slot, made.ending));
         let busy = self.made.has_order_for(id);
-        let configuration = self.groups[directory as usize].replica.configuration();
+        let configuration = self.groups[directory].replica.configuration();
         let (voters, may_choose) = (configuration.voters.len(), |phase_2| configuration.resize(phase_2).is_some());
         let (order, made) = match (change, found) {
             (GroupChange::Place(..), _) if busy => return Err(GroupError::Busy),
@@ -733,7 +698,7 @@ impl Shard {
 
     fn outcome_of_order(&self, order: &PendingOrder) -> Option<GroupOutcome> {
         let late = self.now_ns >= order.until_ns || self.stopping;
-        let directory = &self.groups[order.directory as usize];
+        let directory = &self.groups[order.directory];
         let list = &directory.apply.directory;
         let id = order.change.group();
         let told = *order.told.lock().expect("no holder panics");
@@ -768,10 +733,10 @@ impl Shard {
 
     /// The dynamic groups in this shard's catalogs, as applied on this node.
     pub(crate) fn made_groups(&self) -> Vec<MadeGroup> {
-        let of = |at: &u32| {
-            let list = &self.groups[*at as usize].apply.directory;
+        let of = |at: GroupIdx| {
+            let list = &self.groups[at].apply.directory;
             list.iter().map(|(slot, made)| self.made_group(made.id, slot, made.ending))
         };
-        self.made.directories.values().flat_map(of).collect()
+        self.groups.catalogs().flat_map(of).collect()
     }
 }

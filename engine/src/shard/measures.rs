@@ -91,7 +91,7 @@ impl Shard {
                 .filter_map(|peer| Some((peer.node, Duration::from_nanos(peer.round_trip_ns?))))
                 .collect(),
         };
-        for (at, group) in (0..).zip(&self.groups).filter(|(_, group)| group.kind != GroupKind::Gone && !group.ending) {
+        for (at, group) in self.groups.indexed().filter(|(_, group)| group.kind != GroupKind::Gone && !group.ending) {
             if let Some(risk) = self.risk(at) {
                 metrics.groups_at_risk += 1;
                 metrics.first_risk.get_or_insert_with(|| self.describe_risk(at, &risk));

@@ -17,6 +17,7 @@ use crate::api::outcome::{GroupId, Rejection};
 use crate::api::placement::{Move, NodeLayout};
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::request::ReplyTo;
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{self, Assignment};
 
 /// How often to check whether a new voter has caught up.
@@ -45,11 +46,11 @@ enum Stage {
 
 impl Shard {
     /// A group's membership, as known on this node.
-    pub(crate) fn membership(&self, at: u32) -> Membership {
-        self.membership_of(at, self.groups[at as usize].replica.configuration())
+    pub(crate) fn membership(&self, at: GroupIdx) -> Membership {
+        self.membership_of(at, self.groups[at].replica.configuration())
     }
 
-    fn membership_of(&self, at: u32, configuration: &Configuration) -> Membership {
+    fn membership_of(&self, at: GroupIdx, configuration: &Configuration) -> Membership {
         let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
         let mut learners: Vec<u64> =
             self.sharers(at).into_iter().map(|peer| self.peers[peer].node).chain([self.node]).collect();
@@ -70,7 +71,7 @@ impl Shard {
         until_ns: u64,
         reply: ReplyTo<MembershipOutcome>,
     ) {
-        let checked = match self.electorate_at(id) {
+        let checked = match self.groups.find_group_or_catalog(id) {
             None => Err(self.not_here(id).into()),
             Some(at) => self.check_change(at, version, change).and_then(|()| Ok((at, self.first_stage(at, change)?))),
         };
@@ -78,7 +79,7 @@ impl Shard {
             Err(error) => self.answer(reply, Err(error)),
             Ok((at, stage)) => {
                 let pending = PendingChange { change, stage, until_ns, ask_ns: 0, reply };
-                self.groups[at as usize].change = Some(Box::new(pending));
+                self.groups[at].change = Some(Box::new(pending));
                 self.changing.push(at);
                 if let MembershipChange::Remove(_) | MembershipChange::Quorum(_) = change {
                     self.propose_change(at, None);
@@ -87,8 +88,8 @@ impl Shard {
         }
     }
 
-    fn check_change(&self, at: u32, version: u64, change: MembershipChange) -> Result<(), MembershipError> {
-        let group = &self.groups[at as usize];
+    fn check_change(&self, at: GroupIdx, version: u64, change: MembershipChange) -> Result<(), MembershipError> {
+        let group = &self.groups[at];
         let configuration = group.replica.configuration();
         if self.stopping {
             return Err(Rejection::Stopping.into());
@@ -159,8 +160,8 @@ impl Shard {
         }
     }
 
-    fn first_stage(&self, at: u32, change: MembershipChange) -> Result<Stage, MembershipError> {
-        let group = &self.groups[at as usize];
+    fn first_stage(&self, at: GroupIdx, change: MembershipChange) -> Result<Stage, MembershipError> {
+        let group = &self.groups[at];
         if !group.is_placed() {
             return Ok(Stage::Waits);
         }
@@ -185,7 +186,7 @@ impl Shard {
     }
 
     /// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
-    fn outcome_of_wish(&self, at: u32, wish: &Move) -> Option<MembershipOutcome> {
+    fn outcome_of_wish(&self, at: GroupIdx, wish: &Move) -> Option<MembershipOutcome> {
         let assignment = self.assignment_of(wish.group)?;
         if assignment.version == wish.version {
             return None;
@@ -200,14 +201,14 @@ impl Shard {
     }
 
     /// Completes a pending change before this replica is deleted: the change may be its own removal.
-    pub(super) fn end_own_removal(&mut self, at: u32) {
+    pub(super) fn end_own_removal(&mut self, at: GroupIdx) {
         if self.changing.contains(&at) {
             self.follow_changes();
         }
     }
 
     /// How many of a configuration's voters have responded recently, including this node.
-    pub(super) fn reachable(&self, at: u32, configuration: &Configuration) -> usize {
+    pub(super) fn reachable(&self, at: GroupIdx, configuration: &Configuration) -> usize {
         let answers = |node: u64, replica: ReplicaId| {
             let lately = |peer: &Peer| self.now_ns < peer.answered_ns + self.timeouts.scaled(QUORUM_LOST_NS);
             node == self.node || self.peers_on(node).any(|peer| self.replica_on(at, peer) == replica && lately(peer))
@@ -216,24 +217,24 @@ impl Shard {
     }
 
     /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.
-    pub(super) fn works(&self, at: u32, configuration: &Configuration) -> bool {
+    pub(super) fn works(&self, at: GroupIdx, configuration: &Configuration) -> bool {
         self.reachable(at, configuration) >= configuration.quorums().both()
     }
 
     /// Whether a change that involves `node` is proposed but not yet known to be chosen.
     pub(super) fn has_proposed_vote_for(&self, node: u64) -> bool {
-        let mut changes = self.changing.iter().filter_map(|at| self.groups[*at as usize].change.as_ref());
+        let mut changes = self.changing.iter().filter_map(|at| self.groups[*at].change.as_ref());
         changes.any(|pending| matches!(pending.stage, Stage::Proposed(..)) && pending.change.node() == Some(node))
     }
 
-    fn too_few(&self, at: u32, next: &Configuration) -> MembershipError {
+    fn too_few(&self, at: GroupIdx, next: &Configuration) -> MembershipError {
         let (voters, needed) = (next.voters.len(), next.quorums().both());
         MembershipError::TooFew { voters, needed, reached: self.reachable(at, next) }
     }
 
     /// Proposes the group's waiting change, if possible. `caught_up` is a peer that has just caught up.
-    pub(super) fn propose_change(&mut self, at: u32, caught_up: Option<usize>) {
-        let group = &self.groups[at as usize];
+    pub(super) fn propose_change(&mut self, at: GroupIdx, caught_up: Option<usize>) {
+        let group = &self.groups[at];
         let Some(pending) = &group.change else { return };
         // The group may have been placed while the change waited.
         if !matches!(pending.stage, Stage::Waits) || group.is_placed() && pending.change.node().is_some() {
@@ -258,7 +259,7 @@ impl Shard {
         let Some(epoch) = group.replica.epoch() else { return };
         let mut proposed = false;
         self.act(at, &[], |r, out| proposed = r.reconfigure(next.clone(), out));
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if proposed && let Some(pending) = &mut group.change {
             tracing::info!(group = group.names.id, change = ?pending.change, "a change of voters is proposed");
             pending.stage = Stage::Proposed(next, epoch);
@@ -273,7 +274,7 @@ impl Shard {
             match self.outcome_of_change(at) {
                 None => self.changing.push(at),
                 Some(outcome) => {
-                    let pending = self.groups[at as usize].change.take().expect("it is followed");
+                    let pending = self.groups[at].change.take().expect("it is followed");
                     self.answer(pending.reply, outcome);
                 }
             }
@@ -281,8 +282,8 @@ impl Shard {
     }
 
     /// Polls the new voter's progress, or repeats the request to the catalog.
-    fn ask_new_voter(&mut self, at: u32) {
-        let pending = self.groups[at as usize].change.as_mut().expect("it is followed");
+    fn ask_new_voter(&mut self, at: GroupIdx) {
+        let pending = self.groups[at].change.as_mut().expect("it is followed");
         if self.now_ns < pending.ask_ns {
             return;
         }
@@ -302,9 +303,9 @@ impl Shard {
         self.answer(change.reply, Err(error));
     }
 
-    fn outcome_of_change(&mut self, at: u32) -> Option<MembershipOutcome> {
+    fn outcome_of_change(&mut self, at: GroupIdx) -> Option<MembershipOutcome> {
         let leader = self.leader_of(at);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
         let governing = group.replica.configuration();
         let pending = group.change.as_mut().expect("it is followed");

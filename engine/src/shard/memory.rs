@@ -12,6 +12,7 @@ use super::Shard;
 use super::prefetch::Work;
 use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Memory limits for a shard's values, in bytes.
@@ -80,9 +81,9 @@ impl Shard {
     /// Whether there is memory for a message's value. Values that extend the log are dropped first. A value that
     /// replaces another, or is chosen and thus soon evictable, may use a reserve: otherwise memory full of unchosen
     /// values could never drain.
-    pub(super) fn has_memory_for(&self, at: u32, message: &Message<Payload>) -> bool {
+    pub(super) fn has_memory_for(&self, at: GroupIdx, message: &Message<Payload>) -> bool {
         let longer = match message {
-            Message::Accept { slot, .. } => *slot > self.groups[at as usize].replica.log().last(),
+            Message::Accept { slot, .. } => *slot > self.groups[at].replica.log().last(),
             Message::Learned { .. } => false,
             _ => return true,
         };
@@ -100,7 +101,7 @@ impl Shard {
                 return;
             }
             // The parts of a large entry stay until reassembled, unless memory is nearly full.
-            let applied = |(at, slot): &(u32, Slot)| *slot <= self.groups[*at as usize].spare();
+            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= self.groups[*at].spare();
             // Values stay until they are durable and applied.
             let durable = self.cached.len() > self.frames.flying.len() || is(Bug::ValuesLeaveEarly);
             if !durable || !oldest.iter().all(applied) {
@@ -119,9 +120,9 @@ impl Shard {
 
     /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
     /// leader.
-    fn is_unwanted(&self, held: &[(u32, Slot)]) -> bool {
-        let is_everywhere = |(at, slot): &(u32, Slot)| {
-            let replica = &self.groups[*at as usize].replica;
+    fn is_unwanted(&self, held: &[(GroupIdx, Slot)]) -> bool {
+        let is_everywhere = |(at, slot): &(GroupIdx, Slot)| {
+            let replica = &self.groups[*at].replica;
             !replica.leads() || *slot <= replica.low()
         };
         self.frames.bytes_in_use() > UNWANTED_BYTES_MAX.min(self.memory.cache_bytes / 2)
@@ -136,7 +137,7 @@ impl Shard {
         }
         let durable = self.cached.len().saturating_sub(self.frames.flying.len());
         for place in 0..durable {
-            let applied = |(at, slot): &(u32, Slot)| *slot <= self.groups[*at as usize].apply.slot;
+            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= self.groups[*at].apply.slot;
             if !self.cached[place].is_empty() && self.cached[place].iter().all(applied) {
                 mark(Mark::CacheReleasedBehind);
                 let held = std::mem::take(&mut self.cached[place]);
@@ -145,10 +146,10 @@ impl Shard {
         }
     }
 
-    fn release_values(&mut self, held: &[(u32, Slot)]) {
+    fn release_values(&mut self, held: &[(GroupIdx, Slot)]) {
         for (step, (at, slot)) in held.iter().enumerate() {
             self.prefetch(Work::Release, step, |step| held.get(step).map(|(at, _)| *at));
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
             if let Some((lowest, frame)) = group.recorded_again
                 && *slot >= lowest

@@ -47,6 +47,7 @@ use crate::data_dir::meta::Noted;
 use crate::marks::{Mark, mark};
 use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, On, Order, PlacedGroup};
+use crate::state::group_idx::GroupIdx;
 
 mod arrive;
 mod depart;
@@ -163,8 +164,6 @@ pub(crate) struct HandoffMemory {
 /// A shard's migrations and migrated groups.
 #[derive(Default)]
 pub(crate) struct Moves {
-    /// The indexes of groups whose home is another shard.
-    guests: HashMap<GroupId, u32>,
     departing: BTreeMap<GroupId, Departing>,
     arriving: BTreeMap<GroupId, Arriving>,
     look_due_ns: u64,
@@ -179,7 +178,7 @@ pub(crate) struct Moves {
 /// A dropped group whose `meta` entry has yet to be deleted.
 struct Forgetting {
     /// The group index that identifies the store's completion.
-    at: u32,
+    at: GroupIdx,
     group: GroupId,
     made: Slot,
     /// The entry is kept until this WAL frame is durable.
@@ -188,14 +187,6 @@ struct Forgetting {
 }
 
 impl Moves {
-    pub(super) fn enter(&mut self, group: GroupId, at: u32) {
-        self.guests.insert(group, at);
-    }
-
-    pub(super) fn leave(&mut self, group: GroupId) {
-        self.guests.remove(&group);
-    }
-
     /// Whether a group is migrating to or from this shard.
     pub(super) fn is_moving(&self, group: GroupId) -> bool {
         self.departing.contains_key(&group) || self.arriving.contains_key(&group)
@@ -204,16 +195,6 @@ impl Moves {
     /// Whether `meta` still has entries of groups that no longer exist.
     pub(super) fn is_forgetting(&self) -> bool {
         !self.forgetting.is_empty()
-    }
-
-    /// The index of a group that has migrated here.
-    pub(super) fn guest(&self, group: GroupId) -> Option<u32> {
-        self.guests.get(&group).copied()
-    }
-
-    /// The indexes of all groups that have migrated here.
-    pub(super) fn guests(&self) -> impl Iterator<Item = u32> {
-        self.guests.values().copied()
     }
 
     /// Whether any migration is in progress.
@@ -281,8 +262,8 @@ impl Shard {
             })
         };
         for number in shard_map.directories(self.shard.0) {
-            let at = self.made.directory(number).expect("it is one of this shard's");
-            let directory = &self.groups[at as usize];
+            let at = self.groups.catalog(number).expect("it is one of this shard's");
+            let directory = &self.groups[at];
             if directory.replica.epoch().is_some() && !directory.under_way().proposals {
                 let orders: Vec<Order> = directory.apply.directory.placed().filter_map(order).collect();
                 // Rejected commands are retried at the next check.
@@ -294,8 +275,8 @@ impl Shard {
     /// Whether a local catalog has dropped a group that has migrated to another shard.
     fn fate(&mut self, id: GroupId, made: Slot) -> Option<Fate> {
         let number = self.shard_map.directory(id);
-        let place = self.made.directory(number)?;
-        let group = &self.groups[place as usize];
+        let place = self.groups.catalog(number)?;
+        let group = &self.groups[place];
         let ApplyState { slot, directory, .. } = &group.apply;
         if let Some(made) = directory.get(made) {
             return made.ending.then_some(Fate::Ends);
@@ -312,7 +293,7 @@ impl Shard {
     }
 
     /// Schedules the deletion of a dropped group's `meta` entry, once WAL frame `after` has made the drop durable.
-    pub(super) fn forget_move(&mut self, at: u32, group: GroupId, made: Slot, after: Option<u64>) {
+    pub(super) fn forget_move(&mut self, at: GroupIdx, group: GroupId, made: Slot, after: Option<u64>) {
         self.moves.forgetting.push(Forgetting { at, group, made, after: after.unwrap_or(0), asked: false });
         self.moves.look_soon();
     }
@@ -331,7 +312,7 @@ impl Shard {
     }
 
     /// Completes the deletion of a dropped group's `meta` entry.
-    fn on_forgotten(&mut self, at: u32, result: Result<(), String>) {
+    fn on_forgotten(&mut self, at: GroupIdx, result: Result<(), String>) {
         let Some(place) = self.moves.forgetting.iter().position(|of| of.at == at && of.asked) else { return };
         if let Err(reason) = result {
             let group = self.moves.forgetting[place].group;
@@ -444,11 +425,11 @@ impl Shard {
 
     /// Changes a peer's replica id in a group, and reconnects the local replica to it.
     pub(super) fn rename(&mut self, peer: usize, uid: u128, change: impl FnOnce(&mut Peer)) {
-        let at = self.by_uid.get(&uid).copied();
+        let at = self.groups.find_uid(uid);
         let before = at.map(|at| self.address(at, peer));
         change(&mut self.peers[peer]);
         if let (Some(at), Some(before)) = (at, before) {
-            self.groups[at as usize].replica.disconnected(before);
+            self.groups[at].replica.disconnected(before);
             self.connect(at, peer);
         }
     }

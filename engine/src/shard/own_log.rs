@@ -64,7 +64,7 @@ impl Shard {
         }
         for (uid, (connection, message)) in std::mem::take(&mut self.own_log.deferred) {
             let peer = self.peers.iter().position(|peer| peer.connection == Some(connection));
-            if let Some((at, peer)) = self.find_uid(uid, None).zip(peer) {
+            if let Some((at, peer)) = self.groups.find_uid(uid).zip(peer) {
                 let member = self.address(at, peer);
                 self.act(at, &[], |r, out| r.receive(member, message, out));
             }

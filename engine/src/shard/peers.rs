@@ -7,6 +7,7 @@ use super::events::Event;
 use super::links::PeerHello;
 use super::{Notice, Shard};
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// The failure detector's timeouts, before [scaling](super::timeouts).
 ///
@@ -54,11 +55,11 @@ impl Shard {
         self.greet(at);
         self.send_names(at);
         self.send_introductions(at);
-        (0..self.groups.len() as u32).for_each(|group| self.connect(group, at));
+        self.groups.indexes().for_each(|group| self.connect(group, at));
     }
 
     /// Notifies a group's replica that a peer is reachable.
-    pub(super) fn connect(&mut self, at: u32, peer: usize) {
+    pub(super) fn connect(&mut self, at: GroupIdx, peer: usize) {
         if self.is_counterpart(at, &self.peers[peer]) {
             let member = self.address(at, peer);
             self.act(at, &[], |r, out| r.connected(member, out));
@@ -66,7 +67,7 @@ impl Shard {
     }
 
     /// Notifies a new or unfrozen group of all connected peers.
-    pub(super) fn connect_group(&mut self, at: u32) {
+    pub(super) fn connect_group(&mut self, at: GroupIdx) {
         for peer in 0..self.peers.len() {
             if self.peers[peer].connection.is_some() {
                 self.connect(at, peer);
@@ -90,9 +91,9 @@ impl Shard {
 
     /// Notifies all replicas that a peer is unreachable.
     pub(super) fn pause_peer(&mut self, peer: usize) {
-        for at in 0..self.groups.len() as u32 {
+        for at in self.groups.indexes() {
             let member = self.address(at, peer);
-            self.groups[at as usize].replica.disconnected(member);
+            self.groups[at].replica.disconnected(member);
         }
     }
 
@@ -120,9 +121,9 @@ impl Shard {
     }
 
     fn peer_lost(&mut self, peer: usize) {
-        for at in 0..self.groups.len() as u32 {
-            if self.groups[at as usize].follows == Some(peer) {
-                self.groups[at as usize].follows = None;
+        for at in self.groups.indexes() {
+            if self.groups[at].follows == Some(peer) {
+                self.groups[at].follows = None;
                 self.act(at, &[], Replica::leader_lost);
             }
         }

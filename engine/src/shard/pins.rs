@@ -14,6 +14,7 @@ use crate::api::reads::ReadError;
 use crate::client::log_requests::{READER_NAME_BYTES_MAX, check_reader_name};
 use crate::data_dir::pins::NotedPin;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// The limit on pins per group.
 pub(super) const PINS_MAX: usize = 64;
@@ -45,8 +46,8 @@ pub(crate) enum PlaceStep {
 
 impl Shard {
     /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
-    pub(super) fn pinned_below(&self, at: u32, before: u64) -> Option<String> {
-        let group = &self.groups[at as usize];
+    pub(super) fn pinned_below(&self, at: GroupIdx, before: u64) -> Option<String> {
+        let group = &self.groups[at];
         let (id, checkpoints) = (group.names.id, &group.checkpoints);
         if checkpoints.trimming_paused {
             return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
@@ -68,8 +69,8 @@ impl Shard {
     /// Sets or renews the pin `name`, given as (index, time to live in ns); `None` removes it.
     pub(crate) fn pin(&mut self, id: GroupId, name: String, index: Option<(u64, u64)>) -> Result<(), String> {
         let now_ns = self.now_ns;
-        let at = self.group_at(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        let group = &mut self.groups[at as usize];
+        let at = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        let group = &mut self.groups[at];
         let first_index = group.first_index();
         let pins = &mut group.checkpoints.pins;
         let Some((index, age_ns)) = index else {
@@ -90,11 +91,11 @@ impl Shard {
     }
 
     /// Sets or renews a client's hold from `index`, or from the log's start if that is later. A lease of 0 releases it.
-    pub(super) fn hold(&mut self, at: u32, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
+    pub(super) fn hold(&mut self, at: GroupIdx, id: u64, index: u64, lease_ns: u64) -> Result<(), String> {
         // Cannot collide: reader names have no control characters.
         let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
         let until_ns = Some(self.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let index = index.max(group.first_index());
         let pins = &mut group.checkpoints.pins;
         pins.remove(&name);
@@ -122,14 +123,14 @@ impl Shard {
     /// Performs one step of a cursor update, and returns the group's uid.
     pub(crate) fn place_reader(&mut self, id: GroupId, name: String, step: PlaceStep) -> Result<u128, String> {
         // The cursors of a group that has moved to other nodes must remain deletable.
-        if step == PlaceStep::Drop && self.group_at(id).is_none() && self.elsewhere(id).is_some() {
+        if step == PlaceStep::Drop && self.groups.find(id).is_none() && self.elsewhere(id).is_some() {
             return Ok(0);
         }
-        let at = self.group_at(id).ok_or_else(|| self.not_readable_here(id).to_string())?;
+        let at = self.groups.find(id).ok_or_else(|| self.not_readable_here(id).to_string())?;
         if self.is_witness() {
             return Err(ReadError::Witness.to_string());
         }
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let pins = &mut group.checkpoints.pins;
         match (step, pins.get_mut(&name)) {
             (_, Some(Pin { until_ns: Some(_), .. })) => {
@@ -154,17 +155,17 @@ impl Shard {
     }
 
     /// A group's cursors: (reader name, index), sorted by name.
-    pub(super) fn readers(&self, at: u32) -> impl Iterator<Item = (&str, u64)> {
-        let pins = self.groups[at as usize].checkpoints.pins.iter();
+    pub(super) fn readers(&self, at: GroupIdx) -> impl Iterator<Item = (&str, u64)> {
+        let pins = self.groups[at].checkpoints.pins.iter();
         pins.filter(|(_, pin)| pin.until_ns.is_none()).map(|(name, pin)| (&**name, pin.index))
     }
 
     /// Restores persisted pins and cursors, before the shard starts.
     pub(crate) fn pin_again(&mut self, pins: Vec<NotedPin>) {
         for pin in pins {
-            let Some(at) = self.group_at(pin.group) else { continue };
+            let Some(at) = self.groups.find(pin.group) else { continue };
             if pin.is_place() {
-                let group = &mut self.groups[at as usize];
+                let group = &mut self.groups[at];
                 // Skip cursors of an earlier group with the same id.
                 if pin.is_of(group.names.uid) {
                     group
@@ -176,7 +177,7 @@ impl Shard {
             }
             let NotedPin { group, name, index, age_ns } = pin;
             // The reader may have advanced the pin after it was persisted.
-            let index = index.max(self.groups[at as usize].first_index());
+            let index = index.max(self.groups[at].first_index());
             if let Err(reason) = self.pin(group, name, Some((index, age_ns))) {
                 tracing::error!(group, reason, "failed to restore a reader's pin after the restart");
             }
@@ -185,14 +186,14 @@ impl Shard {
 
     /// Pauses the trimming of a group's log, or resumes it.
     pub(crate) fn pause_trimming(&mut self, id: GroupId, paused: bool) -> Result<(), String> {
-        let at = self.group_at(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        self.groups[at as usize].checkpoints.trimming_paused = paused;
+        let at = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        self.groups[at].checkpoints.trimming_paused = paused;
         Ok(())
     }
 
     /// Asserts that the trim from `first_before` removed no pinned entry.
-    pub(super) fn check_pins(&self, at: u32, first_before: u64) {
-        let group = &self.groups[at as usize];
+    pub(super) fn check_pins(&self, at: GroupIdx, first_before: u64) {
+        let group = &self.groups[at];
         let first_index = group.first_index();
         let lost = |index: u64| (first_before..first_index).contains(&index);
         assert!(
@@ -202,12 +203,12 @@ impl Shard {
         );
     }
 
-    pub(super) fn expire_pins(&mut self, at: u32) {
-        if self.groups[at as usize].checkpoints.pins.is_empty() {
+    pub(super) fn expire_pins(&mut self, at: GroupIdx) {
+        if self.groups[at].checkpoints.pins.is_empty() {
             return;
         }
         let (now_ns, has_room) = (self.now_ns, self.has_room_for_holds());
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let id = group.names.id;
         group.checkpoints.pins.retain(|name, pin| {
             let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
@@ -229,8 +230,8 @@ impl Shard {
     }
 
     /// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).
-    pub(super) fn pinned(&self, at: u32) -> (u64, u64, u64) {
-        let pins = &self.groups[at as usize].checkpoints.pins;
+    pub(super) fn pinned(&self, at: GroupIdx) -> (u64, u64, u64) {
+        let pins = &self.groups[at].checkpoints.pins;
         let until_ns = pins.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);
         let left = until_ns.saturating_sub(self.now_ns).div_ceil(1_000_000_000);
         (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
@@ -254,7 +255,7 @@ mod tests {
     }
 
     fn places(shard: &Shard) -> Vec<(&str, u64)> {
-        shard.readers(0).collect()
+        shard.readers(GroupIdx::new(0)).collect()
     }
 
     #[test]
@@ -269,8 +270,8 @@ mod tests {
         assert!(place(&mut shard, "reader", PlaceStep::Hold(7)).is_ok());
         assert_eq!(places(&shard), [("reader", 7)], "a reader that goes back needs it at once");
         shard.now_ns = u64::MAX;
-        shard.expire_pins(0);
-        assert_eq!(shard.pinned(0), (7, 1, 0), "it never runs out");
+        shard.expire_pins(GroupIdx::new(0));
+        assert_eq!(shard.pinned(GroupIdx::new(0)), (7, 1, 0), "it never runs out");
         assert!(place(&mut shard, "reader", PlaceStep::Drop).is_ok());
         assert!(place(&mut shard, "reader", PlaceStep::MoveOn(11)).is_ok());
         assert_eq!(places(&shard), [], "it was dropped while its place was written down");
@@ -279,19 +280,19 @@ mod tests {
     #[test]
     fn a_hold_ends_with_its_lease_and_leaves_room_for_readers() {
         let mut shard = started_with(1);
-        shard.hold(0, 7, 0, u64::MAX).unwrap();
-        assert_eq!(shard.pinned(0), (1, 1, 60), "from the log's beginning, for a minute at most");
-        shard.hold(0, 7, 5, 2_000_000_000).unwrap();
-        assert_eq!((shard.pinned(0), places(&shard)), ((5, 1, 2), vec![]));
-        assert!(shard.pinned_below(0, 6).unwrap().contains("an export holds"));
-        shard.hold(0, 7, 5, 0).unwrap();
-        assert_eq!(shard.pinned(0).1, 0);
-        (0..HOLDS_MAX as u64).for_each(|id| shard.hold(0, id, 5, 1_000).unwrap());
-        assert!(shard.hold(0, 99, 5, 1_000).unwrap_err().contains("too many"));
+        shard.hold(GroupIdx::new(0), 7, 0, u64::MAX).unwrap();
+        assert_eq!(shard.pinned(GroupIdx::new(0)), (1, 1, 60), "from the log's beginning, for a minute at most");
+        shard.hold(GroupIdx::new(0), 7, 5, 2_000_000_000).unwrap();
+        assert_eq!((shard.pinned(GroupIdx::new(0)), places(&shard)), ((5, 1, 2), vec![]));
+        assert!(shard.pinned_below(GroupIdx::new(0), 6).unwrap().contains("an export holds"));
+        shard.hold(GroupIdx::new(0), 7, 5, 0).unwrap();
+        assert_eq!(shard.pinned(GroupIdx::new(0)).1, 0);
+        (0..HOLDS_MAX as u64).for_each(|id| shard.hold(GroupIdx::new(0), id, 5, 1_000).unwrap());
+        assert!(shard.hold(GroupIdx::new(0), 99, 5, 1_000).unwrap_err().contains("too many"));
         place(&mut shard, "reader", PlaceStep::Hold(9)).unwrap();
         shard.now_ns += 1_000;
-        shard.expire_pins(0);
-        assert_eq!(shard.pinned(0), (9, 1, 0));
+        shard.expire_pins(GroupIdx::new(0));
+        assert_eq!(shard.pinned(GroupIdx::new(0)), (9, 1, 0));
     }
 
     #[test]

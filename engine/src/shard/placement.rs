@@ -21,6 +21,7 @@ use crate::codec::wire::Malformed;
 use crate::codec::wire::placement::{PLACEMENT, PlacementMessage, Profile, append_greeting};
 use crate::state::compact;
 use crate::state::directory::GroupDirectory;
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Stage};
 
 /// The limits on replica incarnations per wire frame, and per peer.
@@ -58,9 +59,9 @@ pub(crate) struct Placing {
     changed: BTreeSet<GroupId>,
     later: BTreeSet<GroupId>,
     /// Replicas to delete, each once this WAL frame has made its removal durable.
-    leaving: BTreeMap<u32, u64>,
+    leaving: BTreeMap<GroupIdx, u64>,
     /// Groups with a replica move in progress.
-    moving: BTreeSet<u32>,
+    moving: BTreeSet<GroupIdx>,
     /// A local catalog has placements, so peers must support placement.
     in_use: bool,
     /// When to recompute which peers are needed.
@@ -92,14 +93,14 @@ const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
 
 impl Shard {
     /// The index and state of a group's catalog, if the catalog is on this shard.
-    pub(super) fn directory_of(&self, id: GroupId) -> Option<(u32, &GroupDirectory)> {
-        let place = self.made.directory(self.shard_map.directory(id))?;
-        Some((place, &self.groups[place as usize].apply.directory))
+    pub(super) fn directory_of(&self, id: GroupId) -> Option<(GroupIdx, &GroupDirectory)> {
+        let place = self.groups.catalog(self.shard_map.directory(id))?;
+        Some((place, &self.groups[place].apply.directory))
     }
 
     /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.
-    pub(super) fn shares(&self, at: u32, peer: usize) -> bool {
-        let (group, node) = (&self.groups[at as usize], self.peers[peer].node);
+    pub(super) fn shares(&self, at: GroupIdx, peer: usize) -> bool {
+        let (group, node) = (&self.groups[at], self.peers[peer].node);
         self.is_counterpart(at, &self.peers[peer])
             && group.placed.as_ref().is_none_or(|placed| {
                 placed.assignment.stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
@@ -107,7 +108,7 @@ impl Shard {
     }
 
     /// The peers that have a replica of a group.
-    pub(super) fn sharers(&self, at: u32) -> Vec<usize> {
+    pub(super) fn sharers(&self, at: GroupIdx) -> Vec<usize> {
         (0..self.peers.len()).filter(|peer| self.shares(at, *peer)).collect()
     }
 
@@ -141,7 +142,7 @@ impl Shard {
     /// Sends a message to all voters of a group's catalog, since a learner of the catalog may not know its leader.
     pub(super) fn tell_directory(&mut self, id: GroupId, message: PlacementMessage) {
         let Some((place, _)) = self.directory_of(id) else { return };
-        let knows_voters = !self.groups[place as usize].replica.members().is_empty();
+        let knows_voters = !self.groups[place].replica.members().is_empty();
         for peer in self.sharers(place) {
             if !knows_voters || self.address(place, peer).learner_peer().is_none() {
                 self.tell(peer, &message);
@@ -199,16 +200,16 @@ impl Shard {
 
     /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
     pub(super) fn look_at_placed(&mut self) {
-        for at in 0..self.groups.len() as u32 {
-            if self.groups[at as usize].kind == GroupKind::Directory {
+        for at in self.groups.indexes() {
+            if self.groups[at].kind == GroupKind::Directory {
                 self.note_placements(at, true);
             }
         }
     }
 
     /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
-    pub(super) fn note_placements(&mut self, directory: u32, all: bool) {
-        let Some(placements) = self.groups[directory as usize].apply.directory.placements() else { return };
+    pub(super) fn note_placements(&mut self, directory: GroupIdx, all: bool) {
+        let Some(placements) = self.groups[directory].apply.directory.placements() else { return };
         self.placing.changed.insert(placements.last);
         if all {
             self.placing.changed.extend(placements.groups.keys());

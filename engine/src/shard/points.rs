@@ -13,6 +13,7 @@
 //! - `waiting` counts the reads of all groups, and is at most `POINT_READS_MAX`.
 
 use crate::api::reads::{Consistency, ReadPoint};
+use crate::state::group_idx::GroupIdx;
 use synod_core::Ballot;
 use synod_core::planted::{AnyBug, Bug, is, is_any};
 
@@ -78,14 +79,14 @@ impl PointRead {
 #[derive(Debug)]
 pub(crate) struct Points {
     /// The groups with waiting reads.
-    groups: Vec<u32>,
+    groups: Vec<GroupIdx>,
     waiting: usize,
     /// The number of the next confirmation round or ReadIndex request.
     next: u64,
     /// The groups in the next confirmation round, and whether each also requests a lease promise.
-    round: Vec<(u32, bool)>,
+    round: Vec<(GroupIdx, bool)>,
     /// ReadIndex requests to send: the peer, the group, and whether the leader must confirm with a quorum.
-    forward: Vec<(usize, u32, bool)>,
+    forward: Vec<(usize, GroupIdx, bool)>,
 }
 
 impl Default for Points {
@@ -103,7 +104,7 @@ impl Points {
 impl Shard {
     /// Queues a read, to be served at the end of this turn at the earliest.
     pub(crate) fn read_point(&mut self, id: GroupId, read: PointRead) {
-        let refused = match self.group_at(id) {
+        let refused = match self.groups.find(id) {
             None => self.not_readable_here(id),
             Some(_) if self.stopping => ReadError::Stopping,
             Some(_) if self.is_witness() => ReadError::Witness,
@@ -113,11 +114,11 @@ impl Shard {
         self.answer_point(None, read.reply, Err(refused));
     }
 
-    fn wait_for_point(&mut self, at: u32, mut read: PointRead) {
+    fn wait_for_point(&mut self, at: GroupIdx, mut read: PointRead) {
         if self.made.maker.config.quorum_reads && read.consistency == Consistency::Linearizable {
             read.consistency = Consistency::Quorum;
         }
-        let reads = &mut self.groups[at as usize].points;
+        let reads = &mut self.groups[at].points;
         if reads.is_empty() {
             self.points.groups.push(at);
         }
@@ -132,7 +133,7 @@ impl Shard {
     pub(super) fn serve_points(&mut self) {
         for at in std::mem::take(&mut self.points.groups) {
             self.serve_points_of(at);
-            if !self.groups[at as usize].points.is_empty() {
+            if !self.groups[at].points.is_empty() {
                 self.points.groups.push(at);
             }
         }
@@ -141,8 +142,8 @@ impl Shard {
 
     /// On the leader, assigns a read index to reads covered by the lease or a confirmed round. Returns whether any read
     /// used the lease.
-    fn set_targets(&self, at: u32, reads: &mut [PointRead]) -> bool {
-        let group = &self.groups[at as usize];
+    fn set_targets(&self, at: GroupIdx, reads: &mut [PointRead]) -> bool {
+        let group = &self.groups[at];
         let Some(ballot) = group.replica.epoch().filter(|_| group.apply.slot == group.replica.log().chosen()) else {
             return false;
         };
@@ -166,12 +167,12 @@ impl Shard {
         by_lease
     }
 
-    fn serve_points_of(&mut self, at: u32) {
+    fn serve_points_of(&mut self, at: GroupIdx) {
         let now_ns = self.now_ns;
-        let mut reads = std::mem::take(&mut self.groups[at as usize].points);
+        let mut reads = std::mem::take(&mut self.groups[at].points);
         debug_assert!(reads.len() <= self.points.waiting);
         let by_lease = self.set_targets(at, &mut reads);
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let applied = group.apply.next_index - 1;
         // An entry counts as applied only once the state machine has applied it.
         let machine_next =
@@ -202,8 +203,8 @@ impl Shard {
         }
         self.points.waiting -= answered.len() + expired.len();
         self.ask_point(at, &mut reads, by_lease);
-        debug_assert!(self.groups[at as usize].points.is_empty(), "no read arrives while reads are served");
-        self.groups[at as usize].points = reads;
+        debug_assert!(self.groups[at].points.is_empty(), "no read arrives while reads are served");
+        self.groups[at].points = reads;
         for (reply, point) in answered {
             self.answer_point(Some(at), reply, Ok(point));
         }
@@ -221,13 +222,13 @@ impl Shard {
 
     /// Schedules the requests that waiting reads need: a confirmation round on the leader, otherwise a ReadIndex
     /// request.
-    fn ask_point(&mut self, at: u32, reads: &mut [PointRead], by_lease: bool) {
+    fn ask_point(&mut self, at: GroupIdx, reads: &mut [PointRead], by_lease: bool) {
         let (now_ns, number) = (self.now_ns, self.points.next);
         let needs = |read: &PointRead| {
             read.target.is_none() && matches!(read.consistency, Consistency::Linearizable | Consistency::Quorum)
         };
         let stale = |since: u64| since + ASK_AGAIN_NS <= now_ns;
-        if let Some(ballot) = self.groups[at as usize].replica.epoch() {
+        if let Some(ballot) = self.groups[at].replica.epoch() {
             let mut due = false;
             let mut binds = by_lease;
             for read in reads.iter_mut().filter(|read| needs(read)) {
@@ -291,8 +292,8 @@ impl Shard {
 
     /// The peers to send a ReadIndex request to. A voter uses its leader. A non-voter follows no leader and asks all
     /// replicas; only the leader responds.
-    fn who_may_lead(&self, at: u32) -> Vec<usize> {
-        let replica = &self.groups[at as usize].replica;
+    fn who_may_lead(&self, at: GroupIdx) -> Vec<usize> {
+        let replica = &self.groups[at].replica;
         if replica.votes() {
             return replica.leader().and_then(|ballot| self.peer_of(at, ballot.member)).into_iter().collect();
         }
@@ -307,12 +308,12 @@ impl Shard {
         let header = ListHeader { number: self.points.next, sent_ns: self.now_ns, epoch: 0 };
         self.points.next += 1;
         let round = std::mem::take(&mut self.points.round);
-        let entry = |(at, bind): &(u32, bool)| {
-            let group = &self.groups[*at as usize];
+        let entry = |(at, bind): &(GroupIdx, bool)| {
+            let group = &self.groups[*at];
             let ballot = group.replica.epoch()?;
             Some((*at, ListEntry { uid: group.names.uid, ballot, number: u64::from(*bind) }))
         };
-        let round: Vec<(u32, ListEntry)> = round.iter().filter_map(entry).collect();
+        let round: Vec<(GroupIdx, ListEntry)> = round.iter().filter_map(entry).collect();
         for peer in 0..self.peers.len() {
             let entries: Vec<ListEntry> =
                 round.iter().filter(|(at, _)| self.shares(*at, peer)).map(|(_, entry)| *entry).collect();
@@ -321,8 +322,8 @@ impl Shard {
         let forward = std::mem::take(&mut self.points.forward);
         for peer in 0..self.peers.len() {
             let of_peer = forward.iter().filter(|(to, ..)| *to == peer);
-            let entry = |(_, at, quorum): &(usize, u32, bool)| ListEntry {
-                uid: self.groups[*at as usize].names.uid,
+            let entry = |(_, at, quorum): &(usize, GroupIdx, bool)| ListEntry {
+                uid: self.groups[*at].names.uid,
                 ballot: Ballot::ZERO,
                 number: u64::from(*quorum),
             };
@@ -359,7 +360,7 @@ impl Shard {
         }
         let mut answers = Vec::new();
         for entry in entries {
-            if let Some(at) = self.by_uid.get(&entry.uid).copied()
+            if let Some(at) = self.groups.find_uid(entry.uid)
                 && let Some(bound) = self.confirm(at, peer, entry.ballot, entry.number == 1)
             {
                 answers.push(ListEntry { number: u64::from(bound), ..entry });
@@ -371,7 +372,7 @@ impl Shard {
 
     fn on_round_answer(&mut self, peer: usize, header: ListHeader, entries: impl Iterator<Item = ListEntry>) {
         for entry in entries {
-            let Some(at) = self.by_uid.get(&entry.uid).copied() else { continue };
+            let Some(at) = self.groups.find_uid(entry.uid) else { continue };
             if header.number < self.points.next && self.address(at, peer).learner_peer().is_none() {
                 let bound = (entry.number == 1 && header.epoch > 0).then_some(header.epoch);
                 self.confirmed(at, peer, entry.ballot, (header.number, header.sent_ns), bound);
@@ -384,7 +385,7 @@ impl Shard {
         // Respond on this connection only: a restarted peer reuses request numbers.
         let Some(connection) = self.peers[peer].connection else { return };
         for entry in entries {
-            let Some(at) = self.by_uid.get(&entry.uid).copied() else { continue };
+            let Some(at) = self.groups.find_uid(entry.uid) else { continue };
             // No response is needed: the follower retries, possibly with another node.
             if self.leader_of(at) != Some(self.node) || self.points.waiting >= POINT_READS_MAX || self.stopping {
                 continue;
@@ -401,8 +402,8 @@ impl Shard {
             return;
         }
         for entry in entries {
-            let Some(at) = self.by_uid.get(&entry.uid).copied() else { continue };
-            for read in &mut self.groups[at as usize].points {
+            let Some(at) = self.groups.find_uid(entry.uid) else { continue };
+            for read in &mut self.groups[at].points {
                 if let Asked::Leader(number, _) = read.asked
                     && number <= header.number
                     && read.target.is_none()
@@ -410,7 +411,7 @@ impl Shard {
                     read.target = Some((entry.number, entry.ballot));
                 }
             }
-            if self.groups[at as usize].apply.next_index <= entry.number {
+            if self.groups[at].apply.next_index <= entry.number {
                 // A voter receives the missing entries anyway, but a non-voter would not fetch them until later.
                 let leader = self.address(at, peer);
                 self.act(at, &[], |r, out| r.learn_now(leader, out));
@@ -420,13 +421,13 @@ impl Shard {
 
     // ---- responses ----
 
-    fn answer_point(&mut self, at: Option<u32>, reply: PointReply, answer: Result<ReadPoint, ReadError>) {
+    fn answer_point(&mut self, at: Option<GroupIdx>, reply: PointReply, answer: Result<ReadPoint, ReadError>) {
         match reply {
             PointReply::Callback(reply) => reply(answer),
-            PointReply::Query(query) => match (at.filter(|at| self.groups[*at as usize].machine.is_some()), answer) {
+            PointReply::Query(query) => match (at.filter(|at| self.groups[*at].machine.is_some()), answer) {
                 (Some(at), Ok(point)) if self.feeding.has_threads() => self.queue_query(at, (point, query)),
                 (at, answer) => {
-                    let machine = at.and_then(|at| self.groups[at as usize].machine.as_deref());
+                    let machine = at.and_then(|at| self.groups[at].machine.as_deref());
                     query(answer.map(|point| (point, machine)));
                 }
             },
@@ -438,7 +439,7 @@ impl Shard {
                 if let (Some(peer), Some(at), Ok(ReadPoint { index, epoch: Some(Epoch(ballot)) })) = (peer, at, answer)
                 {
                     let header = ListHeader { number, ..ListHeader::default() };
-                    let entry = ListEntry { uid: self.groups[at as usize].names.uid, ballot, number: index };
+                    let entry = ListEntry { uid: self.groups[at].names.uid, ballot, number: index };
                     self.push_list(peer, points::POINTS_ANSWER, &header, &[entry]);
                     // The follower may not know yet that the read index is chosen.
                     self.hint_now(at, peer);
@@ -448,11 +449,11 @@ impl Shard {
     }
 
     /// Fails the reads of a removed group.
-    pub(super) fn forget_points(&mut self, at: u32, error: &ReadError) {
+    pub(super) fn forget_points(&mut self, at: GroupIdx, error: &ReadError) {
         self.points.groups.retain(|of| *of != at);
         self.points.round.retain(|(of, _)| *of != at);
         self.points.forward.retain(|(_, of, _)| *of != at);
-        for read in std::mem::take(&mut self.groups[at as usize].points) {
+        for read in std::mem::take(&mut self.groups[at].points) {
             self.points.waiting -= 1;
             self.answer_point(None, read.reply, Err(error.clone()));
         }
@@ -461,7 +462,7 @@ impl Shard {
     /// Fails all reads because the node is stopping.
     pub(super) fn fail_points(&mut self) {
         for at in std::mem::take(&mut self.points.groups) {
-            for read in std::mem::take(&mut self.groups[at as usize].points) {
+            for read in std::mem::take(&mut self.groups[at].points) {
                 self.points.waiting -= 1;
                 self.answer_point(None, read.reply, Err(ReadError::Stopping));
             }

@@ -11,6 +11,7 @@ use synod_core::{Body, Replica};
 use super::Shard;
 use super::frames::Held;
 use super::group::Group;
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// Fewer groups than this fit in the CPU cache anyway.
@@ -54,43 +55,43 @@ impl Work {
 impl Shard {
     /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
     #[inline]
-    pub(super) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<u32>) {
-        if self.groups.len() < self.prefetch_min {
+    pub(super) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
+        if self.groups.len() < self.groups.prefetch_min {
             return;
         }
         for stage in 0..work.stages() {
             let last = step + (work.stages() - 1 - stage) * STAGE_GROUPS + 1;
             for at in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
-                self.groups[at as usize].prefetch(work, stage);
+                self.groups[at].prefetch(work, stage);
             }
         }
     }
 
     /// Prefetches the counters of the groups that the next maintenance tick checks.
     pub(super) fn prefetch_beating(&self) {
-        self.beating.iter().for_each(|at| fetch_one(&self.groups[*at as usize].beats));
+        self.beating.iter().for_each(|at| fetch_one(&self.groups[*at].beats));
     }
 
     /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
     /// overlap.
     pub(super) fn prefetch_places(&self, held: &[Held]) {
-        if self.groups.len() < self.prefetch_min {
+        if self.groups.len() < self.groups.prefetch_min {
             return;
         }
         for value in held {
-            self.groups[value.group as usize].fetch_fields(offset_of!(Group, names), offset_of!(Group, ending));
+            self.groups[value.group].fetch_fields(offset_of!(Group, names), offset_of!(Group, ending));
         }
         for value in held {
-            self.index.visit_place(self.groups[value.group as usize].names.uid, value.slot.0, fetch);
+            self.index.visit_place(self.groups[value.group].names.uid, value.slot.0, fetch);
         }
     }
 
     /// Resolves the uids in a wire frame to group indexes, in order. Empty if prefetching is off.
-    pub(super) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<u32>> {
-        if self.groups.len() < self.prefetch_min {
+    pub(super) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
+        if self.groups.len() < self.groups.prefetch_min {
             return Vec::new();
         }
-        uids.map(|uid| self.by_uid.get(&uid).copied()).collect()
+        uids.map(|uid| self.groups.find_uid(uid)).collect()
     }
 }
 

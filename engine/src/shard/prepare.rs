@@ -6,11 +6,12 @@ use super::Shard;
 use crate::api::batch::Entries;
 use crate::api::outcome::{Overload, Rejection};
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
-    pub(super) fn prepare_one<'a>(&mut self, at: u32, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn prepare_one<'a>(&mut self, at: GroupIdx, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
+        let group = &mut self.groups[at];
         if !group.prepares {
             return Ok(Cow::Borrowed(entry));
         }
@@ -33,7 +34,7 @@ impl Shard {
     }
 
     /// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
-    pub(super) fn refused_positions(&mut self, at: u32, entries: &Entries) -> Vec<u32> {
+    pub(super) fn refused_positions(&mut self, at: GroupIdx, entries: &Entries) -> Vec<u32> {
         if entries.len() == 1 {
             return vec![0];
         }
@@ -41,7 +42,7 @@ impl Shard {
     }
 
     /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
-    pub(super) fn prepare(&mut self, at: u32, entries: &Entries) -> Result<Option<Entries>, Rejection> {
+    pub(super) fn prepare(&mut self, at: GroupIdx, entries: &Entries) -> Result<Option<Entries>, Rejection> {
         let mut prepared: Option<Entries> = None;
         for (position, entry) in entries.iter().enumerate() {
             let entry = self.prepare_one(at, entry)?;

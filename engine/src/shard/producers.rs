@@ -2,6 +2,7 @@
 
 use super::Shard;
 use crate::api::outcome::{Epoch, GroupId, Outcome, Rejection};
+use crate::state::group_idx::GroupIdx;
 
 /// Proposes from the shard's own thread, without channels or allocations: for the hot path of an embedding database,
 /// and for load generators. All methods are called on the shard's thread and must not block.
@@ -35,7 +36,7 @@ impl LocalShard<'_> {
 
     /// The epoch at which this node accepts proposals for `group`, or `None` if it is not the leader.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.group_at(group).and_then(|at| self.shard.epoch_of(at))
+        self.shard.groups.find(group).and_then(|at| self.shard.epoch_of(at))
     }
 
     /// The groups of this shard.
@@ -53,7 +54,7 @@ impl LocalShard<'_> {
     /// If called outside [`Producer::wake`].
     pub fn propose(&mut self, group: GroupId, tag: u64, entry: &[u8]) -> Result<(), Rejection> {
         let producer = self.producer.expect("LocalShard::propose must be called from Producer::wake");
-        let at = self.shard.group_at(group).ok_or_else(|| self.shard.not_here(group));
+        let at = self.shard.groups.find(group).ok_or_else(|| self.shard.not_here(group));
         let proposed = at.and_then(|at| self.shard.propose_one(at, entry, producer, tag));
         proposed.inspect_err(|rejection| self.shard.measures.count(1, Some((*rejection).into())))
     }
@@ -106,8 +107,8 @@ impl Producers {
 }
 
 impl Shard {
-    pub(crate) fn complete_producer(&mut self, producer: u32, at: u32, tag: u64, count: u32, outcome: Outcome) {
-        let (group, now_ns) = (self.groups[at as usize].names.id, self.now_ns);
+    pub(crate) fn complete_producer(&mut self, producer: u32, at: GroupIdx, tag: u64, count: u32, outcome: Outcome) {
+        let (group, now_ns) = (self.groups[at].names.id, self.now_ns);
         if let Some(Some(producer)) = self.producers.all.get_mut(producer as usize) {
             producer.completed(group, tag, count, outcome, now_ns);
             self.producers.due = true;

@@ -28,6 +28,7 @@ use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
 use crate::marks::{Mark, mark};
 use crate::metrics::{RecordWeighted, SlotTimes};
 use crate::state::anchors::padding;
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::Cutting;
 use crate::state::payload::{BatchHeader, Payload, Place};
 use crate::state::sessions::command::is_command;
@@ -44,7 +45,7 @@ pub(super) const CLOSED_HANDLES_MAX: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Proposals {
     /// Groups with open batches, and the total bytes of those batches.
-    pub(super) dirty: Vec<u32>,
+    pub(super) dirty: Vec<GroupIdx>,
     pub(super) dirty_bytes: usize,
     /// Recycled buffers.
     pub(super) spare_entries: Vec<Entries>,
@@ -54,7 +55,7 @@ pub(crate) struct Proposals {
     pub(super) rounds: Rounds,
     pub(super) refill: Refill,
     /// Outcomes awaiting delivery.
-    pub(super) completions: Vec<(Run, u32, Outcome)>,
+    pub(super) completions: Vec<(Run, GroupIdx, Outcome)>,
     /// Entries reported as committed in this turn.
     pub(super) completed: u64,
     /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
@@ -66,7 +67,7 @@ impl Shard {
     /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
     pub(crate) fn propose(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         entries: &Entries,
         session: Option<(u64, u64)>,
         run: Run,
@@ -90,9 +91,9 @@ impl Shard {
     }
 
     /// The open batch to append to, given the number of new entries and their bytes.
-    fn batch_for(&mut self, at: u32, size: (usize, usize), session: Option<(u64, u64)>) -> &mut OpenBatch {
+    fn batch_for(&mut self, at: GroupIdx, size: (usize, usize), session: Option<(u64, u64)>) -> &mut OpenBatch {
         let entries_max = self.admission.batch_entries_max;
-        let batch = self.groups[at as usize].batch_for(size, entries_max, session, self.now_ns);
+        let batch = self.groups[at].batch_for(size, entries_max, session, self.now_ns);
         if batch.entries.is_empty()
             && let Some(spare) = self.proposals.spare_entries.pop()
         {
@@ -102,7 +103,7 @@ impl Shard {
     }
 
     /// Proposes one entry from a producer on this shard.
-    pub(crate) fn propose_one(&mut self, at: u32, entry: &[u8], producer: u32, tag: u64) -> Result<(), Rejection> {
+    pub(crate) fn propose_one(&mut self, at: GroupIdx, entry: &[u8], producer: u32, tag: u64) -> Result<(), Rejection> {
         let now_ns = self.now_ns;
         let Cutting { entry_bytes_max, part_bytes } = self.large.cutting;
         self.admit(at, if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 }, now_ns)?;
@@ -133,8 +134,8 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn note_dirty(&mut self, at: u32, bytes: usize) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_dirty(&mut self, at: GroupIdx, bytes: usize) {
+        let group = &mut self.groups[at];
         debug_assert!(!group.open.is_empty());
         group.open_bytes += bytes;
         self.proposals.dirty_bytes += bytes;
@@ -145,12 +146,12 @@ impl Shard {
     }
 
     /// The epoch at which this node accepts proposals for the group.
-    pub(crate) fn epoch_of(&self, at: u32) -> Option<Epoch> {
-        self.groups[at as usize].replica.epoch().map(Epoch)
+    pub(crate) fn epoch_of(&self, at: GroupIdx) -> Option<Epoch> {
+        self.groups[at].replica.epoch().map(Epoch)
     }
 
     /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
-    pub(crate) fn handle_is_open(&mut self, handle: u64, at: u32, epoch: Epoch) -> bool {
+    pub(crate) fn handle_is_open(&mut self, handle: u64, at: GroupIdx, epoch: Epoch) -> bool {
         let open = self.epoch_of(at) == Some(epoch) && !self.proposals.closed_handles.contains(&handle)
             || is(Bug::HandlesStayOpen);
         if !open {
@@ -220,10 +221,10 @@ impl Shard {
             let used = frame.with_bytes(<[u8]>::len) as u64;
             let (sequence, generation, offset) = self.writer.append(Rc::clone(&frame), alone, &mut self.disk_ops);
             self.prefetch_places(&filling.held);
-            let counts = |held: &&Held| held.counts && held.slot > self.groups[held.group as usize].counted;
+            let counts = |held: &&Held| held.counts && held.slot > self.groups[held.group].counted;
             let values = filling.held.iter().filter(counts).count();
             let padding = padding(frame.sealed_bytes().len() as u64, used, values);
-            let mut cached: Vec<(u32, Slot)> = Vec::with_capacity(filling.held.len());
+            let mut cached: Vec<(GroupIdx, Slot)> = Vec::with_capacity(filling.held.len());
             for Held { group, slot, ballot, span, counts } in &filling.held {
                 let place = IndexPlace {
                     generation,
@@ -231,7 +232,7 @@ impl Shard {
                     bytes: span.end - span.start,
                     ballot: ballot.pack(),
                 };
-                let of = &mut self.groups[*group as usize];
+                let of = &mut self.groups[*group];
                 self.index.insert(of.names.uid, slot.0, place);
                 if *counts && *slot > of.counted {
                     (of.counted, of.written) = (*slot, of.written + u64::from(place.bytes) + padding);
@@ -248,7 +249,7 @@ impl Shard {
                     // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
                     for Held { group, .. } in &filling.held {
                         let member = self.address(*group, peer as usize);
-                        self.groups[*group as usize].replica.disconnected(member);
+                        self.groups[*group].replica.disconnected(member);
                     }
                 }
             }
@@ -268,14 +269,14 @@ impl Shard {
         let mut parts = 0;
         let has_reserve = self.writer.has_reserve();
         let slots_max = self.proposals.slots + SLOTS_PER_FRAME_MAX;
-        let waits = |&(step, at): &(usize, &u32)| {
+        let waits = |&(step, at): &(usize, &GroupIdx)| {
             if self.proposals.slots >= slots_max {
                 return true;
             }
             self.prefetch(Work::Close, step, |step| dirty.get(step).copied());
             let part_waits = parts >= PARTS_PER_FRAME_MAX || self.part_waits(*at);
             let quorum_is_leaving = self.quorum_is_leaving(*at);
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             let Some(batch) = group.open.front() else {
                 debug_assert_eq!(group.open_bytes, 0);
                 group.dirty = false;
@@ -312,7 +313,7 @@ impl Shard {
                 self.close_batch(*at, batch);
                 self.close_neighbours(*at, session);
             }
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             group.dirty = !group.open.is_empty();
             if group.dirty {
                 // Round-robin: requeue behind the groups that got no slot.
@@ -320,7 +321,7 @@ impl Shard {
             }
             false
         };
-        let mut dirty: Vec<u32> = dirty.iter().enumerate().filter(waits).map(|(_, at)| *at).collect();
+        let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, at)| *at).collect();
         dirty.append(&mut again);
         dirty.append(&mut self.proposals.dirty);
         self.proposals.dirty = dirty;
@@ -329,10 +330,10 @@ impl Shard {
 
     /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
     /// group's sessions do not cost a frame each.
-    fn close_neighbours(&mut self, at: u32, mut previous: Option<(u64, u64)>) {
+    fn close_neighbours(&mut self, at: GroupIdx, mut previous: Option<(u64, u64)>) {
         let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
         for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
-            let group = &mut self.groups[at as usize];
+            let group = &mut self.groups[at];
             let Some(next) = group.open.front().filter(|next| is_users(previous) || is_users(next.session)) else {
                 return;
             };
@@ -347,10 +348,10 @@ impl Shard {
         }
     }
 
-    fn close_batch(&mut self, at: u32, batch: OpenBatch) {
+    fn close_batch(&mut self, at: GroupIdx, batch: OpenBatch) {
         debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
         let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         group.open_bytes -= entries.body_bytes() - 4;
         self.proposals.dirty_bytes -= entries.body_bytes() - 4;
         let (client, sequence) = session.unwrap_or((0, 0));
@@ -379,9 +380,9 @@ impl Shard {
 
     /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
     /// batches are rejected.
-    pub(super) fn fail_in_flight(&mut self, at: u32) {
+    pub(super) fn fail_in_flight(&mut self, at: GroupIdx) {
         self.proposals.rounds.give_up();
-        for pending in std::mem::take(&mut self.groups[at as usize].pending) {
+        for pending in std::mem::take(&mut self.groups[at].pending) {
             self.proposals.slots -= 1;
             self.proposals.slot_bytes -= pending.bytes;
             mark(Mark::FlightUnknown);
@@ -393,7 +394,7 @@ impl Shard {
             pending.runs.into_iter().for_each(|run| self.note_failure(at, run, error));
         }
         assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
-        let ending = self.groups[at as usize].ending;
+        let ending = self.groups[at].ending;
         let leader = self.leader_of(at);
         self.reject_open(at, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } });
     }

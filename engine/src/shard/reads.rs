@@ -8,6 +8,7 @@ use synod_core::Slot;
 use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::ReplyV1;
 use crate::shard::request::ReplyTo;
+use crate::state::group_idx::GroupIdx;
 
 /// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +43,7 @@ pub(crate) struct Reads {
     /// The id of the last disk read.
     pub(super) last: u64,
     /// Groups with waiting readers. Some may be listed more than once, or have none left.
-    pub(super) waiting: Vec<u32>,
+    pub(super) waiting: Vec<GroupIdx>,
     /// The number of waiting readers.
     pub(super) waiters: usize,
 }
@@ -50,19 +51,19 @@ pub(crate) struct Reads {
 /// Why a disk read was issued.
 pub(crate) enum Purpose {
     /// Chosen values for a lagging replica.
-    Learn { group: u32, peer: u16 },
+    Learn { group: GroupIdx, peer: u16 },
     /// Entries for a reader. `firsts` has the index of each slot's first entry.
-    Entries { group: u32, request: ReadRequest, firsts: Vec<u64> },
+    Entries { group: GroupIdx, request: ReadRequest, firsts: Vec<u64> },
     /// Entries for the group's state machine.
-    Machine { group: u32, slots: Vec<(Slot, u64)> },
+    Machine { group: GroupIdx, slots: Vec<(Slot, u64)> },
     /// Parts of a large entry being reassembled.
-    Gather { group: u32, number: u64 },
+    Gather { group: GroupIdx, number: u64 },
     /// Records of a group that is migrating to another shard.
-    Leave { group: u32 },
+    Leave { group: GroupIdx },
     /// Live records of the oldest segment, for compaction.
     Clean,
     /// The apply state at the start of a group's log, for a lagging replica.
-    Begin { group: u32, peer: u16 },
+    Begin { group: GroupIdx, peer: u16 },
     /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
-    Part { group: u32, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
+    Part { group: GroupIdx, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
 }

@@ -32,7 +32,7 @@ impl Shard {
             ShardRequest::Propose { entries, session, handle, submitted_ns, permit, reply } => {
                 let (count, number) = (entries.len() as u32, handle.map(|(number, _)| number));
                 let run = Run { reply, tag: 0, count, submitted_ns, handle: number };
-                let refused = match self.group_at(group) {
+                let refused = match self.groups.find(group) {
                     None => Err((run, self.not_here(group))),
                     Some(at) => match handle {
                         Some((handle, epoch)) if !self.handle_is_open(handle, at, epoch) => {
@@ -48,7 +48,7 @@ impl Shard {
             ShardRequest::Submit(submission) => self.submit_entries(group, submission),
             ShardRequest::Session { ask, submitted_ns, reply } => {
                 let run = Run { reply, tag: 0, count: 0, submitted_ns, handle: None };
-                let refused = match self.group_at(group) {
+                let refused = match self.groups.find(group) {
                     None => Err((run, self.not_here(group))),
                     Some(at) => self.ask(at, ask, run),
                 };
@@ -68,10 +68,13 @@ impl Shard {
                 let infos = self.infos(group, after);
                 self.answer(reply, infos);
             }
-            ShardRequest::Epoch { reply } => reply(self.group_at(group).and_then(|at| self.epoch_of(at))),
+            ShardRequest::Epoch { reply } => reply(self.groups.find(group).and_then(|at| self.epoch_of(at))),
             ShardRequest::Membership { reply } => {
-                let membership =
-                    self.electorate_at(group).map(|at| self.membership(at)).ok_or_else(|| self.not_here(group));
+                let membership = self
+                    .groups
+                    .find_group_or_catalog(group)
+                    .map(|at| self.membership(at))
+                    .ok_or_else(|| self.not_here(group));
                 self.answer(reply, membership);
             }
             ShardRequest::ChangeMembership { version, change, wait_ns, reply } => {

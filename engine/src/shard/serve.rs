@@ -19,17 +19,18 @@ use crate::api::reads::{CommittedEntries, ReadError};
 use crate::client::protocol::{GroupInfoV1, ReplyV1};
 use crate::codec::wire::{self, value_with};
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::{Payload, Place};
 
 impl Shard {
     /// Sends a peer about `bytes` of chosen values starting at `from`: from memory, or from the WAL if evicted.
-    pub(super) fn serve_learn(&mut self, at: u32, peer: u16, from: Slot, bytes: usize) {
-        if from <= self.groups[at as usize].replica.log().chosen() {
+    pub(super) fn serve_learn(&mut self, at: GroupIdx, peer: u16, from: Slot, bytes: usize) {
+        if from <= self.groups[at].replica.log().chosen() {
             self.want_cache();
         }
         let bytes_max = bytes.clamp(LEARN_BYTES, LEARN_BYTES_MAX);
         self.note_learner(at, peer as usize, from);
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let log = group.replica.log();
         if from <= log.floor() {
             let places = self.index.range(group.names.uid, from.0, bytes_max as u64);
@@ -72,7 +73,7 @@ impl Shard {
     }
 
     /// The value to send to a peer: a witness gets no payload.
-    fn kept_by(&self, at: u32, peer: u16, value: &Value<Payload>) -> Value<Payload> {
+    fn kept_by(&self, at: GroupIdx, peer: u16, value: &Value<Payload>) -> Value<Payload> {
         if self.replica_of(at, peer as usize).is_witness() { value.stub() } else { value.clone() }
     }
 
@@ -93,7 +94,7 @@ impl Shard {
         match purpose {
             Purpose::Learn { group, peer } => self.on_learn_read(group, peer, result),
             Purpose::Entries { group, request, firsts } => {
-                let next_index = self.groups[group as usize].apply.next_index;
+                let next_index = self.groups[group].apply.next_index;
                 let answer = collect(result, &firsts, &request, next_index);
                 self.answer(request.reply, answer);
             }
@@ -106,8 +107,8 @@ impl Shard {
         }
     }
 
-    fn on_learn_read(&mut self, at: u32, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
-        let uid = self.groups[at as usize].names.uid;
+    fn on_learn_read(&mut self, at: GroupIdx, peer: u16, result: Vec<Result<Vec<u8>, DiskError>>) {
+        let uid = self.groups[at].names.uid;
         let mut values = Vec::new();
         for record in result {
             let record = match record {
@@ -123,7 +124,7 @@ impl Shard {
         }
         let Some(through) = values.last().map(|(slot, _)| *slot) else { return };
         let mut records = Vec::new();
-        let chosen = self.groups[at as usize].replica.log().chosen();
+        let chosen = self.groups[at].replica.log().chosen();
         for (slot, value) in values {
             wire::append_learned(&mut records, uid, slot, through, chosen, &value);
         }
@@ -135,7 +136,7 @@ impl Shard {
     /// Reads committed entries, or waits for them.
     pub(crate) fn read(&mut self, id: GroupId, mut request: ReadRequest) {
         request.bytes_max = request.bytes_max.min(READ_BYTES_MAX);
-        let Some(at) = self.group_at(id) else {
+        let Some(at) = self.groups.find(id) else {
             let error = self.not_readable_here(id);
             self.answer(request.reply, Err(error));
             return;
@@ -146,9 +147,9 @@ impl Shard {
         self.read_at(at, request);
     }
 
-    fn read_at(&mut self, at: u32, request: ReadRequest) {
+    fn read_at(&mut self, at: GroupIdx, request: ReadRequest) {
         self.want_cache();
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let next_index = group.apply.next_index;
         group.unread.next = group.unread.next.max(request.from_index.min(next_index));
         if request.from_index >= next_index {
@@ -196,8 +197,8 @@ impl Shard {
 
     /// The evicted slots from position `start` in the group's `indexes`, up to about `bytes_max`, and their WAL
     /// locations. Stops at a large entry, and at the floor, above which slots may not be on disk yet.
-    fn places_from(&self, at: u32, start: usize, bytes_max: usize) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
-        let group = &self.groups[at as usize];
+    fn places_from(&self, at: GroupIdx, start: usize, bytes_max: usize) -> (Vec<(Slot, u64)>, Vec<RecordPlace>) {
+        let group = &self.groups[at];
         let mut bytes = 0;
         let mut slots = Vec::new();
         let mut places = Vec::new();
@@ -216,8 +217,8 @@ impl Shard {
         (slots, places)
     }
 
-    pub(super) fn wake_readers(&mut self, at: u32) {
-        if !self.groups[at as usize].waiters.is_empty() {
+    pub(super) fn wake_readers(&mut self, at: GroupIdx) {
+        if !self.groups[at].waiters.is_empty() {
             for request in self.take_waiters(at) {
                 self.read_at(at, request);
             }
@@ -225,15 +226,15 @@ impl Shard {
     }
 
     /// Takes the reads that are waiting for a group's new entries.
-    pub(super) fn take_waiters(&mut self, at: u32) -> Vec<ReadRequest> {
-        let waiters = std::mem::take(&mut self.groups[at as usize].waiters);
+    pub(super) fn take_waiters(&mut self, at: GroupIdx) -> Vec<ReadRequest> {
+        let waiters = std::mem::take(&mut self.groups[at].waiters);
         assert!(waiters.len() <= self.reads.waiters);
         self.reads.waiters -= waiters.len();
         waiters
     }
 
     /// Fails the readers of a removed group, and cancels its disk reads.
-    pub(super) fn forget_reads(&mut self, at: u32, waiters: Vec<ReadRequest>, error: &ReadError) {
+    pub(super) fn forget_reads(&mut self, at: GroupIdx, waiters: Vec<ReadRequest>, error: &ReadError) {
         let of = |purpose: &Purpose| match purpose {
             Purpose::Learn { group, .. } | Purpose::Entries { group, .. } | Purpose::Machine { group, .. } => {
                 Some(*group)
@@ -267,7 +268,7 @@ impl Shard {
         waiting.dedup();
         for at in waiting {
             let now_ns = self.now_ns;
-            let waiters = &self.groups[at as usize].waiters;
+            let waiters = &self.groups[at].waiters;
             if waiters.iter().any(|r| r.wait_until_ns <= now_ns || r.asker.is_gone()) {
                 self.wake_readers(at);
             } else if !waiters.is_empty() {
@@ -279,8 +280,8 @@ impl Shard {
     // ---- state machines ----
 
     /// Replays the log to the state machine until it has caught up with the group's applied index.
-    pub(super) fn feed_machine(&mut self, at: u32) {
-        let group = &self.groups[at as usize];
+    pub(super) fn feed_machine(&mut self, at: GroupIdx) {
+        let group = &self.groups[at];
         // With apply threads, a frozen group must keep replaying: outcomes are waiting for its state machine.
         let is_paused = group.still && !self.feeding.has_threads();
         let waits = group.feeding || group.checkpoints.restore.is_some() || group.checkpoints.away || is_paused;
@@ -288,7 +289,7 @@ impl Shard {
         if !group.has_machine() || waits || has_all || self.fatal.is_some() || !self.may_hand_over(at) {
             return;
         }
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if group.machine_next < group.first_index() {
             let (id, next, first) = (group.names.id, group.machine_next, group.first_index());
             if group.checkpoints.taken && !self.peers.is_empty() {
@@ -326,12 +327,12 @@ impl Shard {
         self.read_disk(places, Purpose::Machine { group: at, slots });
     }
 
-    fn feed_from_memory(&mut self, at: u32, start: usize) {
-        for place in start..self.groups[at as usize].indexes.len() {
+    fn feed_from_memory(&mut self, at: GroupIdx, start: usize) {
+        for place in start..self.groups[at].indexes.len() {
             if !self.may_hand_over(at) {
                 return;
             }
-            let group = &self.groups[at as usize];
+            let group = &self.groups[at];
             let (slot, first) = group.indexes[place];
             if group.indexes.slots(slot) > 1 {
                 return self.gather_for_machine(at, place);
@@ -342,8 +343,8 @@ impl Shard {
         }
     }
 
-    fn on_machine_read(&mut self, at: u32, slots: &[(Slot, u64)], result: Vec<Result<Vec<u8>, DiskError>>) {
-        let group = &mut self.groups[at as usize];
+    fn on_machine_read(&mut self, at: GroupIdx, slots: &[(Slot, u64)], result: Vec<Result<Vec<u8>, DiskError>>) {
+        let group = &mut self.groups[at];
         group.feeding = false;
         let id = group.names.id;
         for (record, (slot, first)) in result.into_iter().zip(slots) {
@@ -358,8 +359,8 @@ impl Shard {
     }
 
     /// This node's view of one group.
-    pub(crate) fn group_info(&self, at: u32) -> GroupInfoV1 {
-        let group = &self.groups[at as usize];
+    pub(crate) fn group_info(&self, at: GroupIdx) -> GroupInfoV1 {
+        let group = &self.groups[at];
         let (pinned_index, pins, pin_seconds) = self.pinned(at);
         let quorums = group.replica.quorums();
         GroupInfoV1 {

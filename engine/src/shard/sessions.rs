@@ -20,6 +20,7 @@ use crate::api::keep::Keep;
 use crate::api::limits::SESSION_BYTES;
 use crate::api::outcome::{Overload, Rejection};
 use crate::config::Config;
+use crate::state::group_idx::GroupIdx;
 use crate::state::sessions::command::Command;
 
 /// A session or retention command from a client.
@@ -78,22 +79,22 @@ impl Expiry {
     }
 
     /// Called when a group applies a session command in `slot`.
-    pub(super) fn note_session(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    pub(super) fn note_session(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
         self.sessions.note(at, slot, now_ns);
     }
 
     /// Called when a group applies a request with an id in `slot`.
-    pub(super) fn note_request(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    pub(super) fn note_request(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
         self.requests.note(at, slot, self.running.tick(now_ns));
     }
 
     /// Restarts a group's timers when this node becomes its leader.
-    pub(super) fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    pub(super) fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
         self.sessions.begin(at, slot, now_ns);
         self.requests.begin(at, slot, self.running.tick(now_ns));
     }
 
-    pub(super) fn forget(&mut self, at: u32) {
+    pub(super) fn forget(&mut self, at: GroupIdx) {
         self.sessions.forget(at);
         self.requests.forget(at);
     }
@@ -103,9 +104,9 @@ impl Expiry {
 #[derive(Debug)]
 struct Periods {
     idle_ns: u64,
-    noted: HashMap<u32, Noted>,
+    noted: HashMap<GroupIdx, Noted>,
     /// The groups in `timers`, ordered by deadline.
-    due: BTreeSet<(u64, u32)>,
+    due: BTreeSet<(u64, GroupIdx)>,
 }
 
 impl Periods {
@@ -114,25 +115,25 @@ impl Periods {
     }
 
     /// Starts the group's timer, unless it is running.
-    fn note(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    fn note(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
         if !self.noted.contains_key(&at) {
             self.begin(at, slot, now_ns);
         }
     }
 
     /// Starts or restarts the group's timer.
-    fn begin(&mut self, at: u32, slot: Slot, now_ns: u64) {
+    fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
         self.set(at, Noted { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
     }
 
-    fn set(&mut self, at: u32, noted: Noted) {
+    fn set(&mut self, at: GroupIdx, noted: Noted) {
         self.forget(at);
         self.noted.insert(at, noted);
         self.due.insert((noted.due_ns, at));
         assert_eq!(self.noted.len(), self.due.len());
     }
 
-    fn forget(&mut self, at: u32) {
+    fn forget(&mut self, at: GroupIdx) {
         if let Some(noted) = self.noted.remove(&at) {
             debug_assert!(self.due.contains(&(noted.due_ns, at)));
             self.due.remove(&(noted.due_ns, at));
@@ -140,7 +141,7 @@ impl Periods {
     }
 
     /// The first group whose timer has fired, and its applied slot when that timer started.
-    fn first_due(&self, now_ns: u64) -> Option<(u32, Slot)> {
+    fn first_due(&self, now_ns: u64) -> Option<(GroupIdx, Slot)> {
         let (_, at) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
         Some((*at, self.noted[at].slot))
     }
@@ -148,8 +149,8 @@ impl Periods {
 
 impl Shard {
     /// Proposes a session or retention command for a client.
-    pub(crate) fn ask(&mut self, at: u32, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
-        let group = &self.groups[at as usize];
+    pub(crate) fn ask(&mut self, at: GroupIdx, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
+        let group = &self.groups[at];
         // At `sessions_max` a new session replaces another.
         let adds = ask == Ask::Open && (group.apply.sessions.len() as u64) < self.expiry.sessions_max;
         if adds && group.replica.epoch().is_some() && !self.admit_to_summary(SESSION_BYTES) {
@@ -157,7 +158,7 @@ impl Shard {
         }
         let command = match ask {
             Ask::Open => Command::Open { sessions_max: self.expiry.sessions_max },
-            Ask::Close(session) => Command::Close { session: session ^ self.groups[at as usize].kind.session_mark() },
+            Ask::Close(session) => Command::Close { session: session ^ self.groups[at].kind.session_mark() },
             Ask::Keep(keep) => Command::Keep(keep),
         };
         self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
@@ -166,7 +167,7 @@ impl Shard {
     /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
     pub(super) fn expire_sessions(&mut self) {
         while let Some((at, unused_since)) = self.expiry.sessions.first_due(self.now_ns) {
-            let apply = &self.groups[at as usize].apply;
+            let apply = &self.groups[at].apply;
             match apply.sessions.len() {
                 0 => self.expiry.sessions.forget(at),
                 _ => self.expiry.sessions.begin(at, apply.slot, self.now_ns),
@@ -177,7 +178,7 @@ impl Shard {
         }
         let running_ns = self.expiry.running.tick(self.now_ns);
         while let Some((at, through)) = self.expiry.requests.first_due(running_ns) {
-            let apply = &self.groups[at as usize].apply;
+            let apply = &self.groups[at].apply;
             let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
             match oldest {
                 None => self.expiry.requests.forget(at),
@@ -190,7 +191,7 @@ impl Shard {
     }
 
     /// If the command is rejected, or lost in a leader change, it is retried one timeout later.
-    fn propose_expiry(&mut self, at: u32, command: Command) {
+    fn propose_expiry(&mut self, at: GroupIdx, command: Command) {
         if self.epoch_of(at).is_some() {
             let reply = Reply::Callback(Box::new(|_| ()));
             let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
@@ -207,14 +208,14 @@ mod tests {
     #[test]
     fn a_group_is_due_once_in_an_idle_time() {
         let mut expiry = Periods::new(1);
-        expiry.note(3, Slot(5), 100);
-        expiry.note(3, Slot(6), 200);
+        expiry.note(GroupIdx::new(3), Slot(5), 100);
+        expiry.note(GroupIdx::new(3), Slot(6), 200);
         assert_eq!(expiry.first_due(1_000_000_099), None);
-        assert_eq!(expiry.first_due(1_000_000_100), Some((3, Slot(5))));
-        expiry.begin(3, Slot(9), 1_000_000_100);
+        assert_eq!(expiry.first_due(1_000_000_100), Some((GroupIdx::new(3), Slot(5))));
+        expiry.begin(GroupIdx::new(3), Slot(9), 1_000_000_100);
         assert_eq!(expiry.first_due(2_000_000_099), None);
-        assert_eq!(expiry.first_due(2_000_000_100), Some((3, Slot(9))));
-        expiry.forget(3);
+        assert_eq!(expiry.first_due(2_000_000_100), Some((GroupIdx::new(3), Slot(9))));
+        expiry.forget(GroupIdx::new(3));
         assert_eq!(expiry.first_due(u64::MAX), None);
         assert!(expiry.due.is_empty());
     }
@@ -222,10 +223,10 @@ mod tests {
     #[test]
     fn a_change_of_leader_counts_anew() {
         let mut expiry = Periods::new(1);
-        expiry.note(3, Slot(5), 100);
-        expiry.begin(3, Slot(7), 900_000_000);
+        expiry.note(GroupIdx::new(3), Slot(5), 100);
+        expiry.begin(GroupIdx::new(3), Slot(7), 900_000_000);
         assert_eq!(expiry.first_due(1_100_000_000), None);
-        assert_eq!(expiry.first_due(1_900_000_000), Some((3, Slot(7))));
+        assert_eq!(expiry.first_due(1_900_000_000), Some((GroupIdx::new(3), Slot(7))));
         assert_eq!(expiry.due.len(), 1);
     }
 }

@@ -13,6 +13,7 @@ use super::trim::Window;
 use crate::api::keep::Keep;
 use crate::api::limits::{REQUEST_BYTES, SESSION_BYTES, SUMMARIES_PART, SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::state::anchors::{Anchor, WRITTEN_AT_START};
+use crate::state::group_idx::GroupIdx;
 
 /// Segments reserved for votes and compaction copies.
 const RESERVED_SEGMENTS: u64 = 4;
@@ -90,8 +91,8 @@ impl Group {
 impl Shard {
     /// Accounts for a group leaving the shard. Once departed groups take much of the WAL, it shrinks, even below
     /// `retain_mib`.
-    pub(super) fn note_departure(&mut self, at: u32) {
-        self.space.departed_bytes += self.groups[at as usize].kept_bytes();
+    pub(super) fn note_departure(&mut self, at: GroupIdx) {
+        self.space.departed_bytes += self.groups[at].kept_bytes();
         if self.space.departed_bytes > self.writer.segment_capacity().max(self.writer.bytes_live() / DEPARTED_PART) {
             self.space.shrink_before = self.writer.newest_generation();
             self.look_soon();
@@ -124,8 +125,8 @@ impl Shard {
     /// Whether compacting the whole WAL would free enough space. Walks all anchors: too expensive for every retention
     /// scan.
     pub(super) fn compaction_frees(&self, window: Window) -> bool {
-        let live = |(at, group): (usize, &Group)| group.live_bytes(|state| self.needs(at, state, window).is_none());
-        let live = self.groups.iter().enumerate().map(live).sum::<u64>() + self.summaries_bytes();
+        let live = |(at, group): (GroupIdx, &Group)| group.live_bytes(|state| self.needs(at, state, window).is_none());
+        let live = self.groups.indexed().map(live).sum::<u64>() + self.summaries_bytes();
         // Overhead and unused segment tails do not count: compaction does not reduce them.
         let (sealed, overhead) = (self.writer.segments().filter(|segment| segment.sealed), self.segment_overhead());
         let used: u64 = sealed.map(|segment| segment.bytes_used.saturating_sub(overhead)).sum();
@@ -140,7 +141,7 @@ impl Shard {
     /// Bytes that `until_trimmed` groups may still write before their proposals are rejected.
     pub(super) fn room_until_trimmed(&self) -> u64 {
         let (mut kept, mut others) = (0, 0);
-        for group in self.visible() {
+        for group in self.groups.visible() {
             match self.keep_of(group) {
                 Some(Keep::UntilTrimmed) => kept += group.live_bytes(|state| state.next_index <= group.trimmed),
                 Some(Keep::Window) | None => others += 1,
@@ -160,15 +161,15 @@ impl Shard {
             return;
         }
         self.space.until_trimmed_left = self.room_until_trimmed();
-        let is_full = (0..self.groups.len() as u32).any(|at| self.lack_of_room(at).is_some());
+        let is_full = self.groups.indexes().any(|at| self.lack_of_room(at).is_some());
         self.space.full_since_ns = if is_full { self.space.full_since_ns.or(Some(self.now_ns)) } else { None };
     }
 
     /// Whether this is an `until_trimmed` group and such groups have used up their space. All bytes admitted since the
     /// last measurement, possibly several segments, are charged to them.
-    pub(super) fn is_out_of_space(&self, at: u32) -> bool {
+    pub(super) fn is_out_of_space(&self, at: GroupIdx) -> bool {
         let since = self.writer.bytes_live().saturating_sub(self.space.log_bytes) + self.proposals.dirty_bytes as u64;
-        since >= self.space.until_trimmed_left && self.keep_of(&self.groups[at as usize]) == Some(Keep::UntilTrimmed)
+        since >= self.space.until_trimmed_left && self.keep_of(&self.groups[at]) == Some(Keep::UntilTrimmed)
     }
 
     /// How long some group on this shard has been rejecting proposals for lack of space.
@@ -185,13 +186,13 @@ impl Shard {
                     + SESSION_BYTES * apply.sessions.len() as u64
                     + REQUEST_BYTES * apply.request_clients() as u64
             };
-            let left = (self.writer.bytes_max() / SUMMARIES_PART).saturating_sub(self.visible().map(size).sum());
+            let left = (self.writer.bytes_max() / SUMMARIES_PART).saturating_sub(self.groups.visible().map(size).sum());
             // Keep the quota small: leaders on other nodes open sessions too.
             self.space.summary_bytes_left = left.min(bytes * self.groups.len() as u64);
             if left < bytes && self.now_ns >= self.space.report_ns {
                 self.space.report_ns = self.now_ns + REPORT_NS;
                 tracing::error!(
-                    sessions = self.visible().map(|group| group.apply.sessions.len()).sum::<usize>(),
+                    sessions = self.groups.visible().map(|group| group.apply.sessions.len()).sum::<usize>(),
                     "rejecting new sessions and new clients' request ids: the groups' summaries take a fifth of \
                      wal_mib_max. Close sessions, lower sessions_max, session_idle_seconds or request_id_seconds, \
                      raise wal_mib_max, or use more shards"

@@ -11,6 +11,7 @@ use super::Shard;
 use super::events::Event;
 use super::links::Peer;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// If a WAL write stalls this long, the shard stops sending heartbeats so that other nodes take over leadership.
@@ -89,7 +90,7 @@ impl Shard {
     }
 
     /// Whether to leave leadership of a group to a peer, because this node's disk is full and the peer's is not.
-    pub(super) fn yields(&self, at: u32) -> bool {
+    pub(super) fn yields(&self, at: GroupIdx) -> bool {
         let config = &self.made.maker.config;
         let may_lead = |peer: &Peer| !config.is_witness(peer.node) && peer.connection.is_some() && !peer.lost;
         let has_room = |peer: &Peer| may_lead(peer) && !peer.disk_full;
@@ -99,14 +100,14 @@ impl Shard {
     /// Whether the disk has space for a message's value; if not, the sender retransmits it. The last segment of a full
     /// disk is reserved for records that free space: catalog commands, membership changes, summaries, and the next
     /// startup.
-    pub(super) fn has_disk_for(&self, at: u32, message: &Message<Payload>) -> bool {
+    pub(super) fn has_disk_for(&self, at: GroupIdx, message: &Message<Payload>) -> bool {
         // With ample space, queueing values for the next segment is cheaper than retransmission.
         let is_wary = self.stock.is_low_on_space || self.now_ns < self.stock.wary_until_ns;
         if !is_wary || is_any(AnyBug::FollowersTakeTheReserve) {
             return true;
         }
         let (Message::Accept { slot, value, .. } | Message::Learned { slot, value, .. }) = message else { return true };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let Body::Batch(batch) = &value.body else { return true };
         if !group.kind.is_visible() || *slot <= group.replica.log().last() {
             return true;
@@ -122,11 +123,11 @@ impl Shard {
     }
 
     /// Whether full disks leave a group without a write quorum.
-    pub(super) fn voters_are_full(&self, at: u32) -> bool {
+    pub(super) fn voters_are_full(&self, at: GroupIdx) -> bool {
         if !self.stock.any_peer_full {
             return false;
         }
-        let replica = &self.groups[at as usize].replica;
+        let replica = &self.groups[at].replica;
         let voters = &replica.configuration().voters;
         let of_voter =
             |peer: &&Peer| voters.iter().any(|voter| voter.node == peer.node) && self.is_counterpart(at, peer);

@@ -16,6 +16,7 @@ use super::group::Group;
 use super::trim::Keeps;
 use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 
 /// Even a full WAL renews its summaries only if it is at least this many times their size.
 const SPACING_MIN: u64 = 2;
@@ -25,7 +26,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// The groups whose summaries are due.
 #[derive(Debug, Default)]
 pub(super) struct SummaryQueue {
-    groups: VecDeque<u32>,
+    groups: VecDeque<GroupIdx>,
     /// The WAL frame that holds the end of the last chunk.
     frame: u64,
 }
@@ -40,11 +41,11 @@ impl Group {
 impl Shard {
     /// The total size of one summary per group.
     pub(super) fn summaries_bytes(&self) -> u64 {
-        self.present().map(|at| self.groups[at as usize].summary_bytes()).sum()
+        self.present().map(|at| self.groups[at].summary_bytes()).sum()
     }
 
-    fn present(&self) -> impl Iterator<Item = u32> {
-        (0..self.groups.len() as u32).filter(|at| !self.is_gone(*at))
+    fn present(&self) -> impl Iterator<Item = GroupIdx> {
+        self.groups.indexes().filter(|at| !self.is_gone(*at))
     }
 
     /// Queues the groups whose last summary is far enough behind. Called when a segment is opened.
@@ -60,7 +61,7 @@ impl Shard {
         });
         let generation = far_enough.map_or(0, |segment| segment.generation);
         let is_due =
-            |at: &u32| self.groups[*at as usize].anchors.last().is_none_or(|last| last.place.generation <= generation);
+            |at: &GroupIdx| self.groups[*at].anchors.last().is_none_or(|last| last.place.generation <= generation);
         self.summaries.groups = self.present().filter(is_due).collect();
         self.write_summaries();
     }
@@ -78,11 +79,11 @@ impl Shard {
             return;
         }
         let (window, durable) = (self.window(), self.writer.durable_through());
-        let lacks = |at: &u32| {
-            let group = &self.groups[*at as usize];
+        let lacks = |at: &GroupIdx| {
+            let group = &self.groups[*at];
             let is_in_flight = group.anchors.last().is_some_and(|last| last.sequence > durable);
             let helps = group.apply.settled_slot() >= self.last_in(group, oldest.generation);
-            !is_in_flight && helps && self.keeps(*at as usize, oldest.generation, window) == Some(Keeps::Summary)
+            !is_in_flight && helps && self.keeps(*at, oldest.generation, window) == Some(Keeps::Summary)
         };
         self.summaries.groups = self.present().filter(lacks).collect();
         if !self.summaries.groups.is_empty() {
@@ -107,8 +108,8 @@ impl Shard {
     }
 
     /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
-    pub(super) fn push_summary(&mut self, at: u32) -> u64 {
-        let group = &self.groups[at as usize];
+    pub(super) fn push_summary(&mut self, at: GroupIdx) -> u64 {
+        let group = &self.groups[at];
         let (header, body) = group.summary();
         let state = group.anchor();
         let (filling, span) = self.frames.push(&header, &[&body]);

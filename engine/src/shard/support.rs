@@ -20,6 +20,7 @@ use synod_core::{Ballot, Message, Timer, Vote};
 
 use super::Shard;
 use crate::marks::{Mark, mark};
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 
 /// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
@@ -139,9 +140,9 @@ pub(crate) struct Tenure {
 
 impl Shard {
     /// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
-    pub(super) fn tenure(&mut self, at: u32) -> Option<&mut Tenure> {
+    pub(super) fn tenure(&mut self, at: GroupIdx) -> Option<&mut Tenure> {
         let peers = self.peers.len();
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let ballot = group.replica.epoch()?;
         if group.tenure.ballot != ballot {
             group.tenure = Tenure { ballot, peers: vec![Confirmed::default(); peers], ..Tenure::default() };
@@ -152,13 +153,13 @@ impl Shard {
     }
 
     /// How many other voters complete a phase-2 quorum, which intersects every phase-1 quorum.
-    fn others_needed(&self, at: u32) -> usize {
-        self.groups[at as usize].replica.quorums().phase_2 - 1
+    fn others_needed(&self, at: GroupIdx) -> usize {
+        self.groups[at].replica.quorums().phase_2 - 1
     }
 
     /// The `needed`-th highest value of `value_of` among the group's other voters.
-    fn among_voters(&self, at: u32, needed: usize, of: impl Fn(usize, &Confirmed) -> u64) -> u64 {
-        let peers = &self.groups[at as usize].tenure.peers;
+    fn among_voters(&self, at: GroupIdx, needed: usize, of: impl Fn(usize, &Confirmed) -> u64) -> u64 {
+        let peers = &self.groups[at].tenure.peers;
         let voters = peers.iter().enumerate().filter(|(peer, _)| self.address(at, *peer).learner_peer().is_none());
         let mut numbers: Vec<u64> = voters.map(|(peer, confirmed)| of(peer, confirmed)).collect();
         numbers.sort_unstable_by(|a, b| b.cmp(a));
@@ -167,8 +168,8 @@ impl Shard {
 
     /// When this leader's lease expires; 0 if it has none. The lease of a leader that is a phase-2 quorum by itself
     /// never expires, since nobody can be elected without its vote.
-    pub(super) fn lease_end(&self, at: u32) -> u64 {
-        let group = &self.groups[at as usize];
+    pub(super) fn lease_end(&self, at: GroupIdx) -> u64 {
+        let group = &self.groups[at];
         let Some(ballot) = group.replica.epoch() else { return 0 };
         let needed = self.others_needed(at);
         let tenure = Some(&group.tenure).filter(|tenure| tenure.ballot == ballot);
@@ -197,13 +198,13 @@ impl Shard {
         }
     }
 
-    pub(super) fn holds_lease(&self, at: u32) -> bool {
+    pub(super) fn holds_lease(&self, at: GroupIdx) -> bool {
         self.now_ns < self.lease_end(at)
     }
 
     /// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
-    pub(super) fn confirmed_round(&self, at: u32) -> u64 {
-        let group = &self.groups[at as usize];
+    pub(super) fn confirmed_round(&self, at: GroupIdx) -> u64 {
+        let group = &self.groups[at];
         let needed = self.others_needed(at);
         if needed == 0 {
             u64::MAX
@@ -215,7 +216,7 @@ impl Shard {
     }
 
     /// Disables lease reads for the rest of this ballot.
-    pub(super) fn give_up_lease(&mut self, at: u32) {
+    pub(super) fn give_up_lease(&mut self, at: GroupIdx) {
         if is(Bug::LeaseIsKeptInTransfer) {
             return;
         }
@@ -225,7 +226,7 @@ impl Shard {
     }
 
     /// Whether this leader may acquire or renew its lease.
-    pub(super) fn may_lease(&mut self, at: u32) -> bool {
+    pub(super) fn may_lease(&mut self, at: GroupIdx) -> bool {
         self.tenure(at).is_some_and(|tenure| !tenure.lease_given_up)
     }
 
@@ -253,8 +254,8 @@ impl Shard {
 
     /// Confirms a peer's leadership, and makes a lease promise if `bind`. Returns whether it made one, or `None` if
     /// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
-    pub(super) fn confirm(&mut self, at: u32, peer: usize, ballot: Ballot, bind: bool) -> Option<bool> {
-        let group = &self.groups[at as usize];
+    pub(super) fn confirm(&mut self, at: GroupIdx, peer: usize, ballot: Ballot, bind: bool) -> Option<bool> {
+        let group = &self.groups[at];
         let own = ballot.member == self.address(at, peer) && group.replica.promised() == ballot;
         if !own || !group.replica.votes() || self.own_log.suspect {
             return None;
@@ -264,7 +265,7 @@ impl Shard {
         let binds = bind && granted.holds(granted.epoch, self.now_ns) && self.writer.durable_through() > 0;
         if binds {
             let until_ns = self.now_ns + BINDING_NS;
-            self.groups[at as usize].binding = Some(Binding { peer, ballot, epoch: granted.epoch, until_ns });
+            self.groups[at].binding = Some(Binding { peer, ballot, epoch: granted.epoch, until_ns });
         }
         Some(binds)
     }
@@ -279,7 +280,7 @@ impl Shard {
     /// any.
     pub(super) fn confirmed(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         peer: usize,
         ballot: Ballot,
         (round, sent_ns): (u64, u64),
@@ -299,8 +300,8 @@ impl Shard {
     }
 
     /// The peer and ballot of this voter's lease promise, while it holds.
-    fn bound_to(&self, at: u32) -> Option<(usize, Ballot)> {
-        let group = &self.groups[at as usize];
+    fn bound_to(&self, at: GroupIdx) -> Option<(usize, Ballot)> {
+        let group = &self.groups[at];
         let binding = group.binding.as_ref()?;
         let lasts = binding.ballot == group.replica.promised()
             && self.now_ns < binding.until_ns
@@ -310,31 +311,31 @@ impl Shard {
 
     /// Whether this replica must not campaign now: it has a lease promise, may have had one before a restart, or lacks
     /// the state to lead.
-    pub(super) fn must_not_campaign(&self, at: u32) -> bool {
-        let election = self.groups[at as usize].timer.0 == Timer::Election;
+    pub(super) fn must_not_campaign(&self, at: GroupIdx) -> bool {
+        let election = self.groups[at].timer.0 == Timer::Election;
         election && (!self.may_promise(at) || self.bound_to(at).is_some() || self.lacks_state(at))
     }
 
     /// Whether neither the log nor a checkpoint has the group's first entries. As leader, this replica could not bring
     /// a lagging follower up to date and might never commit, whereas another replica could.
-    fn lacks_state(&self, at: u32) -> bool {
-        self.groups[at as usize].checkpoints.lacks
+    fn lacks_state(&self, at: GroupIdx) -> bool {
+        self.groups[at].checkpoints.lacks
     }
 
     /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
     /// migration it waits out the one made on the old shard.
-    pub(super) fn promises_from(&self, at: u32) -> u64 {
+    pub(super) fn promises_from(&self, at: GroupIdx) -> u64 {
         let restarted = if is(Bug::RestartForgetsSupport) { 0 } else { self.promises_from_ns };
-        restarted.max(self.groups[at as usize].promises_from_ns)
+        restarted.max(self.groups[at].promises_from_ns)
     }
 
-    fn may_promise(&self, at: u32) -> bool {
+    fn may_promise(&self, at: GroupIdx) -> bool {
         self.now_ns >= self.promises_from(at)
     }
 
     /// Until when this voter may be bound by a lease promise; 0 if it is not.
-    pub(super) fn bound_until(&self, at: u32) -> u64 {
-        let binding = self.groups[at as usize].binding.as_ref().filter(|_| self.bound_to(at).is_some());
+    pub(super) fn bound_until(&self, at: GroupIdx) -> u64 {
+        let binding = self.groups[at].binding.as_ref().filter(|_| self.bound_to(at).is_some());
         binding.map_or(0, |binding| binding.until_ns).max(self.promises_from(at))
     }
 
@@ -346,14 +347,14 @@ impl Shard {
     }
 
     /// Releases a lease promise if `message` ends it. Returns whether to withhold the message from the replica.
-    pub(super) fn withholds_message(&mut self, at: u32, peer: usize, message: &Message<Payload>) -> bool {
+    pub(super) fn withholds_message(&mut self, at: GroupIdx, peer: usize, message: &Message<Payload>) -> bool {
         match message {
             // A peer that resigns, or campaigns above its ballot, no longer leads.
             Message::Resign { ballot } | Message::PreVote { ballot, .. }
                 if self.bound_to(at).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
             {
                 mark(Mark::BindingReleased);
-                self.groups[at as usize].binding = None;
+                self.groups[at].binding = None;
                 false
             }
             // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
@@ -369,7 +370,7 @@ impl Shard {
 
     /// Whether to withhold a Prepare from the replica because of a lease promise or this leader's own lease. Only a
     /// leadership transfer from the promised leader's ballot overrides a lease promise.
-    pub(super) fn withholds_vote(&self, at: u32, peer: usize, vote: &Vote<Payload>) -> bool {
+    pub(super) fn withholds_vote(&self, at: GroupIdx, peer: usize, vote: &Vote<Payload>) -> bool {
         let Vote::Prepare { order, .. } = vote else { return false };
         let bound = self.bound_to(at).is_some_and(|(to, ballot)| to != peer && ballot != *order);
         let withholds = !self.may_promise(at) || bound || self.holds_own_lease(at);
@@ -380,7 +381,7 @@ impl Shard {
     }
 
     /// Whether this leader's own vote is part of a lease.
-    fn holds_own_lease(&self, at: u32) -> bool {
+    fn holds_own_lease(&self, at: GroupIdx) -> bool {
         !self.peers.is_empty() && self.holds_lease(at)
     }
 }

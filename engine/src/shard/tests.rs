@@ -25,6 +25,7 @@ use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::metrics::Datagrams;
 use crate::start::assemble::{ShardPlace, assemble};
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::Cutting;
 
 /// An empty data directory.
@@ -187,11 +188,11 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
         lost: None,
     };
     shard.peer_connected(2, 2, hello(22));
-    shard.groups[0].follows = Some(0);
+    shard.groups[GroupIdx::new(0)].follows = Some(0);
     shard.peer_connected(2, 4, hello(22));
-    assert_eq!(shard.groups[0].follows, Some(0), "only its connection is another one");
+    assert_eq!(shard.groups[GroupIdx::new(0)].follows, Some(0), "only its connection is another one");
     shard.peer_connected(2, 5, hello(23));
-    assert_eq!(shard.groups[0].follows, None);
+    assert_eq!(shard.groups[GroupIdx::new(0)].follows, None);
 }
 
 #[test]
@@ -358,7 +359,7 @@ fn nodes(shard: &Shard) -> Vec<u64> {
 #[test]
 fn an_introduced_node_is_one_more_peer_behind_the_others() {
     let mut shard = started_with(3);
-    let preferred = |shard: &Shard| shard.groups[..3].iter().map(|group| group.preferred).collect::<Vec<_>>();
+    let preferred = |shard: &Shard| shard.groups.iter().take(3).map(|group| group.preferred).collect::<Vec<_>>();
     assert_eq!(preferred(&shard), [2, 3, 1]);
     // Nodes 1 and 3 are in the config, which takes precedence.
     let of =
@@ -367,7 +368,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4]);
     let witnesses = |shard: &Shard| shard.made.maker.config.witnesses.clone();
     assert_eq!(witnesses(&shard), [0xfff]);
-    assert_eq!(shard.membership(0).learners, [4, 0xfff], "the founders vote");
+    assert_eq!(shard.membership(GroupIdx::new(0)).learners, [4, 0xfff], "the founders vote");
     assert_eq!(shard.introductions(), of);
     assert_eq!(
         preferred(&shard),

@@ -13,6 +13,7 @@
 //! - The leader gives up its lease, for the rest of its ballot, before it tells the target to campaign.
 
 use crate::api::outcome::TransferError;
+use crate::state::group_idx::GroupIdx;
 use synod_core::planted::{AnyBug, is_any};
 use synod_core::{Ballot, Message, Slot};
 
@@ -81,10 +82,10 @@ impl Transfer {
 
 /// A shard's leadership transfers, and the state that triggers automatic ones.
 pub(crate) struct Transfers {
-    groups: Vec<u32>,
+    groups: Vec<GroupIdx>,
     home_due_ns: u64,
     /// Groups led here whose preferred leader is another node, plus stale entries.
-    strays: Vec<u32>,
+    strays: Vec<GroupIdx>,
     /// The current limit on concurrent transfers to preferred leaders.
     home_groups: usize,
     /// Whether the last round reached that limit.
@@ -128,12 +129,12 @@ impl Shard {
         timeout_ns: u64,
         reply: ReplyTo<Result<(), TransferError>>,
     ) {
-        let refused = match self.group_at(id) {
+        let refused = match self.groups.find(id) {
             None => Err(TransferError::UnknownGroup(id)),
             Some(_) if self.stopping => Err(TransferError::Stopping),
             Some(at) => match self.begin_transfer(at, to, timeout_ns) {
                 Ok(true) => {
-                    let transfer = self.groups[at as usize].transfer.as_mut().expect("it has just begun");
+                    let transfer = self.groups[at].transfer.as_mut().expect("it has just begun");
                     transfer.reply = Some(reply);
                     return;
                 }
@@ -145,8 +146,8 @@ impl Shard {
     }
 
     /// Starts a transfer. Returns false if the target is this node.
-    pub(super) fn begin_transfer(&mut self, at: u32, to: NodeId, timeout_ns: u64) -> Result<bool, TransferError> {
-        let group = &self.groups[at as usize];
+    pub(super) fn begin_transfer(&mut self, at: GroupIdx, to: NodeId, timeout_ns: u64) -> Result<bool, TransferError> {
+        let group = &self.groups[at];
         let Some(ballot) = group.replica.epoch() else {
             return Err(TransferError::NotLeader { leader: self.leader_of(at) });
         };
@@ -175,19 +176,19 @@ impl Shard {
             ordered_ns: None,
             reply: None,
         };
-        self.groups[at as usize].transfer = Some(transfer);
+        self.groups[at].transfer = Some(transfer);
         self.transfers.groups.push(at);
         Ok(true)
     }
 
     /// Steps down so that another node is elected. Returns false if this node does not lead the group.
     pub(crate) fn resign(&mut self, id: GroupId) -> bool {
-        let Some(at) = self.group_at(id) else { return false };
-        let leads = self.groups[at as usize].replica.epoch().is_some();
+        let Some(at) = self.groups.find(id) else { return false };
+        let leads = self.groups[at].replica.epoch().is_some();
         if leads {
             // Let the other voters campaign first.
-            self.groups[at as usize].early_tries = 0;
-            self.groups[at as usize].sent_here = None;
+            self.groups[at].early_tries = 0;
+            self.groups[at].sent_here = None;
             self.act(at, &[], |r, out| r.quorum_lost(out));
         }
         leads
@@ -215,9 +216,9 @@ impl Shard {
         Condition { sync_us: disk.typical_us(), disk: disk.speed(), leaving, releases, refusals, forwarding: true }
     }
 
-    fn step_transfer(&mut self, at: u32) -> Option<Result<(), TransferError>> {
+    fn step_transfer(&mut self, at: GroupIdx) -> Option<Result<(), TransferError>> {
         let now_ns = self.now_ns;
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let Transfer { peer, ballot, until_ns, ordered_ns, .. } = group.transfer.as_ref().expect("it is in the list");
         let (peer, ordered_ns) = (*peer, *ordered_ns);
         let expired = *until_ns <= now_ns;
@@ -244,7 +245,7 @@ impl Shard {
         let holds = self.holds_proposals(at, lag);
         if holds && cuts && self.shuns_leadership() {
             // Extend the timeout: the parts take long on a slow disk, and later proposals would wait for them anyway.
-            let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
+            let transfer = self.groups[at].transfer.as_mut().expect("it is under way");
             if transfer.reply.is_none() {
                 transfer.until_ns = transfer.until_ns.max(now_ns + evacuation::TRY_NS);
             }
@@ -253,9 +254,9 @@ impl Shard {
             // From here on, the target may become leader at any time.
             self.give_up_lease(at);
             // Earlier releases do not know that a node is shutting down, and would transfer the group straight back.
-            let awaits_restart = self.is_leaving() && self.groups[at as usize].preferred == self.node;
+            let awaits_restart = self.is_leaving() && self.groups[at].preferred == self.node;
             let taken_over_ns = now_ns + self.timeouts.scaled(TAKE_OVER_NS) + self.election_sync_ns(at);
-            let transfer = self.groups[at as usize].transfer.as_mut().expect("it is under way");
+            let transfer = self.groups[at].transfer.as_mut().expect("it is under way");
             if transfer.ordered_ns.replace(now_ns).is_none() && transfer.reply.is_none() {
                 // The request to campaign cannot be withdrawn: proposals that resumed now would get unknown outcomes.
                 transfer.until_ns = transfer.until_ns.max(taken_over_ns);
@@ -268,9 +269,9 @@ impl Shard {
 
     /// Whether proposals are paused. They pause only once the target keeps up, so that a lagging or unreachable target
     /// cannot stall the group.
-    fn holds_proposals(&mut self, at: u32, lag: Option<u64>) -> bool {
+    fn holds_proposals(&mut self, at: GroupIdx, lag: Option<u64>) -> bool {
         let now_ns = self.now_ns;
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let (Some(transfer), Some(lag)) = (&mut group.transfer, lag) else { return false };
         let (last, (proposed, since_ns)) = (group.replica.log().last(), transfer.round);
         if !transfer.holds && last.0 - lag >= proposed.0 {
@@ -284,8 +285,8 @@ impl Shard {
         transfer.holds
     }
 
-    fn end_transfer(&mut self, at: u32, end: Result<(), TransferError>) {
-        let Some(Transfer { peer, reply, .. }) = self.groups[at as usize].transfer.take() else { return };
+    fn end_transfer(&mut self, at: GroupIdx, end: Result<(), TransferError>) {
+        let Some(Transfer { peer, reply, .. }) = self.groups[at].transfer.take() else { return };
         if end.is_ok() {
             mark(Mark::Transferred);
             self.transfers.leaving.iter_mut().for_each(|leaving| leaving.count_transfer(self.now_ns));
@@ -296,30 +297,30 @@ impl Shard {
             (self.transfers.home_groups, self.transfers.home_full) = (HOME_GROUPS_MIN, false);
             self.peers[peer].well_ns = self.now_ns + UNWELL_NS - WELL_NS;
         }
-        tracing::debug!(group = self.groups[at as usize].names.id, to = self.peers[peer].node, ?end, "handed over");
+        tracing::debug!(group = self.groups[at].names.id, to = self.peers[peer].node, ?end, "handed over");
         if let Some(reply) = reply {
             self.answer(reply, end);
         }
     }
 
     /// Fails the transfer of a removed or frozen group.
-    pub(super) fn forget_transfer(&mut self, at: u32, error: TransferError) {
+    pub(super) fn forget_transfer(&mut self, at: GroupIdx, error: TransferError) {
         self.transfers.groups.retain(|of| *of != at);
         self.end_transfer(at, Err(error));
     }
 
     /// Overrides the preferred leader if `message` is a manual transfer to this node.
-    pub(super) fn note_order(&mut self, at: u32, message: &Message<Payload>) {
+    pub(super) fn note_order(&mut self, at: GroupIdx, message: &Message<Payload>) {
         if let Message::Campaign { ballot, stays: true } = message
-            && *ballot == self.groups[at as usize].replica.promised()
+            && *ballot == self.groups[at].replica.promised()
         {
             self.keep(at);
         }
     }
 
     /// Keeps the leadership on this node rather than returning it to the preferred leader.
-    fn keep(&mut self, at: u32) {
-        self.groups[at as usize].sent_here = Some(self.boot_of(self.groups[at as usize].preferred));
+    fn keep(&mut self, at: GroupIdx) {
+        self.groups[at].sent_here = Some(self.boot_of(self.groups[at].preferred));
     }
 
     /// The boot id of a peer's process; 0 if unknown.
@@ -328,8 +329,8 @@ impl Shard {
     }
 
     /// Tracks a group that this node leads, if its preferred leader is another node.
-    pub(super) fn note_stray(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn note_stray(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         if group.preferred != 0 && group.preferred != self.node && !group.stray {
             group.stray = true;
             self.transfers.strays.push(at);
@@ -359,7 +360,7 @@ impl Shard {
             if begun >= most {
                 return true;
             }
-            let group = &mut self.groups[*at as usize];
+            let group = &mut self.groups[*at];
             if !group.replica.leads() || group.preferred == self.node {
                 group.stray = false;
                 return false;
@@ -378,10 +379,10 @@ impl Shard {
     }
 
     /// Whether a node is healthy and caught up enough to take over the group at once.
-    fn is_well(&self, at: u32, node: NodeId) -> bool {
+    fn is_well(&self, at: GroupIdx, node: NodeId) -> bool {
         let Some(peer) = self.peer_on(at, node) else { return false };
         let member = self.address(at, peer);
-        let lag = self.groups[at as usize].replica.lags(member);
+        let lag = self.groups[at].replica.lags(member);
         lag.is_some_and(|lag| lag <= HOME_LAG_MAX) && self.is_peer_well(peer)
     }
 

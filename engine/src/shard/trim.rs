@@ -17,6 +17,7 @@ use crate::api::keep::Keep;
 use crate::api::outcome::GroupId;
 use crate::marks::{Mark, mark};
 use crate::state::anchors::Anchor;
+use crate::state::group_idx::GroupIdx;
 
 /// The interval between reports of what blocks trimming a full WAL.
 const LOG_FULL_AGAIN_NS: u64 = 60_000_000_000;
@@ -188,16 +189,16 @@ impl Shard {
         {
             mark(Mark::SegmentReleased);
             let generation = oldest.generation;
-            for at in 0..self.groups.len() {
+            for at in self.groups.indexes() {
                 if let Some(begin) = self.begin_without(at, generation).filter(|begin| *begin > self.groups[at].gone) {
-                    self.forget_entries(at as u32, begin);
+                    self.forget_entries(at, begin);
                 }
             }
             let slots: Vec<(u128, u64)> = self.index.segment_slots(generation).collect();
-            for (uid, slot) in slots.into_iter().filter(|(uid, _)| !self.by_uid.contains_key(uid)) {
+            for (uid, slot) in slots.into_iter().filter(|(uid, _)| self.groups.find_uid(*uid).is_none()) {
                 self.index.trim(uid, slot);
             }
-            for group in &mut self.groups {
+            for group in self.groups.iter_mut() {
                 group.anchors.forget(generation);
                 group.bases.forget(generation);
             }
@@ -207,8 +208,8 @@ impl Shard {
     }
 
     /// Advances the start of a group's log to the slot after `gone`.
-    fn forget_entries(&mut self, at: u32, gone: Slot) {
-        let group = &mut self.groups[at as usize];
+    fn forget_entries(&mut self, at: GroupIdx, gone: Slot) {
+        let group = &mut self.groups[at];
         assert!(gone > group.gone, "the start of a log only advances");
         let first_before = group.first_index();
         self.index.trim(group.names.uid, gone.0);
@@ -228,17 +229,12 @@ impl Shard {
             && !self.moves.is_any()
             // Recovery expects a removed group in the WAL until the node's migration record is deleted.
             && !self.moves.is_forgetting()
-            && (0..self.groups.len()).all(|at| self.keeps(at, generation, window).is_none())
-    }
-
-    /// The shard's user groups.
-    pub(super) fn visible(&self) -> impl Iterator<Item = &Group> {
-        self.groups.iter().filter(|group| group.kind.is_visible())
+            && self.groups.indexes().all(|at| self.keeps(at, generation, window).is_none())
     }
 
     /// The retention window of each group on this shard.
     pub(super) fn window(&self) -> Window {
-        let groups = self.visible().count().max(1) as u64;
+        let groups = self.groups.visible().count().max(1) as u64;
         // The same estimate as in `index_bytes`.
         let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
         // If the WAL cannot hold both the windows and the segments' unused tails, the windows shrink. The oldest and
@@ -255,7 +251,7 @@ impl Shard {
 
     /// The group that uses the most WAL space, and its bytes.
     pub(super) fn largest(&self) -> Option<(GroupId, u64)> {
-        self.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
+        self.groups.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
     }
 
     /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
@@ -278,7 +274,7 @@ impl Shard {
 
     /// The slot after which a group's log begins without the oldest segment, counting copies. `None` until that is
     /// durable.
-    pub(super) fn begin_without(&self, at: usize, generation: u64) -> Option<Slot> {
+    pub(super) fn begin_without(&self, at: GroupIdx, generation: u64) -> Option<Slot> {
         let group = &self.groups[at];
         if group.kind == GroupKind::Gone || group.begins > generation {
             return Some(group.gone);
@@ -307,7 +303,7 @@ impl Shard {
     }
 
     /// Why a group blocks reclaiming the oldest segment, if it does.
-    pub(super) fn keeps(&self, at: usize, generation: u64, window: Window) -> Option<Keeps> {
+    pub(super) fn keeps(&self, at: GroupIdx, generation: u64, window: Window) -> Option<Keeps> {
         let group = &self.groups[at];
         if group.kind == GroupKind::Gone || group.begins > generation {
             return None;
@@ -323,7 +319,7 @@ impl Shard {
     }
 
     /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
-    pub(super) fn needs(&self, at: usize, up_to: &Anchor, window: Window) -> Option<Keeps> {
+    pub(super) fn needs(&self, at: GroupIdx, up_to: &Anchor, window: Window) -> Option<Keeps> {
         let (group, slot) = (&self.groups[at], up_to.slot);
         let checkpoints = &group.checkpoints;
         // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
@@ -382,14 +378,13 @@ impl Shard {
             return;
         }
         let window = self.window();
-        let keeps: Vec<(u32, Keeps)> = (0..self.groups.len())
-            .filter_map(|at| Some((at as u32, self.keeps(at, oldest.generation, window)?)))
-            .collect();
+        let keeps: Vec<(GroupIdx, Keeps)> =
+            self.groups.indexes().filter_map(|at| Some((at, self.keeps(at, oldest.generation, window)?))).collect();
         self.tell_what_keeps(&keeps);
         let mut retaining = Vec::new();
         for (at, keeps) in &keeps {
             match keeps {
-                Keeps::Machine if self.groups[*at as usize].checkpoints.is_periodic() => self.want_checkpoint(*at),
+                Keeps::Machine if self.groups[*at].checkpoints.is_periodic() => self.want_checkpoint(*at),
                 Keeps::Unchosen => self.rewrite_unchosen(*at, oldest.generation),
                 Keeps::Summary => {}
                 Keeps::Machine | Keeps::Voter | Keeps::Reader | Keeps::Promise => retaining.push(*at),
@@ -401,7 +396,7 @@ impl Shard {
     }
 
     /// Reports what blocks trimming a full WAL.
-    fn tell_what_keeps(&mut self, keeps: &[(u32, Keeps)]) {
+    fn tell_what_keeps(&mut self, keeps: &[(GroupIdx, Keeps)]) {
         // Ignore missing summaries: they will be written soon.
         let lasting = keeps.iter().find(|(_, keeps)| *keeps != Keeps::Summary);
         let Some((at, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
@@ -409,14 +404,14 @@ impl Shard {
             return;
         }
         self.checkpoints.log_full_again_ns = self.now_ns + LOG_FULL_AGAIN_NS;
-        let group = &self.groups[*at as usize];
+        let group = &self.groups[*at];
         let (group, why) = (group.names.id, keeps.text(group.checkpoints.is_periodic(), self.keep_of(group)));
         tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
         self.tell_event(Event::LogFull { shard: self.shard.0, group, why: why.into() });
     }
 
-    fn rewrite_unchosen(&mut self, at: u32, generation: u64) {
-        let group = &mut self.groups[at as usize];
+    fn rewrite_unchosen(&mut self, at: GroupIdx, generation: u64) {
+        let group = &mut self.groups[at];
         let moved =
             |slot: Slot| self.index.get(group.names.uid, slot.0).is_none_or(|place| place.generation > generation);
         let log = group.replica.log();
@@ -436,13 +431,13 @@ impl Shard {
     }
 
     /// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
-    fn note_unread(&mut self, at: u32, first_before: u64) {
+    fn note_unread(&mut self, at: GroupIdx, first_before: u64) {
         let now_ns = self.now_ns;
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let has_reader = group.has_machine();
         let is_window = self.keep_of(group) == Some(Keep::Window);
         let (first, end) = (first_before.max(group.unread.next).max(group.trimmed), group.first_index());
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         if first < end && is_window && !has_reader {
             let lost = &mut group.unread.lost;
             *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };

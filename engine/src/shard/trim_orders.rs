@@ -15,13 +15,14 @@ use crate::client::protocol::ReplyV1;
 use crate::marks::{Mark, mark};
 use crate::shard::request::ReplyTo;
 use crate::state::anchors::Anchor;
+use crate::state::group_idx::GroupIdx;
 
 /// The limit on concurrent trim requests per shard.
 const ORDERS_MAX: usize = 64;
 
 /// A pending request to trim a group's log.
 pub(crate) struct TrimOrder {
-    at: u32,
+    at: GroupIdx,
     /// The first index to keep.
     before: u64,
     until_ns: u64,
@@ -47,7 +48,7 @@ impl Shard {
             Err(reason) => self.answer(reply, Err(reason)),
             Ok(at) => {
                 mark(Mark::TrimOrdered);
-                let trimmed = &mut self.groups[at as usize].trimmed;
+                let trimmed = &mut self.groups[at].trimmed;
                 *trimmed = before.max(*trimmed);
                 assert!(self.trim_orders.len() < ORDERS_MAX);
                 self.trim_orders.push(TrimOrder { at, before, until_ns, reply });
@@ -57,9 +58,9 @@ impl Shard {
         }
     }
 
-    fn check_trim(&self, id: GroupId, before: u64) -> Result<u32, String> {
-        let at = self.group_at(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
-        let group = &self.groups[at as usize];
+    fn check_trim(&self, id: GroupId, before: u64) -> Result<GroupIdx, String> {
+        let at = self.groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        let group = &self.groups[at];
         if before > group.apply.next_index {
             return Err(format!(
                 "the log of group {id} ends before index {}: it cannot be trimmed up to {before}",
@@ -80,14 +81,14 @@ impl Shard {
         self.trim_orders.iter().any(|order| self.is_ordered_by(order, generation))
     }
 
-    pub(super) fn has_trim_order(&self, at: u32) -> bool {
+    pub(super) fn has_trim_order(&self, at: GroupIdx) -> bool {
         self.trim_orders.iter().any(|order| order.at == at)
     }
 
     fn is_ordered_by(&self, order: &TrimOrder, generation: u64) -> bool {
-        let group = &self.groups[order.at as usize];
+        let group = &self.groups[order.at];
         let last = self.last_in(group, generation);
-        let begin = self.begin_without(order.at as usize, generation).unwrap_or(last);
+        let begin = self.begin_without(order.at, generation).unwrap_or(last);
         let to = group.last_slot_before(order.before);
         // After compaction, the log can begin at such an anchor.
         let is_beginning = |anchor: &Anchor| group.gone < anchor.slot && anchor.slot <= to;
@@ -105,7 +106,7 @@ impl Shard {
     }
 
     fn step_trim(&self, order: &TrimOrder) -> Option<Result<u64, String>> {
-        let group = &self.groups[order.at as usize];
+        let group = &self.groups[order.at];
         assert!(group.kind != GroupKind::Gone, "trim requests end with their group");
         let first_index = group.first_index();
         let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
@@ -114,7 +115,9 @@ impl Shard {
         };
         (order.until_ns <= self.now_ns).then(|| {
             let window = self.window();
-            let keeps = (0..self.groups.len())
+            let keeps = self
+                .groups
+                .indexes()
                 .find_map(|at| Some((self.groups[at].names.id, self.keeps(at, oldest.generation, window)?)));
             let reason = match keeps {
                 Some((id, keeps)) => format!("group {id} keeps the oldest part of the log, since {}", keeps.reason()),
@@ -125,7 +128,7 @@ impl Shard {
     }
 
     /// Fails the trim requests of a group that has left this shard.
-    pub(super) fn forget_trims(&mut self, at: u32) {
+    pub(super) fn forget_trims(&mut self, at: GroupIdx) {
         let (gone, rest): (Vec<_>, Vec<_>) = self.trim_orders.drain(..).partition(|order| order.at == at);
         self.trim_orders = rest;
         for order in gone {

@@ -200,7 +200,7 @@ impl Opening<'_> {
         shard_machine.formats =
             FormatGuard::new(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
         // The node may have crashed between storing a peer's checkpoint and restoring it.
-        (0..shard_machine.groups.len() as u32).for_each(|group| shard_machine.require_formats_of_state(group));
+        shard_machine.groups.indexes().for_each(|group| shard_machine.require_formats_of_state(group));
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
                 "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \

@@ -8,6 +8,7 @@ use super::super::writing::WriteRequest;
 use super::*;
 use crate::api::machine::{Checkpoint, CommittedBatch, MachineError};
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 mod sets;
 
@@ -58,7 +59,13 @@ fn answer(store: &mut Store, op: StoreOp) -> StoreDone {
 }
 
 fn write(store: &mut Store, uid: u128, slot: u64) -> Kept {
-    let op = StoreOp::Write(WriteRequest { group: 0, uid, state: state(slot), ahead: 0, view: Box::new(data(slot)) });
+    let op = StoreOp::Write(WriteRequest {
+        group: GroupIdx::new(0),
+        uid,
+        state: state(slot),
+        ahead: 0,
+        view: Box::new(data(slot)),
+    });
     match answer(store, op) {
         StoreDone::Written { result, .. } => result.unwrap(),
         _ => panic!("a write is answered"),
@@ -88,7 +95,7 @@ fn send(from: &mut Store, to: &mut Store, kept: &Kept, range: std::ops::Range<u6
         let StoreDone::Read { result, .. } = answer(from, read) else { panic!("a read is answered") };
         let mut bytes = result.unwrap();
         alter(offset, &mut bytes);
-        let append = StoreOp::Append { group: 0, part, offset, bytes };
+        let append = StoreOp::Append { group: GroupIdx::new(0), part, offset, bytes };
         let StoreDone::Appended { result, .. } = answer(to, append) else { panic!("it is answered") };
         offset = result.unwrap();
     }
@@ -96,7 +103,7 @@ fn send(from: &mut Store, to: &mut Store, kept: &Kept, range: std::ops::Range<u6
 
 fn begin(store: &mut Store, kept: &Kept) -> u64 {
     let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
-    match answer(store, StoreOp::Begin { group: 0, part }) {
+    match answer(store, StoreOp::Begin { group: GroupIdx::new(0), part }) {
         StoreDone::Begun { result, .. } => result.unwrap(),
         _ => panic!("it is answered"),
     }
@@ -104,7 +111,7 @@ fn begin(store: &mut Store, kept: &Kept) -> u64 {
 
 fn finish(store: &mut Store, kept: &Kept) -> Result<Kept, String> {
     let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
-    match answer(store, StoreOp::Finish { group: 0, part }) {
+    match answer(store, StoreOp::Finish { group: GroupIdx::new(0), part }) {
         StoreDone::Finished { result, .. } => result,
         _ => panic!("it is answered"),
     }
@@ -339,7 +346,7 @@ fn a_fetch_begins_anew_when_a_chunk_could_not_be_written() {
     fs::remove_file(&file).unwrap();
     std::os::unix::fs::symlink("/dev/full", &file).unwrap();
     let part = Part { uid: UID, slot: kept.slot().0, id: kept.id };
-    let append = StoreOp::Append { group: 0, part, offset: 0, bytes: vec![0; 100] };
+    let append = StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes: vec![0; 100] };
     let StoreDone::Appended { result, .. } = answer(&mut store, append) else { panic!("it is answered") };
     result.unwrap_err();
     assert!(files(to.path()).is_empty(), "what is in doubt is gone");
@@ -358,7 +365,7 @@ fn a_fetched_checkpoint_of_another_group_or_slot_is_refused() {
     begin(&mut fetching, &kept);
     let bytes = fs::read(there.path().join(whole_name(UID, 5))).unwrap();
     let part = Part { uid: UID, slot: 5, id: kept.id };
-    answer(&mut fetching, StoreOp::Append { group: 0, part, offset: 0, bytes });
+    answer(&mut fetching, StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes });
     let error = finish(&mut fetching, &kept).unwrap_err();
     assert!(error.contains("another group"), "{error}");
 
@@ -367,7 +374,7 @@ fn a_fetched_checkpoint_of_another_group_or_slot_is_refused() {
     begin(&mut fetching, &lying);
     let bytes = fs::read(there.path().join(whole_name(UID, 6))).unwrap();
     let part = Part { uid: UID, slot: 6, id: lying.id };
-    answer(&mut fetching, StoreOp::Append { group: 0, part, offset: 0, bytes });
+    answer(&mut fetching, StoreOp::Append { group: GroupIdx::new(0), part, offset: 0, bytes });
     let error = finish(&mut fetching, &lying).unwrap_err();
     assert!(error.contains("not the one that was offered"), "{error}");
 }
@@ -422,7 +429,7 @@ fn checkpoints_written_together_fail_one_by_one() {
     write(&mut store, UID, 3);
     let op = |group: u32, slot, view: Box<dyn Checkpoint>| {
         let uid = UID + u128::from(group);
-        StoreOp::Write(WriteRequest { group, uid, state: state(slot), ahead: 0, view })
+        StoreOp::Write(WriteRequest { group: GroupIdx::new(group as usize), uid, state: state(slot), ahead: 0, view })
     };
     let ops = [
         op(0, 5, Box::new(data(5))),
@@ -432,7 +439,7 @@ fn checkpoints_written_together_fail_one_by_one() {
     ];
     let mut told = Vec::new();
     store.carry_out(ops, |done| match done {
-        StoreDone::Written { group, result } => told.push((group, result.map(|kept| kept.slot().0).ok())),
+        StoreDone::Written { group, result } => told.push((group.position(), result.map(|kept| kept.slot().0).ok())),
         _ => panic!("only writes are answered"),
     });
     assert_eq!(told, [(0, Some(5)), (1, None), (2, Some(7))]);
@@ -444,9 +451,9 @@ fn checkpoints_written_together_fail_one_by_one() {
 /// Writes small checkpoints of some groups at a slot together.
 fn write_small(store: &mut Store, uids: impl IntoIterator<Item = u128>, slot: u64) {
     let view = |uid: u128| Box::new(vec![uid as u8; 500]);
-    let ops = uids
-        .into_iter()
-        .map(|uid| StoreOp::Write(WriteRequest { group: 0, uid, state: state(slot), ahead: 0, view: view(uid) }));
+    let ops = uids.into_iter().map(|uid| {
+        StoreOp::Write(WriteRequest { group: GroupIdx::new(0), uid, state: state(slot), ahead: 0, view: view(uid) })
+    });
     store.carry_out(ops.collect::<Vec<_>>(), |done| match done {
         StoreDone::Written { result, .. } => drop(result.unwrap()),
         _ => panic!("only writes are answered"),
@@ -559,7 +566,13 @@ fn a_pack_that_cannot_be_written_fails_its_checkpoints_and_leaves_nothing() {
     write_small(&mut store, 1..=3, 1);
     // Something already has its temporary name.
     fs::create_dir(dir.path().join("0000000000000001.pack.tmp")).unwrap();
-    let op = StoreOp::Write(WriteRequest { group: 0, uid: 1, state: state(2), ahead: 0, view: Box::new(vec![0; 10]) });
+    let op = StoreOp::Write(WriteRequest {
+        group: GroupIdx::new(0),
+        uid: 1,
+        state: state(2),
+        ahead: 0,
+        view: Box::new(vec![0; 10]),
+    });
     let StoreDone::Written { result, .. } = answer(&mut store, op) else { panic!("a write is answered") };
     result.unwrap_err();
     fs::remove_dir(dir.path().join("0000000000000001.pack.tmp")).unwrap();

@@ -11,12 +11,13 @@ use super::SERVED_NS;
 use crate::checkpoint::StoreOp;
 use crate::marks::{Mark, mark};
 use crate::shard::Shard;
+use crate::state::group_idx::GroupIdx;
 
 impl Shard {
     /// Returns whether the newest checkpoint can serve a peer: it `reaches` far enough, and the log continues from it.
     /// Otherwise queues a new checkpoint.
-    pub(in crate::shard) fn demand_checkpoint(&mut self, at: u32, peer: usize, reaches: bool) -> bool {
-        let group = &self.groups[at as usize];
+    pub(in crate::shard) fn demand_checkpoint(&mut self, at: GroupIdx, peer: usize, reaches: bool) -> bool {
+        let group = &self.groups[at];
         let of = &group.checkpoints;
         if reaches && !(of.on_demand && of.slot() < group.gone) {
             return true;
@@ -32,8 +33,8 @@ impl Shard {
 
     /// Offers a new checkpoint to the waiting peers at once. By their next retry a short log may have been trimmed past
     /// it, and likewise past every later checkpoint.
-    pub(super) fn offer_demanded_checkpoint(&mut self, at: u32) {
-        let of = &self.groups[at as usize].checkpoints;
+    pub(super) fn offer_demanded_checkpoint(&mut self, at: GroupIdx) {
+        let of = &self.groups[at].checkpoints;
         if of.on_demand {
             Vec::from_iter(of.served.keys().copied()).into_iter().for_each(|peer| self.offer_newest(at, peer));
         }
@@ -41,8 +42,8 @@ impl Shard {
 
     /// Whether to checkpoint a state machine that is ahead of its log, as after a crash. Waiting for the log could
     /// deadlock: the group may have no quorum without the peer that needs the checkpoint.
-    pub(super) fn may_checkpoint_ahead(&self, at: u32) -> bool {
-        let group = &self.groups[at as usize];
+    pub(super) fn may_checkpoint_ahead(&self, at: GroupIdx) -> bool {
+        let group = &self.groups[at];
         group.checkpoints.on_demand
             && group.machine_next > group.apply.next_index
             && !is_any(AnyBug::CheckpointsWaitForTheLog)
@@ -50,8 +51,8 @@ impl Shard {
     }
 
     /// Deletes a group's on-demand checkpoints once they have been unused for [`SERVED_NS`].
-    pub(super) fn drop_unused_checkpoints(&mut self, at: u32) {
-        let group = &mut self.groups[at as usize];
+    pub(super) fn drop_unused_checkpoints(&mut self, at: GroupIdx) {
+        let group = &mut self.groups[at];
         let of = &group.checkpoints;
         let is_unused = !of.is_under_way() && of.served.is_empty() && of.kept_ns + SERVED_NS <= self.now_ns;
         if !of.on_demand || of.kept.is_empty() || !is_unused {

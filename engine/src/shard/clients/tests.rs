@@ -10,6 +10,7 @@ use crate::api::reads::{Consistency, ReadError};
 use crate::shard::points::PointReply;
 use crate::shard::request::ReplyTo;
 use crate::shard::tests::started_with;
+use crate::state::group_idx::GroupIdx;
 
 /// The client's connection id.
 const CLIENT: u64 = 100;
@@ -131,7 +132,7 @@ fn no_more_reads_wait_than_may() {
     let refused = ReplyV1::Failed { text: ReadError::Overloaded.to_string() };
     assert_eq!(replies(&mut shard), [(7, refused)]);
     // A read keeps waiting after a spurious wake-up.
-    shard.wake_readers(0);
+    shard.wake_readers(GroupIdx::new(0));
     assert!(replies(&mut shard).is_empty());
     assert_eq!(shard.reads.waiters, LOG_READS_MAX);
 }

@@ -12,6 +12,7 @@ use crate::api::outcome::GroupId;
 use crate::api::reads::ReadPoint;
 use crate::shard::points::AtPoint;
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 /// A committed batch on its way to a state machine. `B` holds the bytes.
 pub(crate) struct Delivery<B> {
@@ -64,7 +65,7 @@ pub(crate) fn freeze(machine: &mut dyn StateMachine) -> View {
 
 /// Runs queries, then applies batches, then optionally takes a checkpoint.
 pub(crate) struct ApplyJob {
-    pub(super) at: u32,
+    pub(super) at: GroupIdx,
     pub(super) group: GroupId,
     pub(super) machine: Box<dyn StateMachine>,
     pub(super) answers: Arc<Answers>,
@@ -76,7 +77,7 @@ pub(crate) struct ApplyJob {
 
 /// A finished job, which returns the state machine to its shard.
 pub(crate) struct ApplyDone {
-    pub(super) at: u32,
+    pub(super) at: GroupIdx,
     pub(super) machine: Box<dyn StateMachine>,
     /// An error stops the node.
     pub(super) result: Result<Option<(ApplyState, View)>, String>,

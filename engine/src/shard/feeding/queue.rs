@@ -15,6 +15,7 @@ use crate::api::limits::GROUP_QUEUE_BYTES_MAX;
 use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
 
 /// Approximate memory overhead of a queued batch or a waiting proposer.
 pub(super) const OVERHEAD_BYTES: usize = 96;
@@ -92,7 +93,7 @@ impl ApplyQueue {
     /// the queued batches.
     pub(super) fn lend(
         &mut self,
-        (at, group): (u32, GroupId),
+        (at, group): (GroupIdx, GroupId),
         home: &mut Option<Box<dyn StateMachine>>,
         answers: &Arc<Answers>,
         delivered_next: u64,

@@ -13,6 +13,7 @@ use crate::shard::Shard;
 use crate::shard::group::{Reply, Run};
 use crate::shard::request::ShardRequest;
 use crate::shard::sessions::Ask;
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::BatchHeader;
 use crate::state::requests::Standing;
 use crate::state::sessions::command::is_session;
@@ -37,7 +38,7 @@ pub(crate) struct Watched {
 impl Shard {
     /// The epoch at which this shard leads the group, if it does.
     pub(super) fn leads_at(&self, group: GroupId) -> Option<u64> {
-        Some(self.epoch_of(self.group_at(group)?)?.number())
+        Some(self.epoch_of(self.groups.find(group)?)?.number())
     }
 
     pub(super) fn take_attempt(&mut self, origin: Origin, group: GroupId, attempt: Attempt, entries: Entries) {
@@ -45,8 +46,8 @@ impl Shard {
             return self.send_verdict(origin, group, attempt.number, Verdict::NotLeader);
         }
         let reply = Reply::Forwarded(Box::new(Forwarded { origin, group, attempt, refused: Vec::new() }));
-        if let Some((key, at)) = attempt.request().zip(self.group_at(group)) {
-            let standing = self.groups[at as usize].apply.standing(key);
+        if let Some((key, at)) = attempt.request().zip(self.groups.find(group)) {
+            let standing = self.groups[at].apply.standing(key);
             let verdict = match standing {
                 Standing::Repeated(slot, first_index) => {
                     mark(Mark::RequestRepeated);
@@ -74,8 +75,8 @@ impl Shard {
 
     /// Why the group cannot accept a new request id, if it cannot. A replica on an older release would skip the
     /// entries.
-    fn obstacle_to_request(&mut self, at: u32, standing: Standing) -> Option<Obstacle> {
-        let apply = &self.groups[at as usize].apply;
+    fn obstacle_to_request(&mut self, at: GroupIdx, standing: Standing) -> Option<Obstacle> {
+        let apply = &self.groups[at].apply;
         debug_assert!(matches!(standing, Standing::First | Standing::Follows(_)));
         let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
         let replicas = self.sharers(at);
@@ -101,7 +102,7 @@ impl Shard {
     pub(in crate::shard) fn judge_attempt(&mut self, forwarded: Forwarded, outcome: Outcome) {
         let Forwarded { origin, group, attempt, refused } = forwarded;
         if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
-            let answers = self.group_at(group).and_then(|at| self.recall_answers(at, committed));
+            let answers = self.groups.find(group).and_then(|at| self.recall_answers(at, committed));
             let watched = Watched { origin, session: attempt.session, sequence: attempt.sequence };
             return self.send_answers(group, &watched, committed, answers.unwrap_or_default());
         }
@@ -134,10 +135,12 @@ impl Shard {
 
     /// Whether this leader knows that the attempt's session has ended.
     fn has_expired(&self, group: GroupId, attempt: Attempt) -> bool {
-        let at =
-            self.group_at(group).filter(|_| is_session(attempt.session) && self.leads_at(group) == Some(attempt.epoch));
+        let at = self
+            .groups
+            .find(group)
+            .filter(|_| is_session(attempt.session) && self.leads_at(group) == Some(attempt.epoch));
         at.is_some_and(|at| {
-            let group = &self.groups[at as usize];
+            let group = &self.groups[at];
             !group.apply.sessions.contains(attempt.session ^ group.kind.session_mark())
         })
     }
@@ -145,8 +148,8 @@ impl Shard {
     /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
     /// applied everything chosen under earlier leaders, and their remaining proposals are void.
     fn may_take_effect(&self, id: GroupId, attempt: Attempt) -> bool {
-        let Some(at) = self.group_at(id).filter(|_| self.leads_at(id) == Some(attempt.epoch)) else { return true };
-        let group = &self.groups[at as usize];
+        let Some(at) = self.groups.find(id).filter(|_| self.leads_at(id) == Some(attempt.epoch)) else { return true };
+        let group = &self.groups[at];
         let (log, sessions) = (group.replica.log(), &group.apply.sessions);
         let (session, sequence) =
             self.session_here(at, Some((attempt.session, attempt.sequence))).expect("a session was passed");
@@ -182,8 +185,13 @@ impl Shard {
 
     /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
     /// replica, returns a run that will report them.
-    pub(in crate::shard) fn watch_batch(&mut self, at: u32, header: BatchHeader, committed: Committed) -> Option<Run> {
-        let group = &self.groups[at as usize];
+    pub(in crate::shard) fn watch_batch(
+        &mut self,
+        at: GroupIdx,
+        header: BatchHeader,
+        committed: Committed,
+    ) -> Option<Run> {
+        let group = &self.groups[at];
         let (id, (session, sequence)) =
             (group.names.id, self.session_here(at, Some((header.client, header.sequence)))?);
         let origin = self.forwarding.watcher_of(id, session, sequence, position(committed))?;
@@ -194,8 +202,8 @@ impl Shard {
     }
 
     /// Reports the responses to a watched batch, once the state machine has applied it.
-    pub(in crate::shard) fn report_answers(&mut self, at: u32, watched: &Watched, committed: Committed) {
-        let group = &self.groups[at as usize];
+    pub(in crate::shard) fn report_answers(&mut self, at: GroupIdx, watched: &Watched, committed: Committed) {
+        let group = &self.groups[at];
         let mut answers = group.answers.take_all(committed);
         if self.has_skipped(at, committed) {
             answers.clear();
@@ -217,15 +225,15 @@ impl Shard {
     }
 
     /// Whether both the replica and its state machine have applied these entries.
-    pub(super) fn has_applied(&self, at: u32, committed: Committed) -> bool {
+    pub(super) fn has_applied(&self, at: GroupIdx, committed: Committed) -> bool {
         let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         group.apply.next_index > last_index && !self.awaits_machine(at, last_index) && !group.checkpoints.lacks
     }
 
     /// The cached responses to a request that this replica has applied.
-    pub(super) fn recall_answers(&self, at: u32, committed: Committed) -> Option<Vec<Option<Vec<u8>>>> {
-        let group = &self.groups[at as usize];
+    pub(super) fn recall_answers(&self, at: GroupIdx, committed: Committed) -> Option<Vec<Option<Vec<u8>>>> {
+        let group = &self.groups[at];
         if !group.has_machine() {
             return (!self.is_witness()).then(|| vec![None; committed.count as usize]);
         }
@@ -234,8 +242,8 @@ impl Shard {
     }
 
     /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
-    fn has_skipped(&self, at: u32, committed: Committed) -> bool {
-        let group = &self.groups[at as usize];
+    fn has_skipped(&self, at: GroupIdx, committed: Committed) -> bool {
+        let group = &self.groups[at];
         let is_behind = group.has_machine() && group.applied_next() <= committed.first_index;
         is_behind || self.is_gone(at) || committed.first_index < group.fed_from
     }

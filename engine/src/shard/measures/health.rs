@@ -7,6 +7,7 @@ use crate::monitoring::{FaultTolerance, ReplicaHealth};
 use crate::shard::Shard;
 use crate::shard::elections::QUORUM_LOST_NS;
 use crate::shard::links::Peer;
+use crate::state::group_idx::GroupIdx;
 
 /// A replica that lags by at most this many slots counts as caught up: under load it always lags a little.
 const LAG_MAX: u64 = 64;
@@ -21,18 +22,18 @@ pub(super) enum Risk {
 }
 
 impl Shard {
-    pub(super) fn is_catching_up(&self, at: u32) -> bool {
-        let group = &self.groups[at as usize];
+    pub(super) fn is_catching_up(&self, at: GroupIdx) -> bool {
+        let group = &self.groups[at];
         let checkpoints = &group.checkpoints;
         let is_fed = group.feeding || self.is_applying(at);
         let replays = is_fed && group.apply.next_index.saturating_sub(group.machine_next) > REPLAY_MAX;
         group.replica.lag() > LAG_MAX || replays || checkpoints.away || checkpoints.lacks || checkpoints.fetch.is_some()
     }
 
-    pub(in crate::shard) fn replica_health(&self, at: u32) -> ReplicaHealth {
+    pub(in crate::shard) fn replica_health(&self, at: GroupIdx) -> ReplicaHealth {
         let is_available = |voter: &&Voter| {
             if voter.node == self.node {
-                return self.groups[at as usize].replica.votes() && self.writer.starved().is_none();
+                return self.groups[at].replica.votes() && self.writer.starved().is_none();
             }
             // A peer with a stalled WAL does not acknowledge heartbeats.
             let answers =
@@ -41,7 +42,7 @@ impl Shard {
             self.peers_on(voter.node)
                 .any(|peer| answers(peer) && is_fit(peer) && self.replica_on(at, peer) == voter.replica)
         };
-        let voters = &self.groups[at as usize].replica.configuration().voters;
+        let voters = &self.groups[at].replica.configuration().voters;
         ReplicaHealth {
             catching_up: self.is_catching_up(at),
             stopping: self.stopping || self.is_leaving(),
@@ -51,8 +52,8 @@ impl Shard {
     }
 
     /// Only voters assess risk: other replicas need not be connected to every voter.
-    pub(super) fn risk(&self, at: u32) -> Option<Risk> {
-        let group = &self.groups[at as usize];
+    pub(super) fn risk(&self, at: GroupIdx) -> Option<Risk> {
+        let group = &self.groups[at];
         if !group.replica.votes() {
             return None;
         }
@@ -73,8 +74,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn describe_risk(&self, at: u32, risk: &Risk) -> String {
-        let name = name_of(self.groups[at as usize].names.id);
+    pub(super) fn describe_risk(&self, at: GroupIdx, risk: &Risk) -> String {
+        let name = name_of(self.groups[at].names.id);
         match risk {
             Risk::NoLeader => format!("{name} has no leader"),
             Risk::Unavailable(ReplicaHealth { voters, voters_available, .. }) => {

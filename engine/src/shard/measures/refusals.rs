@@ -7,6 +7,7 @@ use crate::api::keep::Keep;
 use crate::codec::wire::condition::{REFUSES_OTHERS, REFUSES_UNTIL_TRIMMED};
 use crate::shard::Shard;
 use crate::shard::pulse::HEARTBEAT_NS;
+use crate::state::group_idx::GroupIdx;
 
 /// The cached flags and their expiry time. Computing the flags scans all groups.
 #[derive(Default)]
@@ -20,24 +21,24 @@ impl Shard {
         }
         let Refusals(cached) = &self.measures.refusals;
         if self.now_ns >= cached.get().1 {
-            let is_refused = |at: &u32| {
-                let group = &self.groups[*at as usize];
+            let is_refused = |at: &GroupIdx| {
+                let group = &self.groups[*at];
                 group.kind.is_visible() && group.replica.leads() && self.lack_of_room(*at).is_some()
             };
-            let refused = (0..self.groups.len() as u32).filter(is_refused);
+            let refused = self.groups.indexes().filter(is_refused);
             cached.set((refused.fold(0, |flags, at| flags | self.refusal_flag(at)), self.next_sweep_ns(HEARTBEAT_NS)));
         }
         cached.get().0
     }
 
     /// Whether the group's leader is another node that has no space for its proposals.
-    pub(super) fn leader_refuses(&self, at: u32) -> bool {
+    pub(super) fn leader_refuses(&self, at: GroupIdx) -> bool {
         let leader = self.leader_of(at).and_then(|node| self.peer_on(at, node));
         leader.is_some_and(|peer| self.peers[peer].fitness.refusals() & self.refusal_flag(at) != 0)
     }
 
-    fn refusal_flag(&self, at: u32) -> u8 {
-        match self.keep_of(&self.groups[at as usize]) {
+    fn refusal_flag(&self, at: GroupIdx) -> u8 {
+        match self.keep_of(&self.groups[at]) {
             Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
             _ => REFUSES_OTHERS,
         }

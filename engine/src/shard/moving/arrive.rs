@@ -22,6 +22,7 @@ use crate::shard::group::{Group, GroupKind, GroupNames};
 use crate::shard::recovery::{RecoveredGroup, Recoverer};
 use crate::state::apply::ApplyState;
 use crate::state::directory::Birth;
+use crate::state::group_idx::GroupIdx;
 use crate::state::payload::Payload;
 use crate::state::sessions::command::is_of_users;
 
@@ -30,7 +31,7 @@ const NO_PLACE: RecordPlace = RecordPlace { generation: 0, offset: 0, bytes: 0 }
 
 /// An incoming migration.
 pub(super) struct Arriving {
-    at: u32,
+    at: GroupIdx,
     from: usize,
     number: u64,
     names: GroupNames,
@@ -78,7 +79,7 @@ impl Arriving {
 impl Shard {
     /// Starts to receive a frozen group, or aborts the migration if this shard cannot host it.
     pub(super) fn begin_arrival(&mut self, id: GroupId, number: u64, from: usize, handoff: Handoff) {
-        let is_here = self.group_at(id).is_some() || self.moves.arriving.contains_key(&id);
+        let is_here = self.groups.find(id).is_some() || self.moves.arriving.contains_key(&id);
         let has_room = self.writer.starved().is_none() && !self.writer.bytes_over_limit() && !self.memory_full();
         if is_here || !has_room || self.stopping || self.own_log.suspect || !self.started {
             let reason = "its new shard cannot take it now".into();
@@ -87,7 +88,7 @@ impl Shard {
         }
         let Handoff { uid, home, made, replica, founders, votes, checkpoint } = handoff;
         let (names, votes) = (GroupNames { id, uid, home }, Summary { arrival: number, ..votes });
-        let at = self.add_tombstone(names.clone());
+        let at = self.groups.push(self.made.maker.tombstone(names.clone()));
         self.index.remove(uid);
         let importing = checkpoint.is_some();
         if let Some(from) = checkpoint {
@@ -118,7 +119,7 @@ impl Shard {
     /// Appends a record of an incoming group to the WAL.
     fn push_arriving(&mut self, id: GroupId, header: &RecordHeader, body: &[u8]) {
         let arriving = self.moves.arriving.get_mut(&id).expect("the caller has seen it");
-        let written = self.groups[arriving.at as usize].written;
+        let written = self.groups[arriving.at].written;
         let begin = base_of(header, body).filter(|_| header.kind == kind::BASE);
         let (filling, span) = self.frames.push(header, &[body]);
         if let Some((ApplyState { slot, next_index, .. }, _)) = begin {
@@ -192,12 +193,12 @@ impl Shard {
         self.checkpoints.ops.push(StoreOp::Note { group: arriving.at, note });
     }
 
-    fn arriving_at(&mut self, at: u32) -> Option<(GroupId, &mut Arriving)> {
+    fn arriving_at(&mut self, at: GroupIdx) -> Option<(GroupId, &mut Arriving)> {
         self.moves.arriving.iter_mut().find(|(_, arriving)| arriving.at == at).map(|(id, arriving)| (*id, arriving))
     }
 
-    pub(in crate::shard) fn on_imported(&mut self, at: u32, result: Result<Kept, String>) {
-        let uid = self.groups[at as usize].names.uid;
+    pub(in crate::shard) fn on_imported(&mut self, at: GroupIdx, result: Result<Kept, String>) {
+        let uid = self.groups[at].names.uid;
         match (self.arriving_at(at), result) {
             (Some((_, arriving)), Ok(kept)) => (arriving.checkpoint, arriving.importing) = (Some(kept), false),
             (Some((id, arriving)), Err(reason)) => {
@@ -211,7 +212,7 @@ impl Shard {
     }
 
     /// Completes an update of the `meta` file. After an error, the file may hold either version.
-    pub(in crate::shard) fn on_noted(&mut self, at: u32, result: Result<(), String>) {
+    pub(in crate::shard) fn on_noted(&mut self, at: GroupIdx, result: Result<(), String>) {
         let now_ns = self.now_ns;
         let Some((id, arriving)) = self.arriving_at(at) else { return self.on_forgotten(at, result) };
         let (from, number) = (arriving.from, arriving.number);
@@ -275,20 +276,15 @@ impl Shard {
         let group = Group::new(names, replica, apply, (indexes, gone), machine, checkpoints, machine_next - 1);
         let kind = made.as_ref().map_or(GroupKind::Configured, |(slot, _)| GroupKind::Made(*slot));
         let promises_from_ns = if is(Bug::MovedVotersAreFree) { 0 } else { promises_from_ns };
-        let tombstone = &mut self.groups[at as usize];
+        let tombstone = &mut self.groups[at];
         let (bases, written, counted) = (std::mem::take(&mut tombstone.anchors), tombstone.written, tombstone.counted);
         let group = Group { bases, written, counted, begins, ..group };
         let group = Group { kind, preferred, early_tries, arrival: number, ending, promises_from_ns, ..group };
-        self.groups[at as usize] = group;
-        self.by_uid.insert(uid, at);
+        self.groups.replace_tombstone(at, group);
         let is_home = self.shard_map.shard(id) == self.shard.0;
-        if !is_home {
-            self.moves.enter(id, at);
-        }
+
         if let Some((_, birth)) = made {
-            self.made.arrive(at, &self.groups[at as usize], Some(birth).filter(|_| !is_home));
-        } else if is_home {
-            self.enter_configured(id, at);
+            self.made.arrive(at, &self.groups[at], Some(birth).filter(|_| !is_home));
         }
         tracing::info!(group = id, number, shard = self.shard.0, "a group has come from another shard");
         for peer in 0..self.peers.len() {
@@ -298,13 +294,5 @@ impl Shard {
         self.arm_timer(at, true);
         self.feed_machine(at);
         self.tell_event(Event::GroupMoved { group: id, shard: self.shard.0 });
-    }
-
-    /// Reserves a group index for an incoming group.
-    fn add_tombstone(&mut self, names: GroupNames) -> u32 {
-        let at = self.groups.len() as u32;
-        let tombstone = self.made.maker.tombstone(names);
-        self.groups.push(tombstone);
-        at
     }
 }

@@ -16,11 +16,12 @@ use crate::marks::{Mark, mark};
 use crate::shard::group::{GroupKind, GroupNames, UnderWay};
 use crate::shard::reads::Purpose;
 use crate::shard::{Shard, read_back, record_of};
+use crate::state::group_idx::GroupIdx;
 
 /// An outgoing migration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Departing {
-    at: u32,
+    at: GroupIdx,
     to: usize,
     number: u64,
     stage: Stage,
@@ -46,8 +47,8 @@ enum Stage {
 impl Shard {
     /// Freezes a group and starts its migration to shard `to`, if that is possible now.
     pub(super) fn depart(&mut self, (id, made): (GroupId, Slot), to: usize) {
-        let Some(at) = self.group_at(id) else { return };
-        let group = &self.groups[at as usize];
+        let Some(at) = self.groups.find(id) else { return };
+        let group = &self.groups[at];
         let may = group.kind == GroupKind::of(made)
             && group.placed.is_none()
             && group.stay == 0
@@ -59,7 +60,7 @@ impl Shard {
         if !may || self.stopping || self.own_log.suspect || !self.may_vote() || self.writer.starved().is_some() {
             return;
         }
-        let number = self.groups[at as usize].arrival + 1;
+        let number = self.groups[at].arrival + 1;
         tracing::info!(group = id, number, from = self.shard.0, to, "a group leaves for another shard");
         self.stand_still(at);
         let departing = Departing { at, to, number, stage: Stage::Settling, moved_ns: self.now_ns };
@@ -67,12 +68,12 @@ impl Shard {
     }
 
     /// Steps down and stops all of the group's messages.
-    fn stand_still(&mut self, at: u32) {
+    fn stand_still(&mut self, at: GroupIdx) {
         self.act(at, &[], Replica::quorum_lost);
         // A frozen replica would miss its leader's failure, and follow it forever if the migration were aborted.
         self.act(at, &[], Replica::leader_lost);
         self.reject_open(at, Rejection::NotLeader { leader: None });
-        let change = self.groups[at as usize].change.take();
+        let change = self.groups[at].change.take();
         if let Some(change) = change {
             self.fail_change(*change, MembershipError::Unknown);
         }
@@ -80,11 +81,11 @@ impl Shard {
         self.forget_transfer(at, TransferError::Busy);
         self.forget_points(at, &ReadError::Moving);
         self.forget_election(at);
-        let group = &mut self.groups[at as usize];
-        (group.still, group.follows) = (true, None);
+        let group = &mut self.groups[at];
+        group.follows = None;
         // The checkpoint's sender may already have migrated.
         group.checkpoints.fetch = None;
-        self.by_uid.remove(&group.names.uid);
+        self.groups.set_frozen(at, true);
     }
 
     /// Unfreezes a group after an aborted migration.
@@ -93,13 +94,11 @@ impl Shard {
         mark(Mark::GroupStayed);
         tracing::warn!(group = id, number, reason, "a group stays on its shard for now");
         self.moves.again_ns.insert(id, self.now_ns + AGAIN_NS);
-        let group = &mut self.groups[at as usize];
-        group.still = false;
-        self.by_uid.insert(group.names.uid, at);
+        self.groups.set_frozen(at, false);
         // The replica has missed messages while frozen.
         for peer in 0..self.peers.len() {
             let member = self.address(at, peer);
-            self.groups[at as usize].replica.disconnected(member);
+            self.groups[at].replica.disconnected(member);
         }
         self.connect_group(at);
         self.arm_timer(at, true);
@@ -123,7 +122,7 @@ impl Shard {
         let departing: Vec<(GroupId, Departing)> = self.moves.departing.iter().map(|(id, of)| (*id, *of)).collect();
         for (id, Departing { at, number, stage, moved_ns, .. }) in departing {
             if stage == Stage::Settling && self.is_settled(at) {
-                let group = &self.groups[at as usize];
+                let group = &self.groups[at];
                 match group.checkpoints.newest().filter(|_| group.checkpoints.taken) {
                     Some(kept) => {
                         let (uid, slot) = (group.names.uid, kept.slot());
@@ -146,17 +145,17 @@ impl Shard {
     }
 
     /// Whether a frozen group has persisted and applied everything, and responded to its proposals and commands.
-    fn is_settled(&self, at: u32) -> bool {
-        let UnderWay { proposals, reads: _, orders, state } = self.groups[at as usize].under_way();
+    fn is_settled(&self, at: GroupIdx) -> bool {
+        let UnderWay { proposals, reads: _, orders, state } = self.groups[at].under_way();
         !proposals && !orders && !state && !self.is_applying(at)
     }
 
     /// The outgoing migration of the group at this index.
-    fn leaving(&self, at: u32) -> Option<(GroupId, Departing)> {
+    fn leaving(&self, at: GroupIdx) -> Option<(GroupId, Departing)> {
         self.moves.departing.iter().find(|(_, departing)| departing.at == at).map(|(id, of)| (*id, *of))
     }
 
-    pub(in crate::shard) fn on_exported(&mut self, at: u32, result: Result<Exported, FormatError>) {
+    pub(in crate::shard) fn on_exported(&mut self, at: GroupIdx, result: Result<Exported, FormatError>) {
         let Some((id, Departing { number, stage: Stage::Exporting { slot }, .. })) = self.leaving(at) else { return };
         match result {
             Ok(exported) => self.begin_departure(id, Some(exported)),
@@ -169,7 +168,7 @@ impl Shard {
 
     fn begin_departure(&mut self, id: GroupId, checkpoint: Option<Exported>) {
         let at = self.moves.departing[&id].at;
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let GroupNames { uid, home, .. } = group.names;
         let made = match group.kind {
             GroupKind::Made(slot) => match self.birth_of(home, slot) {
@@ -199,7 +198,7 @@ impl Shard {
     pub(super) fn send_more(&mut self, id: GroupId, number: u64) {
         let departing = self.moves.departing.get(&id).filter(|departing| departing.number == number).copied();
         let Some(Departing { at, stage: Stage::Waiting { next, runs }, .. }) = departing else { return };
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         if next <= group.replica.log().last() {
             let places = self.index.range(group.names.uid, next.0, RECORDS_BYTES_MAX);
             let mut places: Vec<RecordPlace> = places.map(|(_, place)| place.record()).collect();
@@ -229,9 +228,9 @@ impl Shard {
     }
 
     /// Sends the records that were read from the WAL to the target.
-    pub(in crate::shard) fn on_leaving_read(&mut self, at: u32, result: Vec<Result<Vec<u8>, DiskError>>) {
+    pub(in crate::shard) fn on_leaving_read(&mut self, at: GroupIdx, result: Vec<Result<Vec<u8>, DiskError>>) {
         let Some((id, Departing { stage: Stage::Reading { next }, .. })) = self.leaving(at) else { return };
-        let uid = self.groups[at as usize].names.uid;
+        let uid = self.groups[at].names.uid;
         let (mut next, mut records): (Slot, Vec<(RecordHeader, Vec<u8>)>) = (next, Vec::new());
         for record in result {
             let record = match record {
@@ -260,7 +259,7 @@ impl Shard {
         mark(Mark::GroupLeft);
         let promises_from_ns = self.bound_until(at);
         let waiters = self.take_waiters(at);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         let (uid, next_index) = (group.names.uid, group.apply.next_index);
         let (kind, home) = (group.kind, group.names.home);
         let memory = HandoffMemory {
@@ -277,13 +276,10 @@ impl Shard {
             self.answer(request.reply, Ok(CommittedEntries { first_index, next_index, ..CommittedEntries::default() }));
         }
         self.retire(at, TransferError::Busy, MembershipError::Unknown, &ReadError::Moving);
-        let place = (id / self.shard.1 as u64) as usize;
-        match (kind, self.by_id.get_mut(place).filter(|of| **of == Some(at))) {
-            (GroupKind::Made(slot), _) => self.made.leave(at, (id, (home, slot))),
-            (_, Some(place)) => *place = None,
-            _ => {}
+        if let GroupKind::Made(slot) = kind {
+            self.made.leave((home, slot));
         }
-        self.moves.leave(id);
+
         self.made.maker.names.forget(uid);
         self.moves.again_ns.remove(&id);
         let pass = self.pass(id, number, Passing::HandoffMemory(Box::new(memory)));

@@ -6,6 +6,7 @@
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::group::{Group, GroupKind};
 use crate::shard::{Notice, Shard};
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::Stage;
 
 const LOOK_NS: u64 = 1_000_000_000;
@@ -33,7 +34,7 @@ impl Shard {
             }
         }
         for number in self.shard_map.directories(self.shard.0) {
-            self.note_directory_voters(self.made.directory(number).expect("it is one of this shard's"));
+            self.note_directory_voters(self.groups.catalog(number).expect("it is one of this shard's"));
         }
     }
 
@@ -72,8 +73,8 @@ impl Shard {
 
     /// Points a catalog's learners at its voters. The initial members are in no log, so the leader also writes them as
     /// a configuration, for nodes that join later.
-    fn note_directory_voters(&mut self, at: u32) {
-        let configuration = self.groups[at as usize].replica.configuration();
+    fn note_directory_voters(&mut self, at: GroupIdx) {
+        let configuration = self.groups[at].replica.configuration();
         let voters = configuration.voters.iter().filter_map(|voter| self.peer_on(at, voter.node));
         // A peer that needs this node may be a newer voter.
         let callers = (0..self.peers.len()).filter(|peer| {
@@ -83,7 +84,7 @@ impl Shard {
         let is_any_up = voters.clone().any(|peer| self.peers[peer].is_up());
         let sources = voters.chain(callers).filter(|_| is_any_up).map(|peer| self.peers[peer].place).collect();
         let same = configuration.resize(configuration.phase_2).filter(|next| next.version == 1 && self.works(at, next));
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         group.replica.learn_only_from(sources);
         if let Some(same) = same.filter(|_| group.replica.leads() && group.change.is_none() && group.open.is_empty()) {
             self.reconfigure(at, same);

@@ -5,6 +5,7 @@ use crate::api::outcome::{GroupId, NodeId, Rejection};
 use crate::api::placement::{GroupLayout, Layout, NodeLayout};
 use crate::shard::Shard;
 use crate::state::directory::GroupDirectory;
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Stage};
 
 /// The limit on node ids in one response, which must fit into a wire frame.
@@ -19,8 +20,8 @@ impl Shard {
     }
 
     /// All nodes, sorted by id.
-    pub(in crate::shard) fn node_layouts(&self, place: u32) -> Vec<NodeLayout> {
-        let group = &self.groups[place as usize];
+    pub(in crate::shard) fn node_layouts(&self, place: GroupIdx) -> Vec<NodeLayout> {
+        let group = &self.groups[place];
         // Only a catalog's voters are connected to all nodes.
         let (directory, decides) = (&group.apply.directory, group.replica.votes());
         let own = (self.node, Some(self.profile()), true, self.writer.starved().is_some());
@@ -48,7 +49,7 @@ impl Shard {
     pub(super) fn group_layout(&self, directory: &GroupDirectory, group: GroupId) -> GroupLayout {
         let assignment = directory.assignment(group);
         let voters = || {
-            let at = self.group_at(group).filter(|_| !directory.is_ending(group));
+            let at = self.groups.find(group).filter(|_| !directory.is_ending(group));
             at.map(|at| self.membership(at).voters).unwrap_or_default()
         };
         let leaving = |of: &Assignment| match of.stage {

@@ -20,6 +20,7 @@ use crate::shard::Shard;
 use crate::shard::links::Peer;
 use crate::shard::request::Callback;
 use crate::state::directory::{self, GroupDirectory};
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Command, Stage};
 
 /// Space that a full catalog reserves for replica moves. In-flight commands fit into the rest of a frame.
@@ -31,7 +32,7 @@ const GREETING_NS: u64 = 1_000_000_000;
 
 /// A placement command in flight.
 struct Pending {
-    directory: u32,
+    directory: GroupIdx,
     command: Command,
     told: Arc<OnceLock<Outcome>>,
     until_ns: u64,
@@ -60,7 +61,7 @@ struct Census {
 pub(super) struct Orders {
     pending: Vec<Pending>,
     /// By the catalog's group index.
-    censuses: BTreeMap<u32, Census>,
+    censuses: BTreeMap<GroupIdx, Census>,
 }
 
 impl Orders {
@@ -79,7 +80,7 @@ impl Orders {
     }
 
     /// The nodes that in-flight commands will drain in a catalog.
-    fn draining(&self, directory: u32) -> impl Iterator<Item = NodeId> {
+    fn draining(&self, directory: GroupIdx) -> impl Iterator<Item = NodeId> {
         self.pending.iter().filter_map(move |of| match of.command {
             Command::Drain { node, drained: true } if of.directory == directory => Some(node),
             _ => None,
@@ -91,7 +92,7 @@ impl Shard {
     /// Proposes a command, in pieces, to a catalog or a group. `reply` gets the outcome of the last piece.
     pub(in crate::shard) fn propose_command(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         command: &Command,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) -> Result<(), Rejection> {
@@ -100,7 +101,7 @@ impl Shard {
 
     fn propose_command_with(
         &mut self,
-        at: u32,
+        at: GroupIdx,
         command: &Command,
         token: Option<u64>,
         reply: impl FnOnce(Outcome) + Send + 'static,
@@ -135,7 +136,7 @@ impl Shard {
         let heard = match message {
             PlacementMessage::Wish(wish) => self.command_for(&Order::Move(wish), Some(Policy::Pinned)).ok(),
             PlacementMessage::Settled { id, version } => self.leading(id).ok().and_then(|place| {
-                let assignment = self.groups[place as usize].apply.directory.assignment(id)?;
+                let assignment = self.groups[place].apply.directory.assignment(id)?;
                 let is_news = assignment.stage != Stage::Settled && !self.placing.orders.is_for(id);
                 is_news.then_some((place, Command::Settle { id, version }))
             }),
@@ -148,7 +149,7 @@ impl Shard {
 
     fn submit(
         &mut self,
-        directory: u32,
+        directory: GroupIdx,
         command: Command,
         token: Option<u64>,
         until_ns: u64,
@@ -165,7 +166,7 @@ impl Shard {
     }
 
     /// The index of the catalog of group `key`, if it accepts a command on this node now.
-    fn leading(&self, key: GroupId) -> Result<u32, Rejection> {
+    fn leading(&self, key: GroupId) -> Result<GroupIdx, Rejection> {
         let (place, _) = self.directory_of(key).ok_or(Rejection::UnknownGroup)?;
         self.admit_command(place)?;
         if self.placing.orders.pending.len() >= GROUP_ORDERS_MAX {
@@ -174,13 +175,11 @@ impl Shard {
         Ok(place)
     }
 
-    fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(u32, Command), PlacementError> {
+    fn command_for(&mut self, order: &Order, policy: Option<Policy>) -> Result<(GroupIdx, Command), PlacementError> {
         let place = self.leading(order.key())?;
         let is_awaited =
             |peer: &Peer| peer.is_up() && peer.profile.is_none() && self.now_ns < peer.greeted_ns + GREETING_NS;
-        if self.groups[place as usize].apply.directory.placements().is_none()
-            && self.counterparts(place).any(is_awaited)
-        {
+        if self.groups[place].apply.directory.placements().is_none() && self.counterparts(place).any(is_awaited) {
             return Err(Overload::Wait.rejection().into());
         }
         self.take_census(place);
@@ -197,7 +196,7 @@ impl Shard {
     }
 
     /// Marks nodes as full whose segments have no room for another group's summary.
-    fn mark_crowded(&self, place: u32, nodes: &mut [NodeLayout]) {
+    fn mark_crowded(&self, place: GroupIdx, nodes: &mut [NodeLayout]) {
         let counts = &self.placing.orders.censuses[&place].counts;
         let peers = self.counterparts(place).filter_map(|peer| Some((peer.node, peer.profile.as_ref()?.groups_max)));
         for (node, groups_max) in peers.chain([(self.node, self.profile().groups_max)]) {
@@ -208,8 +207,8 @@ impl Shard {
     }
 
     /// Records a node's replica id and zone in the catalog, unless they are already recorded or in flight.
-    fn register(&mut self, place: u32, NodeLayout { node, zone, .. }: NodeLayout) {
-        let directory = &self.groups[place as usize];
+    fn register(&mut self, place: GroupIdx, NodeLayout { node, zone, .. }: NodeLayout) {
+        let directory = &self.groups[place];
         let peer = self.peer_on(place, node).map(|peer| &self.peers[peer]);
         let replica = peer.map_or(&self.made.maker.names, |peer| &peer.names).of(directory.names.home);
         let known = directory.apply.directory.placements().and_then(|all| all.nodes.get(&node));
@@ -221,8 +220,8 @@ impl Shard {
         }
     }
 
-    fn take_census(&mut self, place: u32) {
-        let (state, Orders { pending, censuses }) = (&self.groups[place as usize].apply, &mut self.placing.orders);
+    fn take_census(&mut self, place: GroupIdx) {
+        let (state, Orders { pending, censuses }) = (&self.groups[place].apply, &mut self.placing.orders);
         let census = censuses.entry(place).or_default();
         if state.slot.0 < census.until {
             return;
@@ -243,12 +242,12 @@ impl Shard {
 
     fn check_order(
         &self,
-        place: u32,
+        place: GroupIdx,
         nodes: &[NodeLayout],
         order: &Order,
         policy: Option<Policy>,
     ) -> Result<Command, String> {
-        let (id, directory) = (order.key(), &self.groups[place as usize].apply.directory);
+        let (id, directory) = (order.key(), &self.groups[place].apply.directory);
         self.check_releases(place, directory, order)?;
         let replicas = match order {
             Order::Drain { node, .. } | Order::DrainBeside { node, .. } if nodes.iter().all(|of| of.node != *node) => {
@@ -282,7 +281,7 @@ impl Shard {
             return Err(format!("group {id} {ALREADY_MOVING}: wait for that, or replace the move (`--force`)"));
         }
         // Only a node with a replica knows the group's quorum sizes.
-        let phase_2 = self.group_at(id).map_or(0, |at| self.groups[at as usize].replica.configuration().phase_2);
+        let phase_2 = self.groups.find(id).map_or(0, |at| self.groups[at].replica.configuration().phase_2);
         let holders: Vec<NodeId> =
             directory.assignment(id).map_or(now.nodes, |of| of.holders().map(|of| of.node).collect());
         let nodes = choose(&nodes, &census.counts, (&holders, phase_2), replicas)?;
@@ -292,7 +291,7 @@ impl Shard {
     /// Rejects a drain if nodes other than the `expected` ones are drained: its groups might have nowhere to move.
     fn check_drain(
         &self,
-        place: u32,
+        place: GroupIdx,
         nodes: &[NodeLayout],
         node: NodeId,
         expected: &[NodeId],
@@ -343,7 +342,7 @@ impl Shard {
     }
 
     /// Before a catalog's first placement, every node must have reported that it supports placement.
-    fn check_releases(&self, place: u32, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
+    fn check_releases(&self, place: GroupIdx, directory: &GroupDirectory, order: &Order) -> Result<(), String> {
         let needs_all = |node| {
             format!("node {node} needs all groups (`groups_everywhere`, or an earlier `synod kv`): none can be placed")
         };
@@ -377,7 +376,7 @@ impl Shard {
         let (now_ns, stopping) = (self.now_ns, self.stopping);
         let is_over = |of: &mut Pending| of.told.get().is_some() || of.until_ns <= now_ns || stopping;
         for of in self.placing.orders.pending.extract_if(.., is_over) {
-            let directory = &self.groups[of.directory as usize].apply.directory;
+            let directory = &self.groups[of.directory].apply.directory;
             let outcome = match (of.told.get(), of.group()) {
                 // The group may have been moved or dropped since.
                 (Some(Ok(at)), Some(id)) if self.made.receipts.covers(id, Slot(at.slot)) => Ok(at.slot),

@@ -16,6 +16,7 @@ use crate::shard::Shard;
 use crate::shard::elections::early_tries;
 use crate::shard::events::Event;
 use crate::shard::group::{GroupKind, GroupNames};
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Assignment, Stage};
 
 impl Shard {
@@ -44,8 +45,8 @@ impl Shard {
             return false;
         }
         let stay = assignment.stay_of(self.node);
-        if let Some(at) = self.group_at(id) {
-            let group = &self.groups[at as usize];
+        if let Some(at) = self.groups.find(id) {
+            let group = &self.groups[at];
             if group.kind != GroupKind::of(made) {
                 return false;
             }
@@ -66,12 +67,12 @@ impl Shard {
     }
 
     /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
-    pub(in crate::shard) fn record_directory(&mut self, place: u32) -> u64 {
-        let directory = &self.groups[place as usize];
+    pub(in crate::shard) fn record_directory(&mut self, place: GroupIdx) -> u64 {
+        let directory = &self.groups[place];
         self.frames.push(&record_header(directory.names.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
     }
 
-    fn begin_stay(&mut self, directory: u32, (id, made): (GroupId, Slot), stay: u64, assignment: Assignment) {
+    fn begin_stay(&mut self, directory: GroupIdx, (id, made): (GroupId, Slot), stay: u64, assignment: Assignment) {
         self.record_directory(directory);
         if stay > 0 {
             let uid = self.made.maker.config.uid_of_group(id, made);
@@ -85,8 +86,8 @@ impl Shard {
     }
 
     /// Updates a replica with its group's assigned nodes.
-    fn assign(&mut self, at: u32, assignment: Assignment) {
-        let (group, config) = (&mut self.groups[at as usize], &self.made.maker.config);
+    fn assign(&mut self, at: GroupIdx, assignment: Assignment) {
+        let (group, config) = (&mut self.groups[at], &self.made.maker.config);
         let first = assignment.wanted.iter().map(|of| of.node).find(|node| !config.is_witness(*node));
         group.preferred = config.preferred_leader.filter(|node| assignment.wants(*node)).or(first).unwrap_or(0);
         if group.placed.is_none() {
@@ -112,33 +113,32 @@ impl Shard {
         }
         let sources: Vec<usize> = self.sharers(at).into_iter().map(|peer| self.peers[peer].place).collect();
         sources.iter().for_each(|place| self.need(*place, true));
-        self.groups[at as usize].replica.learn_only_from(sources);
-        if self.groups[at as usize].replica.leads() {
+        self.groups[at].replica.learn_only_from(sources);
+        if self.groups[at].replica.leads() {
             self.note_stray(at);
         }
     }
 
-    fn may_evict(&mut self, directory: u32, at: u32) -> bool {
+    fn may_evict(&mut self, directory: GroupIdx, at: GroupIdx) -> bool {
         let frame = self.placing.leaving.get(&at).copied().unwrap_or_else(|| self.record_directory(directory));
         self.placing.leaving.insert(at, frame);
         // A state machine that is returned after the eviction would delete the next incarnation's data.
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         !group.checkpoints.is_under_way() && !group.is_machine_lent() && self.frames.waits(frame).is_none()
     }
 
-    fn evict(&mut self, at: u32) {
-        let GroupNames { id, .. } = self.groups[at as usize].names;
+    fn evict(&mut self, at: GroupIdx) {
+        let GroupNames { id, .. } = self.groups[at].names;
         self.end_own_removal(at);
         let readers: Vec<_> = self.readers(at).map(|(name, _)| (id, name.to_owned(), None)).collect();
         self.placing.readers.extend(readers);
-        let group = &mut self.groups[at as usize];
+        let group = &mut self.groups[at];
         // After a WAL reset, the node replays the catalog's past evictions. These must not delete current data.
         if let Some(machine) = group.machine.as_mut().filter(|_| group.apply.next_index > 1) {
             machine.dropped();
         }
-        match group.kind {
-            GroupKind::Made(slot) => self.made.leave_node(at, group, slot),
-            _ => self.by_id[(id / self.shard.1 as u64) as usize] = None,
+        if let GroupKind::Made(slot) = group.kind {
+            self.made.leave_node(group, slot);
         }
         let is_dropped = self.directory_of(id).is_some_and(|(_, directory)| directory.is_ending(id));
         tracing::info!(group = id, is_dropped, "a group has left this node");
@@ -147,9 +147,9 @@ impl Shard {
     }
 
     /// Clears the placement state of a deleted replica, and notifies the peers.
-    pub(in crate::shard) fn forget_placement(&mut self, at: u32) {
+    pub(in crate::shard) fn forget_placement(&mut self, at: GroupIdx) {
         self.placing.leaving.remove(&at);
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         if group.stay > 0 {
             self.tell_all(&PlacementMessage::Stays(vec![(group.names.uid, 0)]));
         }

@@ -12,6 +12,7 @@ use super::Placed;
 use crate::codec::wire::placement::PlacementMessage;
 use crate::shard::Shard;
 use crate::shard::pins::PINS_MAX;
+use crate::state::group_idx::GroupIdx;
 use crate::state::placements::{Command, Holder, Stage};
 
 /// The retry interval for messages and proposals.
@@ -24,7 +25,7 @@ impl Shard {
     pub(super) fn step_voters(&mut self) {
         let mut moving = std::mem::take(&mut self.placing.moving);
         moving.retain(|at| {
-            let placed = self.groups[*at as usize].placed.as_ref().filter(|of| of.assignment.stage != Stage::Settled);
+            let placed = self.groups[*at].placed.as_ref().filter(|of| of.assignment.stage != Stage::Settled);
             let Some(placed) = placed else { return false };
             if placed.due_ns <= self.now_ns && !self.stopping {
                 self.step_move(*at);
@@ -34,14 +35,14 @@ impl Shard {
         self.placing.moving = moving;
     }
 
-    fn placed(&mut self, at: u32) -> &mut Placed {
-        self.groups[at as usize].placed.as_mut().expect("only placed groups move")
+    fn placed(&mut self, at: GroupIdx) -> &mut Placed {
+        self.groups[at].placed.as_mut().expect("only placed groups move")
     }
 
-    fn step_move(&mut self, at: u32) {
+    fn step_move(&mut self, at: GroupIdx) {
         let version = self.placed(at).assignment.version;
         let ends = self.placed(at).assignment.wanted.is_empty();
-        let group = &self.groups[at as usize];
+        let group = &self.groups[at];
         let (configuration, followed) = (group.replica.configuration(), group.apply.directory.followed());
         if ends && configuration.is_end() {
             return self.report(at);
@@ -61,7 +62,7 @@ impl Shard {
     }
 
     /// Takes one step towards the target voters.
-    fn approach(&mut self, at: u32) {
+    fn approach(&mut self, at: GroupIdx) {
         let assignment = self.placed(at).assignment.clone();
         let mut ready = vec![self.node];
         for (node, peer) in
@@ -73,7 +74,7 @@ impl Shard {
                 self.await_peer(at, peer);
             }
         }
-        let replica = &self.groups[at as usize].replica;
+        let replica = &self.groups[at].replica;
         let now = replica.configuration().clone();
         let coming: Vec<&Holder> = assignment.wanted.iter().filter(|of| now.voter_on(of.node).is_none()).collect();
         let mut going: Vec<&Voter> = now.voters.iter().filter(|of| !assignment.wants(of.node)).collect();
@@ -110,21 +111,21 @@ impl Shard {
         self.reconfigure(at, next);
     }
 
-    pub(super) fn reconfigure(&mut self, at: u32, next: Configuration) {
+    pub(super) fn reconfigure(&mut self, at: GroupIdx, next: Configuration) {
         self.act(at, &[], |r, out| {
             r.reconfigure(next, out);
         });
     }
 
-    fn report(&mut self, at: u32) {
+    fn report(&mut self, at: GroupIdx) {
         self.placed(at).due_ns = self.now_ns + 4 * AGAIN_NS;
-        let (id, version) = (self.groups[at as usize].names.id, self.placed(at).assignment.version);
+        let (id, version) = (self.groups[at].names.id, self.placed(at).assignment.version);
         self.tell_directory(id, PlacementMessage::Settled { id, version });
     }
 
     /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
-    pub(in crate::shard) fn is_current(&self, at: u32, peer: usize) -> bool {
-        let (group, peer) = (&self.groups[at as usize], &self.peers[peer]);
+    pub(in crate::shard) fn is_current(&self, at: GroupIdx, peer: usize) -> bool {
+        let (group, peer) = (&self.groups[at], &self.peers[peer]);
         let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
         group.placed.as_ref().map_or(followed == 0, |placed| {
             let Placed { assignment, .. } = &**placed;
@@ -132,8 +133,8 @@ impl Shard {
         })
     }
 
-    fn await_peer(&mut self, at: u32, peer: usize) {
-        let group = &self.groups[at as usize];
+    fn await_peer(&mut self, at: GroupIdx, peer: usize) {
+        let group = &self.groups[at];
         let (uid, chosen) = (group.names.uid, group.replica.log().chosen());
         self.placed(at).goal.get_or_insert(chosen);
         self.placed(at).due_ns = self.now_ns + AGAIN_NS;
@@ -142,8 +143,8 @@ impl Shard {
     }
 
     pub(super) fn on_awaited(&mut self, peer: usize, uid: u128, mut readers: Vec<(String, u64)>) {
-        let Some(at) = self.by_uid.get(&uid).copied() else { return };
-        let group = &self.groups[at as usize];
+        let Some(at) = self.groups.find_uid(uid) else { return };
+        let group = &self.groups[at];
         let (id, chosen) = (group.names.id, group.replica.log().chosen());
         readers.truncate(if self.is_witness() { 0 } else { PINS_MAX });
         let pins = &group.checkpoints.pins;
@@ -154,7 +155,7 @@ impl Shard {
             let leader = self.address(at, peer);
             self.act(at, &[], |r, out| r.learn_now(leader, out));
         }
-        self.groups[at as usize].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
+        self.groups[at].placed.iter_mut().for_each(|placed| placed.awaited_by = Some(peer));
         if keeps_all {
             self.tell(peer, &PlacementMessage::Reached { uid, chosen: chosen.0 });
         }
@@ -162,8 +163,8 @@ impl Shard {
     }
 
     pub(super) fn on_reached(&mut self, peer: usize, uid: u128, reached: Slot) {
-        let Some(at) = self.by_uid.get(&uid).copied().filter(|at| self.is_current(*at, peer)) else { return };
-        let group = &mut self.groups[at as usize];
+        let Some(at) = self.groups.find_uid(uid).filter(|at| self.is_current(*at, peer)) else { return };
+        let group = &mut self.groups[at];
         let keeps_up = reached.0.saturating_add(LAG_MAX) >= group.replica.log().chosen().0;
         if let Some(placed) = &mut group.placed
             && placed.goal.is_some_and(|goal| goal <= reached && keeps_up)

@@ -36,7 +36,7 @@ fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
 #[test]
 fn a_read_waits_while_the_state_machine_is_being_restored() {
     let mut shard = started_with(1);
-    let (at, answers) = (shard.group_at(1).unwrap() as usize, Answers::default());
+    let (at, answers) = (shard.groups.find(1).unwrap(), Answers::default());
     shard.groups[at].checkpoints.away = true;
     let now_ns = shard.now_ns;
     read(&mut shard, now_ns + 5, &answers);

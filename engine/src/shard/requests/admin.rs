@@ -53,7 +53,7 @@ impl Shard {
             });
         }
         let Some((at, directory)) = self.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
-        let replica = &self.groups[at as usize];
+        let replica = &self.groups[at];
         // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
         // that can take effect, and its own are pending or applied.
         if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
@@ -101,8 +101,8 @@ impl Shard {
     }
 
     fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<Response>) {
-        let Some(at) = self.group_at(id) else { return respond(Ok(retry(self.not_here(id)))) };
-        if self.groups[at as usize].names.uid != uid {
+        let Some(at) = self.groups.find(id) else { return respond(Ok(retry(self.not_here(id)))) };
+        if self.groups[at].names.uid != uid {
             return respond(Err(format!("group {id} was dropped, and another group has its number now")));
         }
         let reply = Reply::Callback(Box::new(move |outcome: Outcome| {

@@ -10,6 +10,7 @@ use crate::codec::wire::condition::DiskSpeed;
 use crate::shard::Shard;
 use crate::shard::pulse::HEARTBEAT_NS;
 use crate::shard::support::SUPPORT_NS;
+use crate::state::group_idx::GroupIdx;
 
 /// Enough concurrent transfers to share syncs, but few enough to finish before other voters time out.
 const TRANSFERS_MAX: usize = 256;
@@ -24,7 +25,7 @@ const RETRY_SLOW_NS: u64 = 5_000_000_000;
 /// The queue of groups to transfer.
 #[derive(Debug, Default)]
 pub(super) struct Evacuation {
-    queue: Vec<u32>,
+    queue: Vec<GroupIdx>,
     sweep_ns: u64,
 }
 
@@ -58,9 +59,9 @@ impl Shard {
         }
         let mut is_done = false;
         if self.transfers.evacuation.queue.is_empty() && self.now_ns >= self.transfers.evacuation.sweep_ns {
-            let leads = |at: &u32| self.groups[*at as usize].replica.leads() && !self.is_gone(*at);
-            let queue: Vec<u32> =
-                (0..self.groups.len() as u32).filter(leads).filter(|at| self.successor(*at).is_some()).collect();
+            let leads = |at: &GroupIdx| self.groups[*at].replica.leads() && !self.is_gone(*at);
+            let queue: Vec<GroupIdx> =
+                self.groups.indexes().filter(leads).filter(|at| self.successor(*at).is_some()).collect();
             is_done = queue.is_empty() && !self.transfers.is_any();
             let sweep_ns =
                 if self.is_leaving() { self.now_ns + SWEEP_LEAVING_NS } else { self.next_sweep_ns(SWEEP_SLOW_NS) };
@@ -70,7 +71,7 @@ impl Shard {
             && let Some(at) = self.transfers.evacuation.queue.pop()
         {
             if !self.is_gone(at)
-                && !self.groups[at as usize].still
+                && !self.groups[at].still
                 && let Some(peer) = self.successor(at)
             {
                 // The next sweep retries a group that is already in a transfer or does not accept proposals yet.
@@ -81,8 +82,8 @@ impl Shard {
     }
 
     /// The best transfer target for a group, if any peer would be a better leader than this shard.
-    fn successor(&self, at: u32) -> Option<usize> {
-        let (group, now_ns) = (&self.groups[at as usize], self.now_ns);
+    fn successor(&self, at: GroupIdx) -> Option<usize> {
+        let (group, now_ns) = (&self.groups[at], self.now_ns);
         let configuration = group.replica.configuration();
         // If no quorum remains after this node stops, the successor's proposals would only get unknown outcomes.
         let needed = group.replica.quorums().phase_2;

@@ -14,6 +14,7 @@ use super::evacuation::TRY_NS;
 use crate::api::outcome::Rejection;
 use crate::codec::wire::condition::Condition;
 use crate::shard::{STOP_NS, Shard};
+use crate::state::group_idx::GroupIdx;
 
 /// Long enough to try a second successor.
 const STALL_NS: u64 = 5 * TRY_NS / 2;
@@ -90,16 +91,16 @@ impl Shard {
     }
 
     /// A group's other voters that are up and have not announced a stop.
-    pub(super) fn staying_voters(&self, at: u32) -> impl Iterator<Item = usize> {
-        let voters = self.groups[at as usize].replica.members().iter();
+    pub(super) fn staying_voters(&self, at: GroupIdx) -> impl Iterator<Item = usize> {
+        let voters = self.groups[at].replica.members().iter();
         let peers = voters.filter_map(move |member| self.peer_of(at, *member));
         peers.filter(|peer| self.peers[*peer].is_up() && !self.peers[*peer].fitness.is_leaving())
     }
 
     /// Whether a group's proposals are paused because its quorum depends on nodes that are leaving or down.
-    pub(in crate::shard) fn quorum_is_leaving(&self, at: u32) -> bool {
+    pub(in crate::shard) fn quorum_is_leaving(&self, at: GroupIdx) -> bool {
         self.now_ns < self.transfers.peers_leave_until_ns
-            && self.staying_voters(at).count() + 1 < self.groups[at as usize].replica.quorums().phase_2
+            && self.staying_voters(at).count() + 1 < self.groups[at].replica.quorums().phase_2
     }
 
     /// Releases leaving peers once no in-flight proposal or transfer needs them. Called once a turn.
@@ -112,9 +113,9 @@ impl Shard {
             if !fitness.is_leaving() || fitness.is_released() || !self.peers[peer].is_up() {
                 continue;
             }
-            let is_successor = |at: &u32| self.groups[*at as usize].transfer.as_ref().is_some_and(|of| of.peer == peer);
-            let needs_vote = |at: u32| !self.groups[at as usize].pending.is_empty() && self.quorum_is_leaving(at);
-            if !self.transfers.groups.iter().any(is_successor) && !(0..self.groups.len() as u32).any(needs_vote) {
+            let is_successor = |at: &GroupIdx| self.groups[*at].transfer.as_ref().is_some_and(|of| of.peer == peer);
+            let needs_vote = |at: GroupIdx| !self.groups[at].pending.is_empty() && self.quorum_is_leaving(at);
+            if !self.transfers.groups.iter().any(is_successor) && !self.groups.indexes().any(needs_vote) {
                 self.peers[peer].fitness.release();
                 self.send_heartbeat(peer);
             }
@@ -125,8 +126,9 @@ impl Shard {
     /// proposed, their outcomes would be unknown. Called once a turn.
     pub(super) fn reject_late_proposals(&mut self) {
         if self.stopping {
-            let is_late = |at: &u32| self.now_ns >= self.stop.began_ns + STOP_NS / 2 || self.quorum_is_leaving(*at);
-            let late: Vec<u32> = self.proposals.dirty.iter().copied().filter(is_late).collect();
+            let is_late =
+                |at: &GroupIdx| self.now_ns >= self.stop.began_ns + STOP_NS / 2 || self.quorum_is_leaving(*at);
+            let late: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(is_late).collect();
             late.into_iter().for_each(|at| self.reject_open(at, Rejection::Stopping));
         }
     }

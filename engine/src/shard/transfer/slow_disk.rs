@@ -13,6 +13,7 @@ use crate::codec::wire::condition::DiskSpeed;
 use crate::shard::Shard;
 use crate::shard::elections::ELECTION_NS;
 use crate::shard::events::Event;
+use crate::state::group_idx::GroupIdx;
 
 /// A disk that syncs faster than this never counts as slow.
 const FLOOR_US: u64 = 20_000;
@@ -114,14 +115,14 @@ impl Shard {
 
     /// The time to add to a group's election timeout for slow disks. Phase 1 needs a local write and then one at a
     /// quorum, and each may queue behind an earlier write.
-    pub(in crate::shard) fn election_sync_ns(&self, at: u32) -> u64 {
+    pub(in crate::shard) fn election_sync_ns(&self, at: GroupIdx) -> u64 {
         let allowance_ns =
             |sync_us: u32| (4000 * u64::from(sync_us)).saturating_sub(ELECTION_NS.start).min(ALLOWANCE_NS_MAX);
         let own_ns = allowance_ns(self.transfers.disk.typical_us);
         if self.peers.iter().all(|peer| allowance_ns(peer.fitness.sync_us()) <= own_ns) {
             return own_ns;
         }
-        let replica = &self.groups[at as usize].replica;
+        let replica = &self.groups[at].replica;
         let voters = replica.members().iter().filter_map(|member| Some(&self.peers[self.peer_of(at, *member)?]));
         let mut times_us: Vec<u32> = voters.filter(|peer| peer.is_up()).map(|peer| peer.fitness.sync_us()).collect();
         times_us.sort_unstable();

@@ -33,7 +33,10 @@ fn content(bytes: usize) -> Vec<u8> {
 
 fn try_write(store: &mut Store, view: PathBuf) -> Result<Kept, String> {
     let view = Box::new(CheckpointFiles::new(view));
-    match answer(store, StoreOp::Write(WriteRequest { group: 0, uid: UID, state: state(4), ahead: 2, view })) {
+    match answer(
+        store,
+        StoreOp::Write(WriteRequest { group: GroupIdx::new(0), uid: UID, state: state(4), ahead: 2, view }),
+    ) {
         StoreDone::Written { result, .. } => result,
         _ => panic!("a write is answered"),
     }

@@ -1,0 +1,196 @@
+//! The table of a shard's groups, with its lookups by number and by uid.
+//!
+//! Invariants:
+//! - A [`GroupIdx`] stays valid for the life of the shard: a removed group leaves a tombstone.
+//! - No lookup returns a tombstone. A lookup by uid returns no frozen group either, so messages from peers do not reach one.
+
+use std::collections::BTreeMap;
+use std::ops::{Index, IndexMut};
+
+use rustc_hash::FxHashMap;
+
+use super::group::{Group, GroupKind};
+use crate::api::groups::directory_number;
+use crate::api::limits::GROUPS_TOLD_MAX;
+use crate::api::outcome::GroupId;
+use crate::api::shard_map::ShardMap;
+use crate::state::group_idx::GroupIdx;
+
+pub(crate) struct Groups {
+    all: Vec<Group>,
+    by_uid: FxHashMap<u128, GroupIdx>,
+    /// The static groups whose home is this shard, each at its number divided by the node's number of shards.
+    by_number: Vec<Option<GroupIdx>>,
+    /// Dynamic groups, and groups that migrated here from their home shard.
+    others: FxHashMap<GroupId, GroupIdx>,
+    /// The catalogs of this shard, by their number.
+    catalogs: BTreeMap<u64, GroupIdx>,
+    /// With fewer groups than this, all fit into the CPU cache, and none is prefetched.
+    pub(crate) prefetch_min: usize,
+    shard_map: ShardMap,
+    shard: (usize, usize),
+}
+
+impl Groups {
+    pub(crate) fn new(groups: Vec<Group>, shard_map: ShardMap, shard: (usize, usize)) -> Self {
+        let mut table = Self {
+            all: groups,
+            by_uid: FxHashMap::default(),
+            by_number: Vec::new(),
+            others: FxHashMap::default(),
+            catalogs: BTreeMap::new(),
+            prefetch_min: super::prefetch::GROUPS_MIN,
+            shard_map,
+            shard,
+        };
+        table.indexes().for_each(|at| table.enter(at));
+        table
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// All indexes, those of tombstones too. The iterator does not borrow the table.
+    pub(crate) fn indexes(&self) -> impl Iterator<Item = GroupIdx> + use<> {
+        (0..self.all.len()).map(GroupIdx::new)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Group> {
+        self.all.iter()
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Group> {
+        self.all.iter_mut()
+    }
+
+    pub(crate) fn indexed(&self) -> impl Iterator<Item = (GroupIdx, &Group)> {
+        self.indexes().zip(&self.all)
+    }
+
+    /// The users' groups: no catalogs and no tombstones.
+    pub(crate) fn visible(&self) -> impl Iterator<Item = &Group> {
+        self.all.iter().filter(|group| group.kind.is_visible())
+    }
+
+    /// The users' group with this number.
+    pub(crate) fn find(&self, id: GroupId) -> Option<GroupIdx> {
+        match self.dense_position(id) {
+            Some(position) => self.by_number.get(position).copied().flatten(),
+            None => self.others.get(&id).copied(),
+        }
+    }
+
+    /// Like [`Self::find`], but `id` may also address a catalog.
+    pub(crate) fn find_group_or_catalog(&self, id: GroupId) -> Option<GroupIdx> {
+        directory_number(id).map_or_else(|| self.find(id), |number| self.catalog(number))
+    }
+
+    pub(crate) fn find_uid(&self, uid: u128) -> Option<GroupIdx> {
+        self.by_uid.get(&uid).copied()
+    }
+
+    /// Like [`Self::find_uid`], without hashing if the result of an `earlier` lookup still holds.
+    pub(crate) fn find_uid_again(&self, uid: u128, earlier: Option<GroupIdx>) -> Option<GroupIdx> {
+        let holds = |group: &Group| group.names.uid == uid && !group.still && group.kind != GroupKind::Gone;
+        let earlier = earlier.filter(|at| holds(&self[*at]));
+        debug_assert!(earlier.is_none() || earlier == self.find_uid(uid));
+        earlier.or_else(|| self.find_uid(uid))
+    }
+
+    pub(crate) fn catalog(&self, number: u64) -> Option<GroupIdx> {
+        self.catalogs.get(&number).copied()
+    }
+
+    pub(crate) fn catalogs(&self) -> impl Iterator<Item = GroupIdx> {
+        self.catalogs.values().copied()
+    }
+
+    /// The users' groups with the lowest numbers above `after`, in order: as many as fit into one response.
+    pub(crate) fn page_after(&self, after: GroupId) -> Vec<GroupIdx> {
+        let is_after = |at: &GroupIdx| self[*at].names.id > after;
+        let begin = usize::try_from(after / self.shard.1 as u64).unwrap_or(usize::MAX);
+        let dense = self.by_number.iter().skip(begin).flatten().copied().filter(is_after).take(GROUPS_TOLD_MAX);
+        let mut page: Vec<GroupIdx> = dense.chain(self.others.values().copied().filter(is_after)).collect();
+        page.sort_unstable_by_key(|at| self[*at].names.id);
+        page.truncate(GROUPS_TOLD_MAX);
+        page
+    }
+
+    /// Adds a group, or a tombstone that reserves the index for a group that migrates here.
+    pub(crate) fn push(&mut self, group: Group) -> GroupIdx {
+        let at = GroupIdx::new(self.all.len());
+        self.all.push(group);
+        self.enter(at);
+        at
+    }
+
+    pub(crate) fn replace_tombstone(&mut self, at: GroupIdx, group: Group) {
+        assert!(self[at].kind == GroupKind::Gone && self[at].names.uid == group.names.uid, "the index was reserved");
+        self[at] = group;
+        self.enter(at);
+    }
+
+    pub(crate) fn remove(&mut self, at: GroupIdx, tombstone: Group) {
+        assert!(self[at].kind.is_visible() && tombstone.kind == GroupKind::Gone, "only a users' group is removed");
+        let (id, uid) = (self[at].names.id, self[at].names.uid);
+        if self.find(id) == Some(at) {
+            match self.dense_position(id) {
+                Some(position) => self.by_number[position] = None,
+                None => drop(self.others.remove(&id)),
+            }
+        }
+        self.by_uid.remove(&uid);
+        self[at] = tombstone;
+    }
+
+    /// Freezes a group while it migrates to another shard, or thaws it.
+    pub(crate) fn set_frozen(&mut self, at: GroupIdx, frozen: bool) {
+        self[at].still = frozen;
+        let uid = self[at].names.uid;
+        if frozen {
+            self.by_uid.remove(&uid);
+        } else {
+            self.by_uid.insert(uid, at);
+        }
+    }
+
+    /// Drops all groups, and with them the callers that wait there. The table must not be used afterwards.
+    pub(crate) fn abandon(&mut self) {
+        self.all.clear();
+    }
+
+    fn enter(&mut self, at: GroupIdx) {
+        let Group { kind, ref names, .. } = self.all[at.position()];
+        match (kind, self.dense_position(names.id)) {
+            (GroupKind::Gone, _) => return,
+            (GroupKind::Directory, _) => drop(self.catalogs.insert(names.home, at)),
+            (_, None) => drop(self.others.insert(names.id, at)),
+            (_, Some(position)) => {
+                self.by_number.resize(self.by_number.len().max(position + 1), None);
+                self.by_number[position] = Some(at);
+            }
+        }
+        self.by_uid.insert(names.uid, at);
+    }
+
+    /// The position in `by_number`, for a static group whose home is this shard.
+    fn dense_position(&self, id: GroupId) -> Option<usize> {
+        let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard.0;
+        is_dense.then(|| (id / self.shard.1 as u64) as usize)
+    }
+}
+
+impl Index<GroupIdx> for Groups {
+    type Output = Group;
+
+    fn index(&self, at: GroupIdx) -> &Group {
+        &self.all[at.position()]
+    }
+}
+
+impl IndexMut<GroupIdx> for Groups {
+    fn index_mut(&mut self, at: GroupIdx) -> &mut Group {
+        &mut self.all[at.position()]
+    }
+}
