@@ -30,7 +30,7 @@ use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::data_dir::meta::{MetaV8, decode_meta, encode_meta};
 use crate::data_dir::pins::{self, NotedPin};
-use crate::shard::recovery::Recoverer;
+use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::large::PartOf;
 use crate::state::payload::{BatchHeader, Payload, Place};

@@ -115,6 +115,6 @@ pub use node::bootstrap::Bootstrap;
 pub use node::handle::{Handle, Pending, Proposer, Session, Subscription};
 pub use node::shard_stream::{ShardReader, ShardStream, ShardWriter};
 pub use node::{Node, OnFatal, Options, StartError, new_cluster_id};
-pub use shard::events::{Event, OnEvent};
-pub use shard::producers::{LocalShard, Producer};
+pub use shard::context::events::{Event, OnEvent};
+pub use shard::requests::producers::{LocalShard, Producer};
 pub use start::reshard::RehomeError;

@@ -36,9 +36,9 @@ use crate::node::mailbox::{Mail, MailSender, Mailbox, mailbox};
 use crate::node::registration::Registrar;
 use crate::node::runtime::{Built, Setup};
 use crate::random::random_u128;
-use crate::shard::events::OnEvent;
-use crate::shard::links::PeerHello;
-use crate::shard::transfer::LEAVE_TIME_MAX;
+use crate::shard::context::events::OnEvent;
+use crate::shard::leadership::transfer::shutdown::LEAVE_TIME_MAX;
+use crate::shard::peers::peer::PeerHello;
 use crate::start::open_log::Opening;
 use crate::start::repair;
 use crate::start::reshard::{self, RehomeError};
@@ -441,9 +441,9 @@ impl Node {
             let setup = Setup {
                 build: Box::new(move || {
                     let (mut built, disk, spares, store) = build_shard(&shared, shard, options.machines.as_ref())?;
-                    built.events = Some(events);
-                    built.large.budget = large;
-                    built.moves.note = Some(Arc::new(move |noted| {
+                    built.cx.events = Some(events);
+                    built.writes.share_large_budget(large);
+                    built.catalog.persist_migrations_by(Arc::new(move |noted| {
                         shared.directory.note_moved(noted).map_err(|error| error.to_string())
                     }));
                     Ok((built, disk, spares, store))
@@ -492,9 +492,9 @@ impl Node {
             while !shared.ended.load(Ordering::Relaxed) {
                 std::thread::park_timeout(WATCHDOG_INTERVAL);
                 if let Some(time) = standstill.look() {
-                    senders
-                        .iter()
-                        .for_each(|sender| drop(sender.send(Mail::Run(Box::new(|local| local.shard.doubt_leases())))));
+                    senders.iter().for_each(|sender| {
+                        drop(sender.send(Mail::Run(Box::new(|local| local.shard.peers.doubt_leases(&local.shard.cx)))))
+                    });
                     tracing::warn!(
                         "the wall clock jumped ahead by {}: if this host was paused along with its clock, \
                          linearizable reads on this node may have been stale (see `quorum_reads`)",
@@ -834,7 +834,7 @@ fn build_shard(shared: &Shared, shard: usize, machines: Option<&MachineFactory>)
     let opening = Opening { config, nodes, directory, peers, seen, logs: &**logs, machines, placement };
     let (mut assembled, recovery, store) = opening.recover_or_renew(shard)?;
     assembled.introduce(introduced.now().list().to_vec());
-    assembled.now_ns = now_ns();
+    assembled.cx.now_ns = now_ns();
     assembled.pin_again(pins.all());
     tracing::info!(shard, verdict = ?recovery.verdict, segments = recovery.segments.len(), "the log is recovered");
     let missing = peers.missing(shard);

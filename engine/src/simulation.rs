@@ -15,7 +15,7 @@ pub mod pipes;
 pub use self::embedding::SimJob;
 pub use self::files::SimFiles;
 pub use crate::codec::voted::{Voted, vote_of};
-pub use crate::shard::census::Bound;
+pub use crate::shard::requests::census::Bound;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -46,15 +46,16 @@ use crate::config::{Config, Member};
 use crate::data_dir::meta::{MovedGroup, Noted, begin_anew, groups_on, named_on, note_moved, places};
 use crate::data_dir::seen::Seen;
 pub use crate::log_store::failing::FailingStore;
+use crate::shard::Shard;
+use crate::shard::catalog::migration::Pass;
+use crate::shard::clients::Asker;
 use crate::shard::group::Reply;
-use crate::shard::links::{Outgoing, PeerHello};
-use crate::shard::memory::Memory;
-use crate::shard::moving::Pass;
-use crate::shard::points::PointReply;
-use crate::shard::reads::Asker;
+use crate::shard::peers::peer::{Outgoing, PeerHello};
+use crate::shard::reads::read_index::PointReply;
+use crate::shard::request::Notice;
 use crate::shard::request::{ReplyTo, ShardRequest};
-use crate::shard::sessions::Ask;
-use crate::shard::{Notice, Shard};
+use crate::shard::storage::cache::Memory;
+use crate::shard::writes::sessions::Ask;
 use crate::start::assemble::{AssembleError, ShardPlace, assemble};
 use crate::state::configuration;
 use crate::state::group_idx::GroupIdx;
@@ -359,9 +360,9 @@ impl SimShard {
             AssembleError::Damaged(reason) => NoShard::Damaged(reason),
             AssembleError::Refused(reason) => NoShard::Refused(reason),
         })?;
-        shard.moves.note = Some(Arc::new(move |noted| moves.note(noted)));
+        shard.catalog.persist_migrations_by(Arc::new(move |noted| moves.note(noted)));
         if tight_memory {
-            shard.elections.max = 1;
+            shard.leadership.limit_elections(1);
             shard.peers.iter_mut().for_each(|peer| peer.outbox = Outgoing::new(PEER_OUTBOX_BYTES_MAX / 2));
         }
         let mut shard = Self { shard, seen, heard: Vec::new() };
@@ -373,13 +374,14 @@ impl SimShard {
 
     /// Has it treat its groups as a shard with thousands does, however few they are.
     pub fn crowd(&mut self) {
-        (self.shard.unsettled_max, self.shard.groups.prefetch_min) = (0, 0);
+        self.shard.leadership.crowd();
+        self.shard.groups.prefetch_min = 0;
     }
 
     /// Sets the shard's clock, in nanoseconds, never 0. Call it before every event.
     pub fn set_now(&mut self, now_ns: u64) {
         assert!(now_ns > 0, "a shard's clock is never 0");
-        self.shard.now_ns = now_ns;
+        self.shard.cx.now_ns = now_ns;
     }
 
     /// Opens the log.
@@ -408,12 +410,12 @@ impl SimShard {
 
     /// The free space on the disk, in bytes.
     pub fn on_free_space(&mut self, bytes: u64) {
-        self.shard.on_free_space(bytes);
+        self.shard.storage.on_free_space(bytes, &self.shard.cx);
     }
 
     /// A connection to the same shard of a node with as many is up.
     pub fn peer_connected(&mut self, node: NodeId, connection: u64, peer: SimPeer) {
-        let ShardOf { shard, shards } = self.shard.own_shard();
+        let ShardOf { shard, shards } = self.shard.peers.own_shard();
         self.shard_connected((node, shard, shards), connection, peer);
     }
 
@@ -430,21 +432,21 @@ impl SimShard {
 
     /// Up to which sequence votes of this replica were seen to rest on its log.
     pub fn seen(&self, node: NodeId, replica: u128) -> u64 {
-        let ShardOf { shard, shards } = self.shard.own_shard();
+        let ShardOf { shard, shards } = self.shard.peers.own_shard();
         self.seen_of((node, shard, shards), replica)
     }
 
     /// Like [`seen`](Self::seen), for a node's shard out of so many.
     pub fn seen_of(&self, (node, shard, shards): (NodeId, usize, usize), replica: u128) -> u64 {
         self.seen
-            .of(self.shard.shard_number(), (node, ShardOf { shard, shards }))
+            .of(self.shard.cx.shard, (node, ShardOf { shard, shards }))
             .filter(|(of, _)| *of == replica)
             .map_or(0, |(_, sequence)| sequence)
     }
 
     /// Whether it has turned out that the log has lost votes.
     pub fn is_suspect(&self) -> bool {
-        self.shard.own_log.suspect
+        self.shard.storage.is_suspect()
     }
 
     /// The version of the configuration in force in a group, and whether this replica votes under it.
@@ -472,7 +474,7 @@ impl SimShard {
         handle: Option<(u64, Epoch)>,
         reply: impl FnOnce(Outcome) + Send + 'static,
     ) {
-        let submitted_ns = self.shard.now_ns;
+        let submitted_ns = self.shard.cx.now_ns;
         let reply = Reply::Callback(Box::new(reply));
         self.shard
             .on_request(group, ShardRequest::Propose { entries, session, handle, submitted_ns, permit: None, reply });
@@ -485,7 +487,7 @@ impl SimShard {
         entries: Entries,
         reply: impl FnOnce(Result<Executed, ProposeError>) + Send + 'static,
     ) {
-        let (submitted_ns, reply) = (self.shard.now_ns, Reply::Executed(Box::new(reply)));
+        let (submitted_ns, reply) = (self.shard.cx.now_ns, Reply::Executed(Box::new(reply)));
         self.shard.on_request(
             group,
             ShardRequest::Propose { entries, session: None, handle: None, submitted_ns, permit: None, reply },
@@ -505,20 +507,20 @@ impl SimShard {
 
     /// Opens a session; the slot in a successful answer is its id.
     pub fn open_session(&mut self, group: GroupId, reply: impl FnOnce(Outcome) + Send + 'static) {
-        let submitted_ns = self.shard.now_ns;
+        let submitted_ns = self.shard.cx.now_ns;
         let reply = Reply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::Session { ask: Ask::Open, submitted_ns, reply });
     }
 
     /// Sets how long a group's log keeps its entries.
     pub fn keep_log(&mut self, group: GroupId, keep: crate::Keep) {
-        let (submitted_ns, reply) = (self.shard.now_ns, Reply::Callback(Box::new(|_| ())));
+        let (submitted_ns, reply) = (self.shard.cx.now_ns, Reply::Callback(Box::new(|_| ())));
         self.shard.on_request(group, ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns, reply });
     }
 
     /// Closes a session.
     pub fn close_session(&mut self, group: GroupId, id: u64, reply: impl FnOnce(Outcome) + Send + 'static) {
-        let submitted_ns = self.shard.now_ns;
+        let submitted_ns = self.shard.cx.now_ns;
         let reply = Reply::Callback(Box::new(reply));
         self.shard.on_request(group, ShardRequest::Session { ask: Ask::Close(id), submitted_ns, reply });
     }
@@ -575,7 +577,7 @@ impl SimShard {
 
     /// Whether the shard finds its disk much slower than those of its peers.
     pub fn has_slow_disk(&self) -> bool {
-        self.shard.slow_disk().is_some()
+        self.shard.leadership.slow_disk().is_some()
     }
 
     /// The node is stopping.
@@ -594,7 +596,7 @@ impl SimShard {
     /// Why the shard must stop.
     pub fn turn(&mut self) -> Result<(), String> {
         self.shard.complete()?;
-        self.shard.flush(self.shard.now_ns);
+        self.shard.flush(self.shard.cx.now_ns);
         Ok(())
     }
 
@@ -605,12 +607,12 @@ impl SimShard {
 
     /// Operations for the disk, since the last call.
     pub fn take_disk_ops(&mut self) -> Vec<DiskOp> {
-        std::mem::take(&mut self.shard.disk_ops)
+        std::mem::take(self.shard.storage.disk_ops())
     }
 
     /// Operations for the store of checkpoints, since the last call.
     pub fn take_store_ops(&mut self) -> Vec<SimStoreOp> {
-        self.shard.checkpoints.ops.drain(..).map(SimStoreOp).collect()
+        self.shard.catch_up.store_ops().drain(..).map(SimStoreOp).collect()
     }
 
     /// The store has answered.
@@ -620,7 +622,7 @@ impl SimShard {
 
     /// Orders a group's log to be trimmed up to an index, within `wait_ns`.
     pub fn trim(&mut self, group: GroupId, before: u64, wait_ns: u64) {
-        let until_ns = self.shard.now_ns.saturating_add(wait_ns);
+        let until_ns = self.shard.cx.now_ns.saturating_add(wait_ns);
         self.shard.trim(group, before, until_ns, ReplyTo::Callback(Box::new(drop)));
     }
 
@@ -634,13 +636,13 @@ impl SimShard {
 
     /// Bytes of the log's live segments.
     pub fn log_bytes(&self) -> u64 {
-        self.shard.writer.bytes_live()
+        self.shard.storage.writer().bytes_live()
     }
 
     /// The connections that the shard wants closed, since the last call.
     pub fn take_closed(&mut self) -> Vec<u64> {
         let mut closed = Vec::new();
-        for notice in self.shard.notices.extract_if(.., |notice| !matches!(notice, Notice::Pass(..))) {
+        for notice in self.shard.cx.notices.extract_if(.., |notice| !matches!(notice, Notice::Pass(..))) {
             match notice {
                 Notice::Close(connection) => closed.push(connection),
                 Notice::Heard(list) => self.heard.extend(list),
@@ -654,7 +656,7 @@ impl SimShard {
     /// The messages to other shards of the node since the last call, with their destinations. All must be delivered, in
     /// order.
     pub fn take_passes(&mut self) -> Vec<(usize, SimPass)> {
-        let passes = self.shard.notices.extract_if(.., |notice| matches!(notice, Notice::Pass(..)));
+        let passes = self.shard.cx.notices.extract_if(.., |notice| matches!(notice, Notice::Pass(..)));
         let pass = |notice| match notice {
             Notice::Pass(to, pass) => (to, SimPass(pass)),
             Notice::Close(_) | Notice::Forward(..) | Notice::Heard(_) => unreachable!("these stay"),
@@ -701,7 +703,7 @@ impl SimShard {
 
     /// Acts as if the process had found that its machine stood still.
     pub fn doubt_leases(&mut self) {
-        self.shard.doubt_leases();
+        self.shard.peers.doubt_leases(&self.shard.cx);
     }
 
     /// A group's uid, which identifies it in records.
@@ -711,7 +713,7 @@ impl SimShard {
 
     /// The epoch in which this shard takes proposals for a group.
     pub fn epoch(&self, group: GroupId) -> Option<Epoch> {
-        self.shard.groups.find(group).and_then(|at| self.shard.epoch_of(at))
+        self.shard.groups.find(group).and_then(|at| self.shard.groups[at].epoch_of())
     }
 
     /// The votes that a group's replica holds in memory, which may not be durable yet.
@@ -751,14 +753,14 @@ impl SimShard {
         patience_ns: u64,
         reply: Box<dyn FnOnce(MembershipOutcome) + Send>,
     ) {
-        let until_ns = self.shard.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + patience_ns;
         self.shard.change_membership(group, version, change, until_ns, ReplyTo::Callback(reply));
     }
 
     /// The position of a group, or of the shard's directory.
     fn place(&self, group: GroupId) -> Option<GroupIdx> {
         if group >= DIRECTORIES {
-            self.shard.groups.catalog(self.shard.shard_number() as u64)
+            self.shard.groups.catalog(self.shard.cx.shard as u64)
         } else {
             self.shard.groups.find_group_or_catalog(group)
         }
@@ -773,7 +775,7 @@ impl SimShard {
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
         let change = create.map_or(GroupChange::Drop(group, None), |phase_2| GroupChange::Create(group, phase_2));
-        let until_ns = self.shard.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + patience_ns;
         self.shard.change_groups(change, until_ns, ReplyTo::Callback(reply));
     }
 
@@ -785,13 +787,13 @@ impl SimShard {
         patience_ns: u64,
         reply: Box<dyn FnOnce(GroupOutcome) + Send>,
     ) {
-        let until_ns = self.shard.now_ns + patience_ns;
+        let until_ns = self.shard.cx.now_ns + patience_ns;
         self.shard.change_groups(GroupChange::Place(group, shard), until_ns, ReplyTo::Callback(reply));
     }
 
     /// Gives an order about which nodes hold a group.
     pub fn order(&mut self, order: &Order, patience_ns: u64, reply: impl FnOnce(PlacementOutcome) + Send + 'static) {
-        self.shard.place(order, self.shard.now_ns + patience_ns, Box::new(reply));
+        self.shard.place(order, self.shard.cx.now_ns + patience_ns, Box::new(reply));
     }
 
     /// Where the groups are, on a node with one shard.
@@ -802,12 +804,12 @@ impl SimShard {
 
     /// Whether the shard would dial a node.
     pub fn needs(&self, node: NodeId) -> bool {
-        self.shard.peers_on(node).any(|peer| peer.needed)
+        self.shard.peers.peers_on(node).any(|peer| peer.needed)
     }
 
     /// Whether a record that a group's replica has made since the start is durable.
     pub fn has_durable_record(&self, group: GroupId) -> bool {
-        self.place(group).is_some_and(|at| self.shard.groups[at].durable.0 > 0)
+        self.place(group).is_some_and(|at| self.shard.groups[at].records.durable().0 > 0)
     }
 
     /// The voters of a group, as node and replica, and this node's stay in it.
@@ -823,13 +825,13 @@ impl SimShard {
 
     /// Why a log that refuses proposals cannot release its oldest segment.
     pub fn why_kept(&self) -> Option<String> {
-        self.shard.why_kept()
+        self.shard.storage.why_kept(&self.shard.cx, &self.shard.groups)
     }
 
     /// The state of a group's machine, for the description of a failure.
     pub fn machine_state(&self, group: GroupId) -> Option<String> {
         let group = &self.shard.groups[self.shard.groups.find(group)?];
-        let (next, feeding, of) = (group.machine_next, group.feeding, &group.checkpoints);
+        let (next, feeding, of) = (group.delivery.machine_next(), group.delivery.feeding(), &group.checkpoints);
         let (first, last) = (group.first_index(), group.replica.log().last());
         Some(format!("log from index {first} to slot {last} machine next {next} feeding {feeding} {of:?}"))
     }
@@ -841,6 +843,6 @@ impl SimShard {
 
     /// Every frame of the log up to this sequence is durable.
     pub fn durable_through(&self) -> u64 {
-        self.shard.writer.durable_through()
+        self.shard.storage.writer().durable_through()
     }
 }

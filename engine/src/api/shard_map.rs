@@ -7,7 +7,7 @@
 //! A replica keeps its id when resharding copies it into another WAL, so the groups in one WAL may have different
 //! replica ids. *Rules* map homes to replica ids; the last matching rule wins.
 //!
-//! A group migrated to another shard at run time ([`crate::shard::moving`]) keeps its home and its replica id, which
+//! A group migrated to another shard at run time ([`crate::shard::catalog::migration`]) keeps its home and its replica id, which
 //! that shard's rules do not cover.
 
 use std::collections::BTreeMap;

@@ -64,7 +64,7 @@ impl Writer {
     pub(super) fn write(&self, files: &mut dyn Files, request: WriteRequest) -> Written {
         let WriteRequest { group, uid, state, ahead, view } = request;
         // A group that has left and come back has another number, and its earlier write may still be under way.
-        let temporary = format!("{}.{group}{TEMPORARY}", whole_name(uid, state.slot.0));
+        let temporary = format!("{}.{}{TEMPORARY}", whole_name(uid, state.slot.0), group.position());
         let mut head = Head::new(self.cluster, uid, state);
         head.extension.ahead = ahead;
         let mut created = Vec::new();

@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::mailbox::{Mail, MailSender};
 use super::panic_text;
-use crate::shard::feeding::job::ApplyJob;
+use crate::shard::apply::job::ApplyJob;
 
 pub(super) const APPLY_THREADS_MAX: usize = 1024;
 /// How long a stopping node waits for running state machines.

@@ -105,6 +105,7 @@ mod tests {
     use crate::checkpoint::writing::WriteRequest;
     use crate::node::mailbox::mailbox;
     use crate::state::apply::ApplyState;
+    use crate::state::group_idx::GroupIdx;
 
     struct Panics;
 
@@ -132,13 +133,10 @@ mod tests {
     fn a_panic_of_a_state_machine_is_told() {
         let mut state = ApplyState::default();
         (state.slot, state.next_index) = (Slot(5), 6);
-        let write = |view| StoreOp::Write(WriteRequest { group: 0, uid: 7, state: state.clone(), ahead: 0, view });
-        let restore = StoreOp::Restore {
-            group: crate::state::group_idx::GroupIdx::new(0),
-            uid: 7,
-            slot: 5,
-            machine: Box::new(Panics),
+        let write = |view| {
+            StoreOp::Write(WriteRequest { group: GroupIdx::new(0), uid: 7, state: state.clone(), ahead: 0, view })
         };
+        let restore = StoreOp::Restore { group: GroupIdx::new(0), uid: 7, slot: 5, machine: Box::new(Panics) };
         for (op, said) in [(write(Box::new(Panics)), "no view"), (restore, "no state")] {
             let dir = tempfile::tempdir().unwrap();
             let mut store = Store::open(Box::new(SystemFiles::open(dir.path().to_owned()).unwrap()), 3).unwrap();

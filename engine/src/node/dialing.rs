@@ -33,7 +33,7 @@ use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{Mail, MailSender};
 use crate::node::peer_watch::{Line, Watch};
 use crate::node::shard_pairs::Pair;
-use crate::shard::links::PeerHello;
+use crate::shard::peers::peer::PeerHello;
 
 /// The first dial exchanges identities and the second confirms them. The third allows for a peer restart in between.
 const HANDSHAKES_MAX: usize = 3;

@@ -10,7 +10,7 @@ use super::spawn;
 use crate::api::outcome::{GroupId, NodeId};
 use crate::clock::now_ns;
 use crate::node::leader_changes::{LeaderChanges, Line, format_counts};
-use crate::shard::events::{Event, OnEvent};
+use crate::shard::context::events::{Event, OnEvent};
 
 /// A group event that a shard reports.
 enum Message {

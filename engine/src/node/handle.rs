@@ -27,8 +27,8 @@ use crate::monitoring::reports::{Report, Reports};
 use crate::node::calls::Calls;
 use crate::node::mailbox::{Mail, MailSender};
 use crate::node::shard_stream::{Serve, ShardStream};
-use crate::shard::producers::LocalShard;
 use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::requests::producers::LocalShard;
 use crate::state::large::LargeBudget;
 
 pub use pending::Pending;

@@ -29,12 +29,12 @@ use crate::client::message::Response;
 use crate::config::introductions::Introduction;
 use crate::data_dir::peers::Genesis;
 use crate::node::shard_stream::Serve;
-use crate::shard::feeding::job::ApplyDone;
+use crate::shard::apply::job::ApplyDone;
+use crate::shard::catalog::migration::Pass;
 use crate::shard::group::Reply;
-use crate::shard::links::PeerHello;
-use crate::shard::moving::Pass;
-use crate::shard::producers::LocalShard;
+use crate::shard::peers::peer::PeerHello;
 use crate::shard::request::ShardRequest;
+use crate::shard::requests::producers::LocalShard;
 
 /// A message to a shard.
 pub(crate) enum Mail {

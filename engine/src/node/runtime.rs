@@ -36,9 +36,9 @@ use crate::platform::pin_thread;
 use crate::platform::uring::Executor;
 use crate::random::random_u128;
 use crate::shard::Shard;
-use crate::shard::feeding::Feeding;
-use crate::shard::feeding::stalls::Stalls;
-use crate::shard::moving::Pass;
+use crate::shard::apply::delivery::Feeding;
+use crate::shard::apply::stalls::Stalls;
+use crate::shard::catalog::migration::Pass;
 
 mod connections;
 mod disk;
@@ -141,11 +141,14 @@ async fn serve(
         }
     };
     if let Some(udp) = &udp {
-        shard.lanes.open(udp.port(), Box::new(random_u128));
+        shard.peers.lanes().open(udp.port(), Box::new(random_u128));
     }
-    shard.feeding =
-        if jobs.is_some() { Feeding::on_threads() } else { Feeding::on_shard(Stalls::measured_by(coarse_ns)) };
-    let number = shard.shard_number();
+    shard.applier.configure(if jobs.is_some() {
+        Feeding::on_threads()
+    } else {
+        Feeding::on_shard(Stalls::measured_by(coarse_ns))
+    });
+    let number = shard.cx.shard;
     senders[number].shard().claim_this_thread();
     let checkpoint_thread = CheckpointThread::start(number, store, senders[number].clone());
     let driver = Rc::new(Driver {
@@ -253,7 +256,7 @@ impl Driver {
     /// Feeds an event to the shard and requests a turn.
     fn event<R>(&self, event: impl FnOnce(&mut Shard) -> R) -> R {
         let mut shard = self.shard.borrow_mut();
-        shard.now_ns = now_ns();
+        shard.cx.now_ns = now_ns();
         let result = event(&mut shard);
         self.turn.set();
         result

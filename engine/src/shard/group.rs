@@ -5,42 +5,39 @@
 //! - A batch of a session, or with a large entry, is never shared with other proposals.
 //! - The WAL keeps every slot after `gone`.
 
-use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
-
 use smallvec::SmallVec;
 use synod_core::planted::{Bug, is};
-use synod_core::{Ballot, RecordSeq, Replica, Slot, Timer};
+use synod_core::{Ballot, Replica, Slot};
 use synod_wal::record::RecordHeader;
 
-use super::agreement::Agreement;
-use super::catch_up_limit::Asking;
-use super::checkpoints::GroupCheckpoints;
-use super::elections::Election;
-use super::feeding::queue::ApplyQueue;
-use super::forwarding::serving::{Forwarded, Watched};
-use super::frames::Tracked;
-use super::large::LargeEntry;
-use super::membership::PendingChange;
-use super::placement::Placed;
-use super::points::PointRead;
-use super::reads::ReadRequest;
-use super::support::{Binding, Tenure};
-use super::transfer::Transfer;
-use super::trim::Unread;
-use crate::api::answers::Answers;
+use super::apply::delivery::GroupDelivery;
+use super::catalog::placement::Placed;
+use super::catch_up::checkpoints::GroupCheckpoints;
+use super::catch_up::divergence::Agreement;
+use super::catch_up::install::Lacking;
+use super::catch_up::limit::Asking;
+use super::leadership::announcements::Announcing;
+use super::leadership::elections::GroupElection;
+use super::leadership::leases::GroupLease;
+use super::leadership::membership::PendingChange;
+use super::leadership::transfer::Preference;
+use super::leadership::transfer::Transfer;
+use super::reads::GroupReads;
+use super::storage::records::GroupRecords;
+use super::storage::retention::GroupRetention;
+use super::writes::forwarding::serving::{Forwarded, Watched};
+use super::writes::large::LargeEntry;
+use super::writes::proposals::GroupProposals;
 use crate::api::batch::Entries;
-use crate::api::formats::Formats;
 use crate::api::machine::StateMachine;
 use crate::api::oneshot::Completer;
-use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
+use crate::api::outcome::{Epoch, Executed, ExecutedBatch, GroupId, Outcome, ProposeError, Rejection};
 use crate::codec::persist::Summary;
 use crate::metrics::SlotTimes;
-use crate::state::anchors::{Anchors, WRITTEN_AT_START};
 use crate::state::apply::ApplyState;
 use crate::state::indexes::Indexes;
 use crate::state::payload::Payload;
+use crate::state::sessions::command::is_session;
 
 /// Where to deliver a proposal's outcome.
 pub(crate) enum Reply {
@@ -174,143 +171,53 @@ pub(crate) struct GroupNames {
     pub(crate) home: u64,
 }
 
-/// Entries that a replica lacks, and the peers that report having trimmed them.
-#[derive(Default, Debug)]
-pub(crate) struct Lacking {
-    /// The first missing index.
-    pub(crate) from: u64,
-    /// When a peer first reported it trimmed.
-    pub(crate) since_ns: u64,
-    /// The peers that have trimmed `from`.
-    pub(crate) without: BTreeSet<usize>,
-    /// The lowest first index among those peers' logs.
-    pub(crate) nearest: u64,
-}
-
+/// A replica, and each part's state for it.
+///
 /// Fields are ordered by use, so that a loop over many groups [prefetches](super::prefetch) only part of each.
 #[repr(C, align(64))]
 pub(crate) struct Group {
     // Used by proposals.
-    pub(crate) open: VecDeque<OpenBatch>,
-    pub(crate) open_bytes: usize,
     /// The leadership transfer in progress.
     pub(crate) transfer: Option<Transfer>,
+    pub(crate) proposals: GroupProposals,
 
     // Used by every event.
     pub(crate) names: GroupNames,
-    /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
-    /// counts them.
-    pub(crate) written: u64,
-    pub(crate) counted: Slot,
     pub(crate) kind: GroupKind,
     /// The group is being dropped and rejects proposals.
     pub(crate) ending: bool,
-    /// The state machine may rewrite or reject entries before they are proposed.
-    pub(crate) prepares: bool,
-    /// Caches `!unused_formats.is_empty()`.
-    pub(crate) has_unused_formats: bool,
     /// Frozen for migration to another shard: the group neither sends nor receives.
     pub(crate) still: bool,
-    /// In the shard's list of groups with open batches.
-    pub(crate) dirty: bool,
-    /// In the shard's list of groups with chosen slots to apply.
-    pub(crate) chosen: bool,
-    /// In the shard's list of groups that [linger](super::announcements).
-    pub(crate) lingers: bool,
-    /// A WAL read for the state machine is in flight.
-    pub(crate) feeding: bool,
-    pub(crate) election: Election,
-    /// If the next maintenance tick checks the group: the number of ticks since it was listed.
-    pub(crate) beats: Option<u32>,
-    /// The number of maintenance ticks that found the group busy.
-    pub(crate) busy_beats: u32,
-    pub(crate) timer: (Timer, Option<u64>),
-    /// The time of its entry in the shard's timer queue: at or before its deadline.
-    pub(crate) timer_queued: Option<u64>,
-    /// The leader last reported to the event listener.
-    pub(crate) told_leader: Option<synod_core::Ballot>,
-    pub(crate) appended: RecordSeq,
-    pub(crate) durable: RecordSeq,
-    /// The id of the WAL frame with the group's last record.
-    pub(crate) last_frame: u64,
-    /// The highest slot with a WAL record.
-    pub(crate) last_recorded: Slot,
-    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
-    /// cannot be read back until that frame is durable.
-    pub(crate) recorded_again: Option<(Slot, u64)>,
-    pub(crate) pending: VecDeque<Pending>,
+    pub(crate) records: GroupRecords,
+    pub(crate) election: GroupElection,
+    pub(crate) announcing: Announcing,
     pub(crate) replica: Replica<Payload>,
 
     // Used when applying.
     pub(crate) apply: ApplyState,
-    pub(crate) machine: Option<Box<dyn StateMachine>>,
-    /// The next index to deliver to the state machine.
-    pub(crate) machine_next: u64,
-    /// The state machine's queue for apply threads, allocated on first use.
-    pub(crate) queue: Option<Box<ApplyQueue>>,
-    /// The state machine's responses for waiting proposers.
-    pub(crate) answers: Arc<Answers>,
-    /// The state machine's formats that no entry has needed since startup.
-    pub(crate) unused_formats: Formats,
-    /// The first slot of the large entry being reassembled for the state machine.
-    pub(crate) gathers_from: Option<Slot>,
+    pub(crate) delivery: GroupDelivery,
     /// Maps slots to indexes, for entries that took effect and are still in the WAL.
     pub(crate) indexes: Indexes,
     pub(crate) agreement: Agreement,
-    /// Outcomes deferred until the state machine has applied their indexes.
-    pub(crate) held: VecDeque<(u64, Run, Outcome)>,
-    pub(crate) waiters: Vec<ReadRequest>,
+    pub(crate) reads: GroupReads,
     pub(crate) checkpoints: GroupCheckpoints,
 
     // Rarely used.
-    /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
-    pub(crate) fed_from: u64,
     /// Entries that peers have trimmed and this replica lacks.
     pub(crate) lacking: Lacking,
     /// The state of the replica's catch-up requests.
     pub(crate) asking: Asking,
     /// The membership change in progress.
     pub(crate) change: Option<Box<PendingChange>>,
-    /// The peer that this replica follows as leader.
-    pub(crate) follows: Option<usize>,
-    /// Slots up to and including this one have been removed from the WAL.
-    pub(crate) gone: Slot,
-    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
-    pub(crate) anchors: Anchors,
-    pub(crate) bases: Anchors,
-    /// Compaction has copied all values up to this slot.
-    pub(crate) kept_to: Slot,
-    /// Caches `Shard::last_old_copy`: (segment generation, last copied slot, result).
-    pub(crate) old_copy: Cell<Option<(u64, Slot, Slot)>>,
-    /// Segments before this generation hold no records of the group.
-    pub(crate) begins: u64,
-    /// Entries before this index were trimmed on request and may be reclaimed.
-    pub(crate) trimmed: u64,
-    /// Tracks entries that were reclaimed without being read.
-    pub(crate) unread: Unread,
+    pub(crate) retention: GroupRetention,
+    pub(crate) lease: GroupLease,
+    pub(crate) preference: Preference,
     /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
     pub(crate) arrival: u64,
     /// The replica's [incarnation](crate::state::placements) on this node.
     pub(crate) stay: u64,
     /// The group's placement; `None` if it is on all nodes.
     pub(crate) placed: Option<Box<Placed>>,
-    /// No promise is sent before this time: a lease granted on the group's previous shard may still be valid.
-    pub(crate) promises_from_ns: u64,
-    pub(crate) elections: u64,
-    /// How many more elections start early because this node is the preferred leader.
-    pub(crate) early_tries: u32,
-    /// Linearizable reads that wait for leadership confirmation or for their read index.
-    pub(crate) points: Vec<PointRead>,
-    /// This voter's lease promise to a leader.
-    pub(crate) binding: Option<Binding>,
-    /// The lease state, if this replica leads.
-    pub(crate) tenure: Tenure,
-    /// Set if a user transferred leadership here: the last known boot id of the preferred leader at that time.
-    pub(crate) sent_here: Option<u64>,
-    /// In the shard's list of groups led here although another node is preferred.
-    pub(crate) stray: bool,
-    /// The preferred leader's node; 0 for none.
-    pub(crate) preferred: u64,
 }
 
 /// A group's unfinished work: see [`Group::under_way`].
@@ -334,88 +241,41 @@ impl Group {
     /// be failed in [`Shard::retire`](super::Shard::retire) and when the group is [frozen](super::moving), and be
     /// driven by `Shard::tick`.
     pub(crate) fn under_way(&self) -> UnderWay {
+        // Exhaustive, so that a new field must be considered here.
         let Self {
-            open,
-            pending,
-            held,
-            waiters,
-            points,
-            change,
             transfer,
-            durable,
-            appended,
-            chosen,
-            feeding,
+            proposals,
+            records,
+            delivery,
+            reads,
             checkpoints,
-            queue,
-            // Covered by `feeding`.
-            gathers_from: _,
-            answers: _,
-            // Identity and settings.
+            change,
+            // Identity, and replicated state.
             names: _,
             kind: _,
             ending: _,
-            prepares: _,
-            has_unused_formats: _,
-            unused_formats: _,
-            preferred: _,
+            still: _,
             arrival: _,
             stay: _,
             placed: _,
-            still: _,
-            // Replicated state and WAL bookkeeping.
             replica: _,
             apply: _,
-            machine: _,
-            machine_next: _,
-            fed_from: _,
-            lacking: _,
-            last_recorded: _,
-            recorded_again: _,
-            open_bytes: _,
-            last_frame: _,
             indexes: _,
-            gone: _,
-            anchors: _,
-            bases: _,
-            written: _,
-            counted: _,
-            kept_to: _,
-            old_copy: _,
-            begins: _,
-            trimmed: _,
-            unread: _,
-            // Membership in the shard's lists, which are checked separately.
-            dirty: _,
-            beats: _,
-            lingers: _,
-            busy_beats: _,
-            stray: _,
-            // Leadership, and requests that the replica makes on its own.
-            timer: _,
-            timer_queued: _,
+            retention: _,
+            // Work that the replica starts on its own, and for which no caller waits.
             election: _,
-            elections: _,
-            early_tries: _,
-            asking: _,
+            announcing: _,
+            lease: _,
+            preference: _,
             agreement: _,
-            follows: _,
-            promises_from_ns: _,
-            binding: _,
-            tenure: _,
-            sent_here: _,
-            told_leader: _,
+            lacking: _,
+            asking: _,
         } = self;
-        debug_assert!(durable <= appended);
         UnderWay {
-            proposals: !open.is_empty() || !pending.is_empty() || !held.is_empty(),
-            reads: !waiters.is_empty() || !points.is_empty(),
+            proposals: !proposals.is_empty(),
+            reads: !reads.is_empty(),
             orders: change.is_some() || transfer.is_some(),
-            state: durable != appended
-                || *chosen
-                || *feeding
-                || checkpoints.is_under_way()
-                || queue.as_deref().is_some_and(ApplyQueue::is_busy),
+            state: !records.are_durable() || delivery.is_in_progress() || checkpoints.is_under_way(),
         }
     }
 
@@ -428,82 +288,33 @@ impl Group {
         checkpoints: GroupCheckpoints,
         restored: u64,
     ) -> Self {
-        let machine_next = machine.as_ref().map_or(apply.next_index, |m| m.durable_index().max(restored) + 1);
-        let last_recorded = replica.log().last();
-        let unused_formats = machine.as_ref().map(|machine| machine.formats()).unwrap_or_default();
         Self {
             names,
             kind: GroupKind::Configured,
             ending: false,
+            still: false,
+            transfer: None,
+            proposals: GroupProposals::new(machine.as_deref()),
+            election: GroupElection::default(),
+            announcing: Announcing::default(),
+            records: GroupRecords::new(replica.log().last(), machine.as_deref()),
+            delivery: GroupDelivery::new(machine, apply.next_index, restored),
             replica,
             apply,
-            prepares: machine.as_ref().is_some_and(|machine| machine.prepares_proposals()),
-            has_unused_formats: !unused_formats.is_empty(),
-            unused_formats,
-            fed_from: if machine.is_some() { machine_next } else { 0 },
-            machine,
-            machine_next,
-            feeding: false,
-            gathers_from: None,
-            answers: Arc::default(),
-            queue: None,
-            held: VecDeque::new(),
-            last_recorded,
-            recorded_again: None,
-            lacking: Lacking::default(),
-            open: VecDeque::new(),
-            open_bytes: 0,
-            pending: VecDeque::new(),
-            appended: RecordSeq(0),
-            durable: RecordSeq(0),
-            last_frame: 0,
-            timer: (Timer::Off, None),
-            timer_queued: None,
-            election: Election::None,
-            early_tries: 0,
-            asking: Asking::default(),
-            agreement: Agreement::default(),
-            change: None,
-            follows: None,
-            waiters: Vec::new(),
             indexes,
-            gone,
-            anchors: Anchors::default(),
-            bases: Anchors::default(),
-            written: WRITTEN_AT_START,
-            counted: last_recorded,
-            kept_to: Slot::ZERO,
-            old_copy: Cell::default(),
-            begins: 0,
-            trimmed: 0,
-            unread: Unread::default(),
+            agreement: Agreement::default(),
+            reads: GroupReads::default(),
+            checkpoints,
+            lacking: Lacking::default(),
+            asking: Asking::default(),
+            change: None,
+            retention: GroupRetention::new(gone),
+            lease: GroupLease::default(),
+            preference: Preference::default(),
             arrival: 0,
             stay: 0,
             placed: None,
-            still: false,
-            promises_from_ns: 0,
-            dirty: false,
-            chosen: false,
-            beats: None,
-            lingers: false,
-            busy_beats: 0,
-            elections: 0,
-            points: Vec::new(),
-            binding: None,
-            tenure: Tenure::default(),
-            transfer: None,
-            sent_here: None,
-            stray: false,
-            told_leader: None,
-            preferred: 0,
-            checkpoints,
         }
-    }
-
-    /// The anchor for a summary written now.
-    pub(crate) fn anchor(&self) -> Tracked {
-        let (slot, next_index) = (self.apply.settled_slot(), self.apply.next_index);
-        Tracked::State { slot, next_index, written: self.written }
     }
 
     /// The group's summary, encoded as a record header and body.
@@ -542,21 +353,15 @@ impl Group {
         self.durable_index().max(self.checkpoints.index())
     }
 
-    /// The last index that the state machine has persisted.
-    pub(crate) fn durable_index(&self) -> u64 {
-        let lent = || self.queue.as_deref().map_or(0, ApplyQueue::durable_index);
-        self.machine.as_ref().map_or_else(lent, |machine| machine.durable_index())
-    }
-
     /// The last slot whose entries the state machine no longer needs.
     pub(crate) fn consumed(&self) -> Slot {
         match self.has_machine() {
             false => self.apply.slot,
             true => {
                 let mut next = self.restored_index() + 1;
-                if self.machine_next >= self.first_index() {
+                if self.delivery.machine_next() >= self.first_index() {
                     // Entries being replayed from the WAL are needed until delivered, even if a checkpoint covers them.
-                    next = next.min(self.machine_next);
+                    next = next.min(self.delivery.machine_next());
                 }
                 let after = self.indexes.partition_point(|(_, first)| *first < next);
                 // The slot before the first one that is not fully consumed.
@@ -569,56 +374,37 @@ impl Group {
             }
         }
     }
-
-    /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
-    /// is incomplete or being reassembled.
-    pub(crate) fn spare(&self) -> Slot {
-        let settled = self.apply.settled_slot();
-        self.gathers_from.map_or(settled, |first| settled.min(first.prev()))
-    }
-
-    /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
-    /// index.
-    pub(crate) fn expect_answers(&mut self, slot: Slot, origin: Ballot, first: u64) {
-        let Some(pending) = self.pending.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
-        else {
-            return;
-        };
-        let mut index = first;
-        for run in &pending.runs {
-            if matches!(run.reply, Reply::Executed(_) | Reply::ExecutedBatch(_)) {
-                (0..u64::from(run.count)).for_each(|next| self.answers.expect(index + next));
-            }
-            index += u64::from(run.count);
-        }
-    }
-
-    /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
-    /// or cannot be shared.
-    pub(crate) fn batch_for(
-        &mut self,
-        (entries, bytes): (usize, usize),
-        entries_max: usize,
-        session: Option<(u64, u64)>,
-        now_ns: u64,
-    ) -> &mut OpenBatch {
-        let fits = |batch: &OpenBatch| {
-            let shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
-            shared && batch.entries.has_room(entries, bytes, entries_max)
-        };
-        if !self.open.back().is_some_and(fits) {
-            rewind(&mut self.open);
-            self.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
-        }
-        let batch = self.open.back_mut().expect("a batch is open");
-        debug_assert!(batch.session == session && batch.large.is_none());
-        batch
-    }
 }
 
-/// Resets an empty queue to the start of its buffer, so that it keeps using the same cache lines.
-pub(super) fn rewind<T>(queue: &mut VecDeque<T>) {
-    if queue.is_empty() {
-        queue.clear();
+impl Group {
+    /// The node that leads a group, if known.
+    pub(crate) fn leader_of(&self) -> Option<u64> {
+        let replica = &self.replica;
+        Some(replica.configuration().voter(replica.leader()?.member)?.node)
+    }
+
+    /// Converts a session id between the client's form and the log's. An id from an earlier group with the same number
+    /// maps to no existing session.
+    pub(crate) fn session_here(&self, session: Option<(u64, u64)>) -> Option<(u64, u64)> {
+        session.map(|(id, sequence)| {
+            let mark = if is_session(id) { self.kind.session_mark() } else { 0 };
+            (id ^ mark, sequence)
+        })
+    }
+
+    /// Whether this index holds a tombstone: its group was deleted, has left, or has yet to arrive.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self.kind, GroupKind::Gone)
+    }
+
+    /// The epoch at which this node accepts proposals for the group.
+    pub(crate) fn epoch_of(&self) -> Option<Epoch> {
+        self.replica.epoch().map(Epoch)
+    }
+
+    /// Whether neither the log nor a checkpoint has the group's first entries. As leader, this replica could not bring
+    /// a lagging follower up to date and might never commit, whereas another replica could.
+    pub(crate) fn lacks_state(&self) -> bool {
+        self.checkpoints.lacks
     }
 }

@@ -4,17 +4,23 @@
 //! - A [`GroupIdx`] stays valid for the life of the shard: a removed group leaves a tombstone.
 //! - No lookup returns a tombstone. A lookup by uid returns no frozen group either, so messages from peers do not reach one.
 
+pub(crate) mod prefetch;
+
 use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut};
 
 use rustc_hash::FxHashMap;
 
+use super::context::Context;
 use super::group::{Group, GroupKind};
 use crate::api::groups::directory_number;
 use crate::api::limits::GROUPS_TOLD_MAX;
-use crate::api::outcome::GroupId;
+use crate::api::outcome::{GroupId, NodeId};
 use crate::api::shard_map::ShardMap;
+use crate::state::directory::GroupDirectory;
 use crate::state::group_idx::GroupIdx;
+use crate::state::placements::Assignment;
+use prefetch::GROUPS_MIN;
 
 pub(crate) struct Groups {
     all: Vec<Group>,
@@ -28,18 +34,18 @@ pub(crate) struct Groups {
     /// With fewer groups than this, all fit into the CPU cache, and none is prefetched.
     pub(crate) prefetch_min: usize,
     shard_map: ShardMap,
-    shard: (usize, usize),
+    shard: usize,
 }
 
 impl Groups {
-    pub(crate) fn new(groups: Vec<Group>, shard_map: ShardMap, shard: (usize, usize)) -> Self {
+    pub(crate) fn new(groups: Vec<Group>, shard_map: ShardMap, shard: usize) -> Self {
         let mut table = Self {
             all: groups,
             by_uid: FxHashMap::default(),
             by_number: Vec::new(),
             others: FxHashMap::default(),
             catalogs: BTreeMap::new(),
-            prefetch_min: super::prefetch::GROUPS_MIN,
+            prefetch_min: GROUPS_MIN,
             shard_map,
             shard,
         };
@@ -109,7 +115,7 @@ impl Groups {
     /// The users' groups with the lowest numbers above `after`, in order: as many as fit into one response.
     pub(crate) fn page_after(&self, after: GroupId) -> Vec<GroupIdx> {
         let is_after = |at: &GroupIdx| self[*at].names.id > after;
-        let begin = usize::try_from(after / self.shard.1 as u64).unwrap_or(usize::MAX);
+        let begin = usize::try_from(after / self.shard_map.shards).unwrap_or(usize::MAX);
         let dense = self.by_number.iter().skip(begin).flatten().copied().filter(is_after).take(GROUPS_TOLD_MAX);
         let mut page: Vec<GroupIdx> = dense.chain(self.others.values().copied().filter(is_after)).collect();
         page.sort_unstable_by_key(|at| self[*at].names.id);
@@ -160,7 +166,7 @@ impl Groups {
         self.all.clear();
     }
 
-    fn enter(&mut self, at: GroupIdx) {
+    pub(crate) fn enter(&mut self, at: GroupIdx) {
         let Group { kind, ref names, .. } = self.all[at.position()];
         match (kind, self.dense_position(names.id)) {
             (GroupKind::Gone, _) => return,
@@ -176,8 +182,8 @@ impl Groups {
 
     /// The position in `by_number`, for a static group whose home is this shard.
     fn dense_position(&self, id: GroupId) -> Option<usize> {
-        let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard.0;
-        is_dense.then(|| (id / self.shard.1 as u64) as usize)
+        let is_dense = id <= self.shard_map.groups && self.shard_map.shard(id) == self.shard;
+        is_dense.then(|| (id / self.shard_map.shards) as usize)
     }
 }
 
@@ -192,5 +198,41 @@ impl Index<GroupIdx> for Groups {
 impl IndexMut<GroupIdx> for Groups {
     fn index_mut(&mut self, at: GroupIdx) -> &mut Group {
         &mut self.all[at.position()]
+    }
+}
+
+/// The minimum interval between two sweeps over all groups, per group.
+const SWEEP_NS: u64 = 250_000;
+
+impl Groups {
+    /// The group's assignment to nodes in the local catalog, if it has one.
+    pub(crate) fn assignment_of(&self, group: GroupId) -> Option<&Assignment> {
+        self.directory_of(group).and_then(|(_, directory)| directory.assignment(group))
+    }
+
+    /// The nodes that the group is assigned to.
+    pub(crate) fn holders_of(&self, group: GroupId) -> impl Iterator<Item = NodeId> {
+        self.assignment_of(group).into_iter().flat_map(|assignment| assignment.holders()).map(|holder| holder.node)
+    }
+
+    /// The epoch at which this shard leads the group, if it does.
+    pub(crate) fn leads_at(&self, group: GroupId) -> Option<u64> {
+        Some(self[self.find(group)?].epoch_of()?.number())
+    }
+
+    /// The index and state of a group's catalog, if the catalog is on this shard.
+    pub(crate) fn directory_of(&self, id: GroupId) -> Option<(GroupIdx, &GroupDirectory)> {
+        let place = self.catalog(self.shard_map.directory(id))?;
+        Some((place, &self[place].apply.directory))
+    }
+
+    /// The time of the next sweep over all groups: after `every_ns`, or later if many groups would keep an idle shard
+    /// busy.
+    pub(crate) fn next_sweep_ns(&self, every_ns: u64, cx: &Context) -> u64 {
+        cx.now_ns + every_ns.max(SWEEP_NS * self.len() as u64)
+    }
+
+    pub(crate) fn present(&self) -> impl Iterator<Item = GroupIdx> {
+        self.indexes().filter(|at| !self[*at].is_gone())
     }
 }

@@ -1,160 +1,192 @@
 //! The failure detector: tracks peers connecting, timing out and disconnecting, and notifies their groups.
 
-use synod_core::Replica;
+pub(crate) mod counterparts;
+pub(crate) mod grants;
+pub(crate) mod health;
+pub(crate) mod identity;
+pub(crate) mod peer;
+pub(crate) mod registry;
+pub(crate) mod steps;
+pub(crate) mod udp_heartbeats;
+
+use std::sync::Arc;
+
+use synod_core::{MemberId, Message};
 use synod_transport::frame::encode_frame;
 
-use super::events::Event;
-use super::links::PeerHello;
-use super::{Notice, Shard};
-use crate::marks::{Mark, mark};
-use crate::state::group_idx::GroupIdx;
+use super::context::Context;
+use super::context::events::Event;
+use super::group::Group;
+use super::groups::Groups;
+use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardMap;
+use crate::codec::wire;
+use crate::codec::wire::placement::{PLACEMENT, PlacementMessage};
+use crate::data_dir::seen::Seen;
+use crate::state::compact;
+use crate::state::payload::Payload;
+use counterparts::Nodes;
+use grants::Granted;
+use peer::{Peer, RecordChunk};
+use registry::Introduced;
+use udp_heartbeats::Lanes;
 
 /// The failure detector's timeouts, before [scaling](super::timeouts).
 ///
 /// A peer is considered down after this long without a heartbeat.
-pub(super) const PEER_LOST_NS: u64 = 600_000_000;
+pub(crate) const PEER_LOST_NS: u64 = 600_000_000;
 /// A connection that receives nothing for this long is presumed half-open, and is closed and redialed.
-pub(super) const PEER_SILENT_NS: u64 = 3_000_000_000;
+pub(crate) const PEER_SILENT_NS: u64 = 3_000_000_000;
 /// A peer is considered down this long after its connection breaks.
 const PEER_BROKEN_NS: u64 = 100_000_000;
 
-impl Shard {
-    /// Handles a completed handshake with a peer.
-    pub(crate) fn peer_connected(&mut self, node: u64, connection: u64, peer: PeerHello) {
-        let PeerHello { shard, boot, log, names, seen, lost } = peer;
-        let Some(at) = self.peer_for(node, shard) else { return self.notices.push(Notice::Close(connection)) };
-        // Compare the WAL id too: a replacement data directory restarts the boot count, which may then coincide.
-        let is_known = self.peers[at].boot != 0;
-        if is_known && (self.peers[at].boot, self.peers[at].log) != (boot, log) {
-            mark(Mark::PeerRestarted);
-            // A restarted peer has lost its leaderships.
-            self.peer_lost(at);
-            self.void_support(at);
-        }
-        self.peer_lives(at);
-        self.check_own_log(node, seen, !self.peers[at].met);
-        self.check_past_log(node, lost);
-        let peer = &mut self.peers[at];
-        peer.connection.into_iter().for_each(|replaced| self.forwarding.forget_connection(replaced));
-        peer.disconnect();
-        peer.connection = Some(connection);
-        peer.boot = boot;
-        if peer.log != log {
-            // A different WAL has its own sequence numbers.
-            (peer.log, peer.log_end) = (log, 0);
-        }
-        peer.names = names;
-        peer.met = true;
-        peer.heard_ns = self.now_ns;
-        peer.beat_ns = self.now_ns;
-        peer.answered_ns = self.now_ns;
-        peer.well_ns = self.now_ns;
-        peer.fitness.update(None, self.now_ns);
-        // Send a heartbeat at once: this shard's leaders need the peer's lease grant.
-        peer.heartbeat_due_ns = self.now_ns;
-        self.greet(at);
-        self.send_names(at);
-        self.send_introductions(at);
-        self.groups.indexes().for_each(|group| self.connect(group, at));
-    }
+/// The peers of a shard. Dereferences to the slice of all, in which a peer keeps its index.
+pub(crate) struct Peers {
+    all: Vec<Peer>,
+    nodes: Nodes,
+    lanes: Lanes,
+    introduced: Introduced,
+    seen: Arc<Seen>,
+    /// For the driver: nodes to start (`true`) or stop dialing.
+    needed_changes: Vec<(NodeId, bool)>,
+    shard_map: ShardMap,
+    shard: usize,
+    shards: usize,
+}
 
-    /// Notifies a group's replica that a peer is reachable.
-    pub(super) fn connect(&mut self, at: GroupIdx, peer: usize) {
-        if self.is_counterpart(at, &self.peers[peer]) {
-            let member = self.address(at, peer);
-            self.act(at, &[], |r, out| r.connected(member, out));
-        }
+impl Peers {
+    pub(crate) fn new(nodes: &[NodeId], seen: Arc<Seen>, seed: u64, cx: &Context) -> Self {
+        let mut peers = Self {
+            all: Vec::new(),
+            nodes: Nodes::default(),
+            lanes: Lanes::default(),
+            introduced: Introduced::nobody(cx.node, nodes),
+            seen,
+            needed_changes: Vec::new(),
+            shard_map: cx.shard_map,
+            shard: cx.shard,
+            shards: cx.shards,
+        };
+        nodes.iter().for_each(|node| peers.add_node(*node, Granted::starting_at(seed)));
+        peers
     }
+}
 
-    /// Notifies a new or unfrozen group of all connected peers.
-    pub(super) fn connect_group(&mut self, at: GroupIdx) {
-        for peer in 0..self.peers.len() {
-            if self.peers[peer].connection.is_some() {
-                self.connect(at, peer);
-            }
-        }
+impl std::ops::Deref for Peers {
+    type Target = [Peer];
+
+    fn deref(&self) -> &[Peer] {
+        &self.all
     }
+}
 
-    /// Handles a closed peer or client connection.
-    pub(crate) fn disconnected(&mut self, connection: u64) {
-        if self.clients.remove(connection) {
-            return;
-        }
-        let Some(at) = self.peers.iter().position(|p| p.connection == Some(connection)) else { return };
-        self.peers[at].disconnect();
-        self.forwarding.forget_connection(connection);
-        let (beat_ns, [broken_ns, lost_ns]) =
-            (&mut self.peers[at].beat_ns, [PEER_BROKEN_NS, PEER_LOST_NS].map(|ns| self.timeouts.scaled(ns)));
-        *beat_ns = (*beat_ns).min((self.now_ns + broken_ns).saturating_sub(lost_ns));
-        self.pause_peer(at);
+impl std::ops::DerefMut for Peers {
+    fn deref_mut(&mut self) -> &mut [Peer] {
+        &mut self.all
     }
+}
 
+impl Peers {
     /// Notifies all replicas that a peer is unreachable.
-    pub(super) fn pause_peer(&mut self, peer: usize) {
-        for at in self.groups.indexes() {
-            let member = self.address(at, peer);
-            self.groups[at].replica.disconnected(member);
+    pub(crate) fn pause_peer(&self, peer: usize, groups: &mut Groups) {
+        for at in groups.indexes() {
+            let member = self.address(&groups[at], peer);
+            groups[at].replica.disconnected(member);
         }
     }
 
     /// Marks a peer as up.
-    pub(super) fn peer_lives(&mut self, at: usize) {
-        let peer = &mut self.peers[at];
+    pub(crate) fn peer_lives(&mut self, at: usize, cx: &Context) {
+        let peer = &mut self.all[at];
         let node = peer.node;
         let was_down = std::mem::take(&mut peer.lost) || !peer.met;
         if was_down && self.peers_on(node).all(|peer| !peer.lost) {
-            self.tell_event(Event::PeerConnected { shard: self.shard.0, node });
+            cx.tell_event(Event::PeerConnected { shard: self.shard, node });
         }
     }
 
-    /// Marks a peer as down.
-    pub(super) fn lose_peer(&mut self, at: usize) {
-        assert!(!self.peers[at].lost, "a peer is marked down once per outage");
-        mark(Mark::PeerLost);
-        let node_was_up = self.peers_on(self.peers[at].node).all(|peer| !peer.lost);
-        self.peers[at].lost = true;
-        self.peers[at].well_ns = self.now_ns;
-        if node_was_up && self.peers[at].met && self.peers[at].needed {
-            self.tell_event(Event::PeerLost { shard: self.shard.0, node: self.peers[at].node });
-        }
-        self.peer_lost(at);
-    }
-
-    fn peer_lost(&mut self, peer: usize) {
-        for at in self.groups.indexes() {
-            if self.groups[at].follows == Some(peer) {
-                self.groups[at].follows = None;
-                self.act(at, &[], Replica::leader_lost);
-            }
-        }
-    }
-
-    pub(super) fn push_frame(&mut self, peer: usize, kind: u8, body: &[u8]) {
-        let now_us = self.now_us();
-        let peer = &mut self.peers[peer];
+    pub(crate) fn push_frame(&mut self, peer: usize, kind: u8, body: &[u8], cx: &Context) {
+        let now_us = cx.now_us();
+        let peer = &mut self.all[peer];
         if peer.connection.is_some() {
             peer.stuck |= peer.outbox.push_control(encode_frame(kind, 0, body), now_us).is_err();
         }
     }
 
-    /// Applies the heartbeat and connection timeouts.
-    pub(super) fn find_silent_peers(&mut self) {
-        for at in 0..self.peers.len() {
-            if !self.peers[at].lost && self.now_ns > self.peers[at].beat_ns + self.timeouts.scaled(PEER_LOST_NS) {
-                self.lose_peer(at);
-            }
-            if let Some(connection) = self.peers[at].connection
-                && self.now_ns > self.peers[at].heard_ns + self.timeouts.scaled(PEER_SILENT_NS)
-            {
-                mark(Mark::PeerSilent);
-                self.peers[at].fault = Some("receive timeout: the peer is connected but is not sending");
-                self.peers[at].heard_ns = self.now_ns;
-                self.notices.push(Notice::Close(connection));
-                // UDP heartbeats may still arrive, but a peer without a working connection must not remain leader.
-                if !self.peers[at].lost {
-                    self.lose_peer(at);
-                }
+    pub(crate) fn send_message(&mut self, group: &Group, to: MemberId, message: &Message<Payload>, cx: &Context) {
+        let (uid, now_us) = (group.names.uid, cx.now_us());
+        if let Some(peer) =
+            self.peer_of(group, to).filter(|peer| to.learner_peer().is_none() || self.shares(group, *peer))
+        {
+            self.all[peer].push_control(|out| wire::append_message(out, uid, message), now_us);
+        }
+    }
+
+    /// Whether the peer supports forwarding (releases after 3b0b169). `None` until its first heartbeat on the
+    /// connection.
+    pub(crate) fn is_upgraded(&self, peer: usize) -> Option<bool> {
+        let of = &self.all[peer];
+        let is_upgraded = of.fitness.takes_forwarding();
+        (is_upgraded || of.is_up() && of.beat_sent_ns > 0).then_some(is_upgraded)
+    }
+
+    pub(crate) fn peer_with(&self, connection: u64) -> Option<usize> {
+        self.all.iter().position(|peer| peer.connection == Some(connection))
+    }
+
+    /// Records that a peer's votes depend on its WAL up to frame `log_end`: that WAL must never come back shorter.
+    pub(crate) fn note_log_end(&mut self, peer: usize, log_end: u64) {
+        let peer = &mut self.all[peer];
+        if let Some(shard) = peer.shard.filter(|_| log_end > peer.log_end) {
+            peer.log_end = log_end;
+            self.seen.note(self.shard, (peer.node, shard), peer.log, log_end);
+        }
+    }
+
+    pub(crate) fn tell(&mut self, peer: usize, message: &PlacementMessage, cx: &Context) {
+        self.push_frame(peer, PLACEMENT, &compact::encode(message), cx);
+    }
+
+    pub(crate) fn tell_all(&mut self, message: &PlacementMessage, cx: &Context) {
+        (0..self.all.len()).for_each(|peer| self.tell(peer, message, cx));
+    }
+
+    /// Records whether this shard needs a node, and notifies that node and the driver of a change.
+    pub(crate) fn need(&mut self, place: usize, needed: bool, cx: &Context) {
+        for peer in self.nodes.peers(place).to_vec() {
+            if std::mem::replace(&mut self.all[peer].needed, needed) != needed {
+                self.needed_changes.push((self.all[peer].node, needed));
+                self.tell(peer, &PlacementMessage::Needs(needed), cx);
             }
         }
+    }
+
+    /// Whether a node is not known to be down. A node that this shard does not need counts as up.
+    pub(crate) fn is_up(&self, node: NodeId, cx: &Context) -> bool {
+        node == cx.node || self.peers_on(node).any(|peer| peer.is_up() || !peer.needed)
+    }
+
+    pub(crate) fn send_records(&mut self, peer: u16, records: Vec<u8>, cx: &Context) {
+        let now_us = cx.now_us();
+        // Safe to drop if the outbox is full: the replica retries.
+        self.all[peer as usize].push_bulk(RecordChunk::Owned(records), now_us);
+    }
+
+    /// The boot id of a peer's process; 0 if unknown.
+    pub(crate) fn boot_of(&self, node: NodeId) -> u64 {
+        self.peers_on(node).next().map_or(0, |peer| peer.boot)
+    }
+
+    pub(crate) fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    pub(crate) fn lanes(&mut self) -> &mut Lanes {
+        &mut self.lanes
+    }
+
+    /// The nodes that the driver must start or stop dialing.
+    pub(crate) fn take_needed_changes(&mut self) -> Vec<(NodeId, bool)> {
+        std::mem::take(&mut self.needed_changes)
     }
 }

@@ -1,69 +1,50 @@
-//! The state of pending log reads and disk reads; [`serve`](super::serve) executes them.
+//! The read path: log entries for tailing readers, and ReadIndex for linearizable reads.
 
-use std::collections::HashMap;
-use std::sync::Weak;
+pub(crate) mod entries;
+pub(crate) mod interest;
+pub(crate) mod read_index;
+pub(crate) mod steps;
 
-use synod_core::Slot;
+use super::request::ReadRequest;
+use crate::shard::reads::read_index::PointRead;
+use entries::WaitingReads;
+use interest::Interest;
+use read_index::Points;
 
-use crate::api::reads::{CommittedEntries, ReadError};
-use crate::client::protocol::ReplyV1;
-use crate::shard::request::ReplyTo;
-use crate::state::group_idx::GroupIdx;
+#[derive(Default)]
+pub(crate) struct Reads {
+    interest: Interest,
+    tailing: WaitingReads,
+    points: Points,
+}
 
-/// The client connection that a read came from, if any. Closing it cancels a waiting read, on any shard.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Asker(pub(super) Option<Weak<()>>);
+/// The reads that wait in a group.
+#[derive(Default)]
+pub(crate) struct GroupReads {
+    waiters: Vec<ReadRequest>,
+    /// Linearizable reads that wait for leadership confirmation or for their read index.
+    points: Vec<PointRead>,
+}
 
-impl Asker {
-    /// Whether the client has disconnected.
-    pub(super) fn is_gone(&self) -> bool {
-        self.0.as_ref().is_some_and(|open| open.strong_count() == 0)
+impl GroupReads {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiters.is_empty() && self.points.is_empty()
     }
 }
 
-/// A request to read a group's committed entries.
-pub(crate) struct ReadRequest {
-    pub(crate) from_index: u64,
-    pub(crate) bytes_max: usize,
-    /// Wait for entries until this time.
-    pub(crate) wait_until_ns: u64,
-    /// Whether a large entry is returned whole, or only reported.
-    pub(crate) whole: bool,
-    pub(crate) asker: Asker,
-    pub(crate) reply: ReplyTo<Result<CommittedEntries, ReadError>>,
-}
+impl Reads {
+    pub(crate) fn expire_interest(&mut self, now_ns: u64) {
+        self.interest.expire(now_ns);
+    }
 
-/// A shard's pending reads.
-#[derive(Default)]
-pub(crate) struct Reads {
-    /// The full cache size applies until this time.
-    pub(super) cache_wanted_until_ns: u64,
-    /// Disk reads in flight, by request id.
-    pub(super) under_way: HashMap<u64, Purpose>,
-    /// The id of the last disk read.
-    pub(super) last: u64,
-    /// Groups with waiting readers. Some may be listed more than once, or have none left.
-    pub(super) waiting: Vec<GroupIdx>,
-    /// The number of waiting readers.
-    pub(super) waiters: usize,
-}
+    /// Whether reads wait, which need the shard's clock for their timeouts.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.points.waiting() > 0 || !self.tailing.waiting.is_empty()
+    }
 
-/// Why a disk read was issued.
-pub(crate) enum Purpose {
-    /// Chosen values for a lagging replica.
-    Learn { group: GroupIdx, peer: u16 },
-    /// Entries for a reader. `firsts` has the index of each slot's first entry.
-    Entries { group: GroupIdx, request: ReadRequest, firsts: Vec<u64> },
-    /// Entries for the group's state machine.
-    Machine { group: GroupIdx, slots: Vec<(Slot, u64)> },
-    /// Parts of a large entry being reassembled.
-    Gather { group: GroupIdx, number: u64 },
-    /// Records of a group that is migrating to another shard.
-    Leave { group: GroupIdx },
-    /// Live records of the oldest segment, for compaction.
-    Clean,
-    /// The apply state at the start of a group's log, for a lagging replica.
-    Begin { group: GroupIdx, peer: u16 },
-    /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
-    Part { group: GroupIdx, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
+    /// For the census: reads that wait for a read index, and for entries.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(crate) fn sizes(&self) -> [usize; 2] {
+        [self.points.waiting(), self.tailing.waiters]
+    }
 }

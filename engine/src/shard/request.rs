@@ -4,25 +4,30 @@
 //! which `Shard::on_request` handles. A new request needs a variant, a match arm in `Shard::dispatch` and, if clients
 //! may send it, a `LogRequest` and an arm in `Shard::translate_log`.
 
+use synod_core::Slot;
+
+use super::catalog::migration::Pass;
+use super::catch_up::checkpoints::CheckpointReply;
+use super::clients::Asker;
+use super::group::Reply;
+use super::reads::read_index::PointReply;
+use super::storage::pins::PlaceStep;
+use super::writes::forwarding::submission::Submission;
+use super::writes::sessions::Ask;
 use crate::api::batch::Entries;
 use crate::api::groups::{GroupChange, GroupOutcome, MadeGroup};
-use crate::api::limits::MAIL_BYTES_UNCOUNTED;
+use crate::api::limits::*;
 use crate::api::membership::{Membership, MembershipChange, MembershipOutcome};
 use crate::api::outcome::{Epoch, GroupId, NodeId, Rejection, TransferError};
 use crate::api::placement::{Layout, Order, PlacementOutcome};
 use crate::api::reads::{CommittedEntries, Consistency, ReadError};
 use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::message::ClientRequest;
 use crate::client::protocol::ReplyV1;
 use crate::config::Member;
 use crate::config::introductions::{IntroduceOutcome, Introduction};
 use crate::monitoring::ShardMetrics;
-use crate::shard::checkpoints::CheckpointReply;
-use crate::shard::forwarding::submission::Submission;
-use crate::shard::group::Reply;
-use crate::shard::pins::PlaceStep;
-use crate::shard::points::PointReply;
-use crate::shard::reads::Asker;
-use crate::shard::sessions::Ask;
+use crate::state::group_idx::GroupIdx;
 use crate::state::large::LargePermit;
 
 /// Receives a response on the shard's thread, so it must not block.
@@ -123,6 +128,66 @@ impl ShardRequest {
             }
             Self::Submit(submission) if submission.bytes() > MAIL_BYTES_UNCOUNTED => submission.bytes(),
             _ => 0,
+        }
+    }
+}
+
+/// A request from the shard to its driver, other than a disk operation or a send.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// A peer sent node registrations that this node has not persisted yet.
+    Heard(Vec<Introduction>),
+    /// Close this connection: the other end sent invalid data or is not reading.
+    Close(u64),
+    /// Route a client request through the mailbox, possibly to another shard: connection, request id, request.
+    Forward(u64, u64, ClientRequest),
+    /// Deliver a migration message to another shard of this node.
+    Pass(usize, Pass),
+}
+
+/// A request to read a group's committed entries.
+pub(crate) struct ReadRequest {
+    pub(crate) from_index: u64,
+    pub(crate) bytes_max: usize,
+    /// Wait for entries until this time.
+    pub(crate) wait_until_ns: u64,
+    /// Whether a large entry is returned whole, or only reported.
+    pub(crate) whole: bool,
+    pub(crate) asker: Asker,
+    pub(crate) reply: ReplyTo<Result<CommittedEntries, ReadError>>,
+}
+
+/// Why a disk read was issued.
+pub(crate) enum Purpose {
+    /// Chosen values for a lagging replica.
+    Learn { group: GroupIdx, peer: u16 },
+    /// Entries for a reader. `firsts` has the index of each slot's first entry.
+    Entries { group: GroupIdx, request: ReadRequest, firsts: Vec<u64> },
+    /// Entries for the group's state machine.
+    Machine { group: GroupIdx, slots: Vec<(Slot, u64)> },
+    /// Parts of a large entry being reassembled.
+    Gather { group: GroupIdx, number: u64 },
+    /// Records of a group that is migrating to another shard.
+    Leave { group: GroupIdx },
+    /// Live records of the oldest segment, for compaction.
+    Clean,
+    /// The apply state at the start of a group's log, for a lagging replica.
+    Begin { group: GroupIdx, peer: u16 },
+    /// One part of a large entry for a client. `answer` is the response, still without the part's bytes.
+    Part { group: GroupIdx, slot: Slot, answer: ReplyV1, reply: ReplyTo<ReplyV1> },
+}
+
+impl Purpose {
+    pub(crate) fn group(&self) -> Option<GroupIdx> {
+        match self {
+            Self::Learn { group, .. }
+            | Self::Entries { group, .. }
+            | Self::Machine { group, .. }
+            | Self::Gather { group, .. }
+            | Self::Part { group, .. }
+            | Self::Leave { group }
+            | Self::Begin { group, .. } => Some(*group),
+            Self::Clean => None,
         }
     }
 }

@@ -6,21 +6,29 @@ use std::sync::{Arc, Mutex};
 use synod_transport::Decoder;
 use synod_transport::datagram::Datagram;
 use synod_transport::lane::LaneOffer;
+use synod_wal::ops::DiskOp;
 use synod_wal::recover::SegmentSource;
 
-use super::elections::{QUORUM_LOST_NS, SILENT_AGAIN_NS};
-use super::events::Event;
-use super::links::PeerHello;
-use super::own_log::VOTE_WAIT_NS;
+use super::Shard;
+use super::context::events::Event;
+use super::leadership::elections::{QUORUM_LOST_NS, SILENT_AGAIN_NS};
+use super::leadership::heartbeats::BEAT_NS;
+use super::leadership::heartbeats::HEARTBEAT_NS;
+use super::leadership::membership::membership;
+use super::peers::peer::PeerHello;
+use super::peers::udp_heartbeats::Way;
 use super::peers::{PEER_LOST_NS, PEER_SILENT_NS};
-use super::stock::SPARE_EVERY_NS;
-use super::*;
-use crate::api::limits::{INTRODUCED_MAX, MIB};
-use crate::api::shard_map::ShardOf;
-use crate::api::shard_map::{Names, Placement};
+use super::request::Notice;
+use super::storage::cache::Memory;
+use super::storage::spare_segments::SPARE_EVERY_NS;
+use super::storage::wal_end::VOTE_WAIT_NS;
+use crate::api::limits::*;
+use crate::api::shard_map::{Names, Placement, ShardOf};
 use crate::checkpoint::files::SystemFiles;
 use crate::checkpoint::store::Store;
+use crate::codec::wire;
 use crate::codec::wire::introductions::{INTRODUCTIONS, encode};
+use crate::codec::wire::{HEARTBEAT, HEARTBEAT_ACK, Heartbeat, LANE};
 use crate::config::introductions::Introduction;
 use crate::config::{Config, Member};
 use crate::metrics::Datagrams;
@@ -105,7 +113,7 @@ fn meet(shard: &mut Shard, node: u64, seen: u64) {
 
 /// How many segment preallocations the shard has requested since the last call.
 fn prepared(shard: &mut Shard) -> usize {
-    shard.disk_ops.drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
+    shard.storage.disk_ops().drain(..).filter(|op| matches!(op, DiskOp::Prepare { .. })).count()
 }
 
 #[test]
@@ -115,9 +123,9 @@ fn behind_a_restart_the_stock_of_segments_grows_one_by_one() {
     let all = prepared(&mut new);
     assert!(all >= 8, "a new log has them at once");
     let mut shard = assembled(1);
-    shard.own_log.recovered_end = 1;
+    shard.storage.set_recovered_end(1);
     shard.start(8);
-    shard.started = true;
+    shard.cx.started = true;
     let mut asked = prepared(&mut shard);
     assert!(asked < 5, "{asked} of {all} are asked for at once");
     for _ in 0..20 {
@@ -126,7 +134,7 @@ fn behind_a_restart_the_stock_of_segments_grows_one_by_one() {
         shard.tick();
         assert!(more <= 1 && prepared(&mut shard) == 0, "one at a time");
         asked += more;
-        shard.now_ns += SPARE_EVERY_NS;
+        shard.cx.now_ns += SPARE_EVERY_NS;
     }
     assert_eq!(asked, all);
 }
@@ -134,26 +142,26 @@ fn behind_a_restart_the_stock_of_segments_grows_one_by_one() {
 #[test]
 fn votes_wait_until_all_peers_were_met() {
     let mut shard = started();
-    assert!(!shard.may_vote());
+    assert!(!shard.storage.may_vote(&shard.cx, &shard.peers));
     meet(&mut shard, 2, 0);
-    assert!(!shard.may_vote(), "node 3 may know of votes that were lost");
+    assert!(!shard.storage.may_vote(&shard.cx, &shard.peers), "node 3 may know of votes that were lost");
     meet(&mut shard, 3, 0);
-    assert!(shard.may_vote());
+    assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
     // The peers have already reported, so the shard does not wait again when they disconnect.
     shard.disconnected(2);
     shard.disconnected(3);
-    assert!(shard.may_vote());
+    assert!(shard.storage.may_vote(&shard.cx, &shard.peers));
 }
 
 #[test]
 fn votes_wait_no_longer_than_a_while() {
     let mut shard = started();
-    let began = shard.now_ns;
+    let began = shard.cx.now_ns;
     meet(&mut shard, 2, 0);
-    shard.now_ns = began + VOTE_WAIT_NS - 1;
-    assert!(!shard.may_vote());
-    shard.now_ns += 1;
-    assert!(shard.may_vote(), "node 3 may never come");
+    shard.cx.now_ns = began + VOTE_WAIT_NS - 1;
+    assert!(!shard.storage.may_vote(&shard.cx, &shard.peers));
+    shard.cx.now_ns += 1;
+    assert!(shard.storage.may_vote(&shard.cx, &shard.peers), "node 3 may never come");
 }
 
 /// Even over the same connection: the peer's process may only have been suspended.
@@ -162,10 +170,10 @@ fn listeners_hear_of_a_peer_that_is_lost_and_heard_again() {
     let mut shard = started();
     let heard = Arc::new(Mutex::new(Vec::new()));
     let tell = Arc::clone(&heard);
-    shard.events = Some(Arc::new(move |event: &Event| tell.lock().unwrap().push(event.clone())));
-    shard.started = true;
+    shard.cx.events = Some(Arc::new(move |event: &Event| tell.lock().unwrap().push(event.clone())));
+    shard.cx.started = true;
     meet(&mut shard, 2, 0);
-    shard.now_ns += PEER_LOST_NS + 1;
+    shard.cx.now_ns += PEER_LOST_NS + 1;
     shard.tick();
     let heartbeat = Heartbeat { sent_ns: 1, condition: None, full: false, support: 0 };
     for _ in 0..2 {
@@ -188,21 +196,21 @@ fn a_leader_whose_directory_is_replaced_leads_no_longer() {
         lost: None,
     };
     shard.peer_connected(2, 2, hello(22));
-    shard.groups[GroupIdx::new(0)].follows = Some(0);
+    shard.groups[GroupIdx::new(0)].follow(Some(0));
     shard.peer_connected(2, 4, hello(22));
-    assert_eq!(shard.groups[GroupIdx::new(0)].follows, Some(0), "only its connection is another one");
+    assert_eq!(shard.groups[GroupIdx::new(0)].election.follows(), Some(0), "only its connection is another one");
     shard.peer_connected(2, 5, hello(23));
-    assert_eq!(shard.groups[GroupIdx::new(0)].follows, None);
+    assert_eq!(shard.groups[GroupIdx::new(0)].election.follows(), None);
 }
 
 #[test]
 fn a_log_that_ends_before_what_a_peer_has_seen_is_suspect() {
     let mut shard = started();
-    shard.own_log.recovered_end = 7;
+    shard.storage.set_recovered_end(7);
     meet(&mut shard, 2, 7);
-    assert!(!shard.own_log.suspect && shard.complete().is_ok());
+    assert!(!shard.storage.is_suspect() && shard.complete().is_ok());
     meet(&mut shard, 3, 8);
-    assert!(shard.own_log.suspect);
+    assert!(shard.storage.is_suspect());
     let fatal = shard.complete().unwrap_err();
     assert!(fatal.contains("ends with frame 7, but node 3 has seen votes that depend on frame 8"), "{fatal}");
 }
@@ -211,23 +219,23 @@ fn a_log_that_ends_before_what_a_peer_has_seen_is_suspect() {
 fn at_the_first_meeting_only_what_recovery_found_counts() {
     // This process has written nothing durably yet, and recovery has found nine frames.
     let mut shard = started();
-    shard.own_log.recovered_end = 9;
-    assert_eq!(shard.writer.durable_through(), 0);
-    shard.check_own_log(2, 9, true);
-    assert!(!shard.own_log.suspect);
+    shard.storage.set_recovered_end(9);
+    assert_eq!(shard.storage.writer().durable_through(), 0);
+    shard.storage.check_own_log(2, 9, true, &mut shard.cx);
+    assert!(!shard.storage.is_suspect());
     // On later connections, the peer's claim is compared with the WAL's current end.
-    shard.check_own_log(2, 1, false);
-    assert!(shard.own_log.suspect);
+    shard.storage.check_own_log(2, 1, false, &mut shard.cx);
+    assert!(shard.storage.is_suspect());
 }
 
 #[test]
 fn a_peer_that_comes_again_is_compared_with_the_log_as_it_is() {
     let mut shard = started();
-    shard.own_log.recovered_end = 9;
+    shard.storage.set_recovered_end(9);
     meet(&mut shard, 2, 9);
     shard.disconnected(2);
     meet(&mut shard, 2, 1);
-    assert!(shard.own_log.suspect, "this process has made nothing durable, and a vote has left");
+    assert!(shard.storage.is_suspect(), "this process has made nothing durable, and a vote has left");
 }
 
 fn heartbeat(sent_ns: u64, full: bool) -> [u8; 32] {
@@ -252,10 +260,10 @@ fn a_heartbeat_that_was_overtaken_does_not_say_how_the_disk_is() {
 /// A shard with a UDP socket and a connection to node 2, which has offered UDP heartbeats.
 fn with_lane(own_token: u128) -> Shard {
     let mut shard = started();
-    shard.lanes.open(7, Box::new(move || own_token));
+    shard.peers.lanes().open(7, Box::new(move || own_token));
     meet(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
-    shard.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
+    shard.peers.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
     shard
 }
 
@@ -284,22 +292,22 @@ fn a_heartbeat_goes_over_the_connection_once_a_second_although_datagrams_are_eno
     assert_eq!(sent(&mut shard), [LANE, HEARTBEAT_ACK]);
     let (mut by_datagram, mut by_connection) = (0, Vec::new());
     for sequence in 1..=30 {
-        shard.now_ns += pulse::HEARTBEAT_NS;
+        shard.cx.now_ns += HEARTBEAT_NS;
         shard.send_heartbeats();
         by_connection.extend(sent(&mut shard));
-        let parcels = std::mem::take(&mut shard.lanes.outgoing);
+        let parcels = std::mem::take(&mut shard.peers.lanes().outgoing);
         let [parcel] = &parcels[..] else { panic!("a heartbeat to node 2: {parcels:?}") };
         let asked = Datagram::decode(&parcel.bytes).unwrap();
         assert_eq!((parcel.port, asked.token, asked.sequence, asked.kind), (8, 5, sequence, HEARTBEAT));
         by_datagram += 1;
         let answer = Datagram { kind: HEARTBEAT_ACK, sequence, token: 9, body: asked.body };
         assert!(shard.on_datagram(&answer.encode()) && !shard.on_datagram(&answer.encode()));
-        assert_eq!(shard.peers[0].answered_ns, shard.now_ns);
+        assert_eq!(shard.peers[0].answered_ns, shard.cx.now_ns);
     }
     // The first heartbeat uses both TCP and UDP, since UDP is not yet known to work.
     assert_eq!((by_datagram, by_connection), (30, vec![HEARTBEAT; 3]));
     let expected = Datagrams { sent: 30, taken: 30, stale: 30, refused: 0, peers: 1 };
-    assert_eq!(shard.datagrams(), expected);
+    assert_eq!(shard.peers.datagrams(), expected);
 }
 
 #[test]
@@ -308,12 +316,12 @@ fn a_datagram_counts_only_while_its_connection_lasts() {
     let beat = heartbeat(2, false);
     let datagram = |sequence| Datagram { kind: HEARTBEAT, sequence, token: 9, body: &beat }.encode();
     assert!(shard.on_datagram(&datagram(1)));
-    assert_eq!(shard.lanes.outgoing.len(), 1, "it is answered by datagram");
+    assert_eq!(shard.peers.lanes().outgoing.len(), 1, "it is answered by datagram");
     shard.disconnected(2);
     let heard = shard.peers[0].beat_ns;
-    shard.now_ns += 1_000_000;
+    shard.cx.now_ns += 1_000_000;
     assert!(!shard.on_datagram(&datagram(2)));
-    assert_eq!((shard.peers[0].beat_ns, shard.lanes.outgoing.len()), (heard, 1));
+    assert_eq!((shard.peers[0].beat_ns, shard.peers.lanes().outgoing.len()), (heard, 1));
 }
 
 #[test]
@@ -321,27 +329,27 @@ fn a_shard_without_a_socket_takes_no_notice_of_offers() {
     let mut shard = started();
     meet(&mut shard, 2, 0);
     shard.on_heartbeat(0, &heartbeat(1, false), Way::Connection).unwrap();
-    shard.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode()).unwrap();
-    shard.now_ns += pulse::HEARTBEAT_NS;
+    shard.peers.on_lane_offer(0, &LaneOffer { port: 8, token: 5 }.encode(), &shard.cx).unwrap();
+    shard.cx.now_ns += HEARTBEAT_NS;
     shard.send_heartbeats();
     assert_eq!(sent(&mut shard), [HEARTBEAT_ACK, HEARTBEAT]);
-    assert!(shard.lanes.outgoing.is_empty());
-    assert!(shard.on_lane_offer(0, b"no offer").is_err());
+    assert!(shard.peers.lanes().outgoing.is_empty());
+    assert!(shard.peers.on_lane_offer(0, b"no offer", &shard.cx).is_err());
 }
 
 /// A leader whose connections hang cannot commit, even if its datagrams arrive.
 #[test]
 fn a_peer_whose_connection_is_silent_is_lost_although_its_datagrams_come() {
     let mut shard = with_lane(9);
-    shard.started = true;
-    let began = shard.now_ns;
+    shard.cx.started = true;
+    let began = shard.cx.now_ns;
     for sequence in 1.. {
-        shard.now_ns += pulse::HEARTBEAT_NS;
+        shard.cx.now_ns += HEARTBEAT_NS;
         let beat = heartbeat(1 + sequence, false);
         assert!(shard.on_datagram(&Datagram { kind: HEARTBEAT, sequence, token: 9, body: &beat }.encode()));
         shard.tick();
-        let closed = shard.notices.iter().any(|notice| matches!(notice, Notice::Close(2)));
-        assert_eq!((closed, shard.peers[0].lost), (shard.now_ns > began + PEER_SILENT_NS, closed));
+        let closed = shard.cx.notices.iter().any(|notice| matches!(notice, Notice::Close(2)));
+        assert_eq!((closed, shard.peers[0].lost), (shard.cx.now_ns > began + PEER_SILENT_NS, closed));
         if closed {
             return;
         }
@@ -359,17 +367,22 @@ fn nodes(shard: &Shard) -> Vec<u64> {
 #[test]
 fn an_introduced_node_is_one_more_peer_behind_the_others() {
     let mut shard = started_with(3);
-    let preferred = |shard: &Shard| shard.groups.iter().take(3).map(|group| group.preferred).collect::<Vec<_>>();
+    let preferred =
+        |shard: &Shard| shard.groups.iter().take(3).map(|group| group.preference.preferred()).collect::<Vec<_>>();
     assert_eq!(preferred(&shard), [2, 3, 1]);
     // Nodes 1 and 3 are in the config, which takes precedence.
     let of =
         [introduction(1, 7, true), introduction(0xfff, 8, true), introduction(3, 9, true), introduction(4, 10, false)];
     shard.introduce(of.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4]);
-    let witnesses = |shard: &Shard| shard.made.maker.config.witnesses.clone();
+    let witnesses = |shard: &Shard| shard.cx.config.witnesses.clone();
     assert_eq!(witnesses(&shard), [0xfff]);
-    assert_eq!(shard.membership(GroupIdx::new(0)).learners, [4, 0xfff], "the founders vote");
-    assert_eq!(shard.introductions(), of);
+    assert_eq!(
+        membership(&shard.groups[GroupIdx::new(0)], &shard.cx, &shard.peers).learners,
+        [4, 0xfff],
+        "the founders vote"
+    );
+    assert_eq!(shard.peers.introductions(), of);
     assert_eq!(
         preferred(&shard),
         [2, 3, 4],
@@ -380,7 +393,7 @@ fn an_introduced_node_is_one_more_peer_behind_the_others() {
     shard.introduce(of.into());
     assert_eq!(nodes(&shard), [2, 3, 0xfff, 4, 5]);
     assert_eq!(witnesses(&shard), [4]);
-    let address = |node| shard.made.maker.config.members.iter().find(|member| member.node == node).unwrap().address;
+    let address = |node| shard.cx.config.members.iter().find(|member| member.node == node).unwrap().address;
     assert_eq!((address(4).port(), address(3).port()), (12, 3));
 }
 
@@ -389,14 +402,14 @@ fn as_many_nodes_as_can_be_introduced_are_peers() {
     let mut shard = started();
     shard.introduce((4..4 + INTRODUCED_MAX as u64).map(|node| introduction(node, node as u16, false)).collect());
     assert_eq!(shard.peers.len(), 2 + INTRODUCED_MAX);
-    shard.started = true;
-    shard.now_ns += QUORUM_LOST_NS + 1;
+    shard.cx.started = true;
+    shard.cx.now_ns += QUORUM_LOST_NS + 1;
     shard.tick();
-    assert_eq!(shard.elections.silent_peers.0, Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
+    assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..2 + INTRODUCED_MAX), "none of them was ever heard");
     meet(&mut shard, 3 + INTRODUCED_MAX as u64, 0);
-    shard.now_ns += SILENT_AGAIN_NS + BEAT_NS;
+    shard.cx.now_ns += SILENT_AGAIN_NS + BEAT_NS;
     shard.tick();
-    assert_eq!(shard.elections.silent_peers.0, Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
+    assert_eq!(shard.leadership.silent_peers(), Vec::from_iter(0..1 + INTRODUCED_MAX), "the last one was");
 }
 
 #[test]
@@ -405,7 +418,7 @@ fn what_a_peer_tells_of_introduced_nodes_is_passed_on_when_it_is_new() {
     meet(&mut shard, 2, 0);
     let mut hear = |body: &[u8]| {
         shard.on_peer_frame(2, INTRODUCTIONS, body);
-        let notices = std::mem::take(&mut shard.notices);
+        let notices = std::mem::take(&mut shard.cx.notices);
         if let [Notice::Heard(list)] = &notices[..] {
             shard.introduce(list.clone());
         }

@@ -6,12 +6,12 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::{Executed, GroupId};
 use crate::api::reads::{Consistency, ReadError, ReadPoint};
 use crate::api::submit::{RequestId, SubmitError};
-use crate::shard::feeding::Feeding;
-use crate::shard::feeding::job::ApplyJob;
-use crate::shard::forwarding::submission::{Submission, SubmitReply};
-use crate::shard::points::PointReply;
-use crate::shard::reads::Asker;
+use crate::shard::apply::delivery::Feeding;
+use crate::shard::apply::job::ApplyJob;
+use crate::shard::clients::Asker;
+use crate::shard::reads::read_index::PointReply;
 use crate::shard::request::ShardRequest;
+use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 /// The work of an apply thread.
 pub struct SimJob(ApplyJob);
@@ -26,12 +26,12 @@ impl SimJob {
 impl SimShard {
     /// Before the start: machines run in jobs. So many bytes may wait for each, and four times as many for all.
     pub fn use_apply_threads(&mut self, queue_bytes: usize) {
-        self.shard.feeding = Feeding::on_threads_within(queue_bytes, 4 * queue_bytes);
+        self.shard.applier.configure(Feeding::on_threads_within(queue_bytes, 4 * queue_bytes));
     }
 
     /// The jobs since the last call. They may run in any order.
     pub fn take_jobs(&mut self) -> Vec<SimJob> {
-        self.shard.feeding.take_jobs().map(SimJob).collect()
+        self.shard.applier.take_jobs().map(SimJob).collect()
     }
 
     /// Runs a job of this shard, and returns its machine.
@@ -48,7 +48,7 @@ impl SimShard {
         timeout_ns: u64,
         reply: impl FnOnce(Result<Executed, SubmitError>) + Send + 'static,
     ) {
-        let submission = Submission::new(entries, self.shard.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
+        let submission = Submission::new(entries, self.shard.cx.now_ns + timeout_ns, SubmitReply::One(Box::new(reply)));
         self.shard.on_request(group, ShardRequest::Submit(submission.with_id(id)));
     }
 

@@ -19,15 +19,15 @@ use crate::config::Config;
 use crate::data_dir::meta::{MovedGroup, made_guests};
 use crate::data_dir::peers::Genesis;
 use crate::data_dir::seen::Seen;
-use crate::shard::admission::Admission;
-use crate::shard::catch_up_limit::Rate;
-use crate::shard::checkpoints::{CheckpointPolicy, GroupCheckpoints};
-use crate::shard::elections::early_tries;
+use crate::shard::catalog::dynamic_groups::Maker;
+use crate::shard::catch_up::checkpoints::{CheckpointPolicy, GroupCheckpoints};
+use crate::shard::catch_up::limit::Rate;
 use crate::shard::group::{Group, GroupKind, GroupNames};
-use crate::shard::made::Maker;
-use crate::shard::memory::Memory;
-use crate::shard::recovery::Recoverer;
-use crate::shard::sessions::Expiry;
+use crate::shard::leadership::elections::early_tries;
+use crate::shard::storage::cache::Memory;
+use crate::shard::storage::recovery::Recoverer;
+use crate::shard::writes::admission::Admission;
+use crate::shard::writes::sessions::Expiry;
 use crate::shard::{Parts, Shard};
 use crate::state::directory::GroupDirectory;
 use crate::state::large::Cutting;
@@ -150,8 +150,9 @@ pub(crate) fn assemble(
     }
 
     let peers: Vec<NodeId> = config.nodes().into_iter().filter(|node| *node != config.node).collect();
-    let maker =
-        Maker { config: config.clone(), names: place.names.clone(), machines: machines.cloned(), peers: peers.len() };
+    // A witness runs no state machines.
+    let factory = machines.filter(|_| !config.is_witness(config.node)).cloned();
+    let maker = Maker { names: place.names.clone(), machines: factory, peers: peers.len() };
     let mut groups = Vec::new();
     let absent = recoverer.absent(config);
     let mut add = |recoverer: &mut Recoverer, names: GroupNames, kind: GroupKind, genesis: Option<Configuration>| {
@@ -196,9 +197,13 @@ pub(crate) fn assemble(
         let (anchors, bases, log) = (recovered.anchors, recovered.bases, (recovered.indexes, recovered.gone));
         let group = Group::new(names, replica, recovered.apply, log, machine, checkpoints, restored);
         let preferred = if kind.is_visible() { config.preferred(id) } else { 0 };
-        let group = Group { anchors, bases, written, counted, kept_to, ..group };
+        let mut group = Group { kind, arrival: number, stay, ..group };
+        group.records.resume(written, counted);
+        group.retention.resume(anchors, bases, kept_to);
         let early_tries = early_tries(config.prefers(if kind == GroupKind::Directory { home } else { id }));
-        groups.push(Group { kind, preferred, early_tries, arrival: number, stay, ..group });
+        group.preference.set_preferred(preferred);
+        group.election.set_early_tries(early_tries);
+        groups.push(group);
         Ok::<_, AssembleError>(directory)
     };
     for id in place.groups.iter().copied() {
@@ -241,6 +246,7 @@ pub(crate) fn assemble(
         ..WriterConfig::new(place.shard as u32, place.log)
     };
     let mut shard = Shard::new(Parts {
+        config: config.clone(),
         peers,
         seen: Arc::clone(&place.seen),
         clock_drift_percent: config.clock_drift_percent,
@@ -257,9 +263,7 @@ pub(crate) fn assemble(
         admission: Admission::new(config.queue_ms_max * 1_000_000, config.batch_entries_max),
         checkpoints: CheckpointPolicy::new(config, place.pull_bytes),
         catch_up_limit: (config.learn_mib_per_second > 0).then(|| Rate::new(config.learn_mib_per_second * MIB)),
-        node: config.node,
-        shard: (place.shard, config.shards),
-        shard_map,
+        shard: place.shard,
         placement: Arc::clone(&place.placement),
         moved: &place.moved,
     });

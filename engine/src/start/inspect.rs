@@ -17,7 +17,7 @@ use crate::api::outcome::GroupId;
 use crate::config::Config;
 use crate::data_dir::error::DirectoryError;
 use crate::data_dir::meta::{self, MetaV8};
-use crate::shard::recovery::Recoverer;
+use crate::shard::storage::recovery::Recoverer;
 
 /// The most attempts to read a WAL while its node is writing.
 const TRIES: usize = 3;

@@ -22,9 +22,8 @@ use crate::data_dir::seen::Seen;
 use crate::log_store::{LogPlace, LogStore};
 use crate::random::random_u128;
 use crate::shard::Shard;
-use crate::shard::formats::FormatGuard;
-use crate::shard::memory::Memory;
-use crate::shard::recovery::Recoverer;
+use crate::shard::storage::cache::Memory;
+use crate::shard::storage::recovery::Recoverer;
 use crate::start::assemble::{AssembleError, ShardPlace, assemble};
 use crate::state::large::Cutting;
 use crate::state::placements::replica_in;
@@ -197,10 +196,13 @@ impl Opening<'_> {
         let (mut shard_machine, recovery) =
             assemble(self.config, &place, &mut *segments, &mut store, machines.as_ref())?;
         let marker = self.directory.marker();
-        shard_machine.formats =
-            FormatGuard::new(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
+        shard_machine
+            .storage
+            .guard_formats(Arc::new(move |format| marker.require(format).map_err(|error| error.to_string())));
         // The node may have crashed between storing a peer's checkpoint and restoring it.
-        shard_machine.groups.indexes().for_each(|group| shard_machine.require_formats_of_state(group));
+        shard_machine.groups.indexes().for_each(|group| {
+            shard_machine.storage.require_formats_of_state(&shard_machine.groups[group], &mut shard_machine.cx)
+        });
         if recovery.segments.is_empty() && meta::was_opened(&logs, shard).map_err(failed)? {
             return Err(AssembleError::Refused(format!(
                 "the log in {} is lost, and with it this node's votes: restore its files (is the disk mounted, and is \

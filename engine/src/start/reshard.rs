@@ -35,7 +35,7 @@ use crate::data_dir::meta::{self, Directory, MetaV8};
 use crate::data_dir::peers::Peers;
 use crate::data_dir::sealed;
 use crate::log_store::{LogPlace, LogStore};
-use crate::shard::recovery::{Digest, Recoverer};
+use crate::shard::storage::recovery::{Digest, Recoverer};
 use crate::start::new_log::NewLog;
 use copy::Copier;
 

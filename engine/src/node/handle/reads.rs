@@ -8,8 +8,8 @@ use crate::api::machine::StateMachine;
 use crate::api::outcome::GroupId;
 use crate::api::reads::{CommittedEntries, Consistency, ReadError, ReadPoint};
 use crate::api::shard_map::Target;
-use crate::shard::points::{AtPoint, PointReply};
-use crate::shard::reads::Asker;
+use crate::shard::clients::Asker;
+use crate::shard::reads::read_index::{AtPoint, PointReply};
 use crate::shard::request::{Callback, ShardRequest};
 
 impl Handle {

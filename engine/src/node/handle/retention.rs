@@ -9,9 +9,9 @@ use crate::api::reads::ReadError;
 use crate::api::shard_map::Target;
 use crate::client::log_requests::{LogInfo, LogReply, LogRequest, ReaderPlace};
 use crate::data_dir::pins::{NotedPin, Placing};
-use crate::shard::pins::PlaceStep;
 use crate::shard::request::{Callback, ShardRequest};
-use crate::shard::sessions::Ask;
+use crate::shard::storage::pins::PlaceStep;
+use crate::shard::writes::sessions::Ask;
 
 const REJECTED: &str = "the node is stopping, or overloaded";
 

@@ -14,7 +14,7 @@ use crate::api::shard_map::Target;
 use crate::clock::now_ns;
 use crate::shard::group::Reply;
 use crate::shard::request::ShardRequest;
-use crate::shard::sessions::Ask;
+use crate::shard::writes::sessions::Ask;
 use crate::state::sessions::NUMBER_MAX;
 use crate::state::sessions::command::is_session;
 

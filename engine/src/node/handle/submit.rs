@@ -9,8 +9,8 @@ use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Rejection};
 use crate::api::shard_map::Target;
 use crate::api::submit::{RequestId, SubmitError};
 use crate::clock::now_ns;
-use crate::shard::forwarding::submission::{Submission, SubmitReply};
 use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
 
 impl Handle {
     /// Commits one entry of at most 1 MiB, whichever node leads the group, and resolves to its position and the state

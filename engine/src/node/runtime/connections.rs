@@ -17,7 +17,7 @@ use crate::node::shard_pairs::Pair;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
 use crate::shard::clients::CLIENT_BODY_BYTES_MAX;
-use crate::shard::links::PeerHello;
+use crate::shard::peers::peer::PeerHello;
 
 /// A connection to a peer or a client.
 pub(super) struct Link {
@@ -55,7 +55,7 @@ impl Driver {
         }
     }
 
-    fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::links::Outgoing) {
+    fn send(&self, id: u64, link: &Rc<Link>, outbox: &mut crate::shard::peers::peer::Outgoing) {
         match outbox.flush_with(|slices| link.connection.try_send(slices)) {
             Ok(true) if !link.connection.has_unsent() => {}
             Ok(_) => {
@@ -95,7 +95,7 @@ impl Driver {
         let (mut old, mut refused) = (None, false);
         self.event(|shard| match peer {
             Some((node, hello)) => {
-                old = shard.peers_on(node).find(|p| p.shard == Some(hello.shard)).and_then(|p| p.connection);
+                old = shard.peers.peers_on(node).find(|p| p.shard == Some(hello.shard)).and_then(|p| p.connection);
                 shard.peer_connected(node, id, hello);
             }
             None => refused = !shard.clients.add(id, access),
@@ -221,7 +221,7 @@ impl Driver {
     }
 
     fn notify_dialer(&self, (node, peer): (NodeId, ShardOf), event: impl FnOnce(Pair) -> DialerEvent) {
-        let own = self.shard.borrow().shard_number();
+        let own = self.shard.borrow().cx.shard;
         (self.peers)(node, event(Pair { own, peer }));
     }
 

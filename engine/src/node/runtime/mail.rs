@@ -7,7 +7,7 @@ use crate::clock::now_ns;
 use crate::node::mailbox::{Mail, Mailbox};
 use crate::node::shard_stream;
 use crate::shard::Shard;
-use crate::shard::producers::LocalShard;
+use crate::shard::requests::producers::LocalShard;
 
 /// The most messages to handle before the next turn may run.
 const MAIL_PER_TURN: usize = 4096;
@@ -62,12 +62,14 @@ fn deliver(shard: &mut Shard, mail: Mail) {
         Mail::Registrations(list) => shard.introduce(list),
         Mail::Store(done) => shard.on_store(*done),
         Mail::Applied(done) => shard.on_applied_job(*done),
-        Mail::Failed(reason) => shard.fail(reason),
+        Mail::Failed(reason) => shard.cx.fail(reason),
         Mail::Genesis(of, genesis) => shard.found(of, &genesis),
         Mail::Migration(pass) => shard.on_pass(*pass),
         Mail::Wake => shard.producers.due = true,
         Mail::Run(run) => run(&mut LocalShard { shard, producer: None }),
-        Mail::Reply { connection, request, response } => shard.respond(connection, request, response),
+        Mail::Reply { connection, request, response } => {
+            shard.clients.respond(connection, request, response, &mut shard.cx)
+        }
         Mail::Request(..)
         | Mail::Peer { .. }
         | Mail::Client { .. }

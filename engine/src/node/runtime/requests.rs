@@ -10,8 +10,8 @@ use crate::client::protocol::rejected;
 use crate::data_dir::pins::Placing;
 use crate::node::mailbox::Mail;
 use crate::node::registration::{RegistrarMessage, StatusQuery};
-use crate::shard::clients::Caller;
 use crate::shard::request::{Callback, ShardRequest};
+use crate::shard::requests::translation::Caller;
 
 type LogCallback = Callback<Result<LogReply, ReadError>>;
 
@@ -19,8 +19,8 @@ impl Driver {
     /// Posts a client's request to its target shard. The response comes back through this shard's mailbox.
     pub(super) fn forward(&self, connection: u64, request: u64, asked: ClientRequest) {
         let shard = self.shard.borrow();
-        let (target, back) = (shard.target_of(&asked), self.senders[shard.shard_number()].clone());
-        let to = &self.senders[shard.placement.shard_for(target)];
+        let (target, back) = (shard.target_of(&asked), self.senders[shard.cx.shard].clone());
+        let to = &self.senders[shard.cx.placement.shard_for(target)];
         let back = move |response| {
             if back.send(Mail::Reply { connection, request, response }).is_err() && !back.is_closed() {
                 tracing::warn!(connection, request, "a shard's mailbox is full: dropping the response to a client");
@@ -31,7 +31,7 @@ impl Driver {
         drop(shard);
         // A rejected request is dropped with its callback, so respond to the client here.
         if let Err(rejection) = sent {
-            self.event(|shard| shard.reply(connection, request, &rejected(rejection)));
+            self.event(|shard| shard.clients.reply(connection, request, &rejected(rejection), &mut shard.cx));
         }
     }
 
@@ -56,7 +56,7 @@ impl Driver {
             request => {
                 let (to, here) = {
                     let shard = self.shard.borrow();
-                    (shard.placement.shard_for(target), shard.shard_number())
+                    (shard.cx.placement.shard_for(target), shard.cx.shard)
                 };
                 if to == here {
                     self.event(|shard| shard.on_request(target.number(), request));

@@ -12,7 +12,8 @@ use crate::node::dialers::DialerEvent;
 use crate::node::mailbox::{Mail, ProposalsWake};
 use crate::node::registration::RegistrarMessage;
 use crate::node::yielding::yield_now;
-use crate::shard::{Notice, Shard};
+use crate::shard::Shard;
+use crate::shard::request::Notice;
 
 impl Driver {
     pub(super) async fn turns(self: Rc<Self>) {
@@ -39,9 +40,9 @@ impl Driver {
     /// thread would otherwise wait for the second half, which may block on a write.
     fn complete_early(&self) -> bool {
         let mut shard = self.shard.borrow_mut();
-        shard.now_ns = now_ns();
+        shard.cx.now_ns = now_ns();
         // The turn itself will report any failure.
-        shard.complete().is_ok() && shard.has_answered()
+        shard.complete().is_ok() && shard.writes.has_completed()
     }
 
     fn run_turn(&self) -> Result<(), String> {
@@ -49,14 +50,14 @@ impl Driver {
         let mut disk = self.disk();
         let mut done = Vec::new();
         loop {
-            shard.now_ns = now_ns();
+            shard.cx.now_ns = now_ns();
             if let Err(reason) = shard.complete() {
                 self.persist_suspect(&shard, &reason);
                 return Err(reason);
             }
             self.send_jobs(&mut shard);
             shard.flush(now_ns());
-            if shard.started
+            if shard.cx.started
                 && let Some(opened) = self.opened.take()
             {
                 opened().map_err(|error| format!("cannot persist that the log is open: {error}"))?;
@@ -65,31 +66,31 @@ impl Driver {
                 }
             }
             // The network path is longer, so send first, unless a large write can overlap with encryption.
-            if self.tls.is_some() && shard.disk_ops.iter().any(is_long_write) {
-                shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
+            if self.tls.is_some() && shard.storage.disk_ops().iter().any(is_long_write) {
+                shard.storage.disk_ops().drain(..).for_each(|op| disk.submit(op));
             }
             self.send_all(&mut shard);
-            shard.disk_ops.drain(..).for_each(|op| disk.submit(op));
+            shard.storage.disk_ops().drain(..).for_each(|op| disk.submit(op));
             disk.poll(&mut done);
             if done.is_empty() {
                 break;
             }
-            shard.now_ns = now_ns();
+            shard.cx.now_ns = now_ns();
             for done in done.drain(..) {
                 on_disk(&mut shard, done)?;
             }
         }
-        shard.checkpoints.ops.drain(..).for_each(|op| self.checkpoint_thread.submit(op));
+        shard.catch_up.store_ops().drain(..).for_each(|op| self.checkpoint_thread.submit(op));
         self.ticks.borrow_mut().need(shard.next_tick_ns());
-        let notices = std::mem::take(&mut shard.notices);
-        for (group, name, index) in shard.placing.readers.drain(..) {
+        let notices = std::mem::take(&mut shard.cx.notices);
+        for (group, name, index) in shard.catalog.take_readers() {
             self.pins.take(Placing { group, name, index, reply: Box::new(drop) });
         }
-        for (node, needed) in std::mem::take(&mut shard.placing.needed) {
-            (self.peers)(node, DialerEvent::Needed(shard.shard_number(), needed));
+        for (node, needed) in shard.peers.take_needed_changes() {
+            (self.peers)(node, DialerEvent::Needed(shard.cx.shard, needed));
         }
         let stop_by = self.stop_by_ns.get();
-        if stop_by > 0 && (shard.may_end() || shard.now_ns >= stop_by) {
+        if stop_by > 0 && (shard.may_end() || shard.cx.now_ns >= stop_by) {
             shard.resign_all();
             shard.complete()?;
             shard.flush(now_ns());
@@ -113,9 +114,9 @@ impl Driver {
     /// Dispatches apply jobs. Called before the second half of a turn, which may block on a write.
     fn send_jobs(&self, shard: &mut Shard) {
         if let Some(jobs) = &*self.jobs.borrow() {
-            let number = shard.shard_number();
+            let number = shard.cx.shard;
             // The apply threads outlive the shards.
-            shard.feeding.take_jobs().for_each(|job| drop(jobs.send((number, job))));
+            shard.applier.take_jobs().for_each(|job| drop(jobs.send((number, job))));
         }
     }
 
@@ -133,7 +134,7 @@ impl Driver {
 
     /// If the WAL has lost votes, persists that fact before anything else touches the WAL.
     fn persist_suspect(&self, shard: &Shard, reason: &str) {
-        if shard.own_log.suspect
+        if shard.storage.is_suspect()
             && let Err(error) = (self.suspect)(reason)
         {
             tracing::error!(%error, "cannot persist that this WAL has lost votes: do not start this node again");
@@ -152,9 +153,9 @@ impl Driver {
         let (delay, awaited, is_any, due_ns) = {
             let shard = self.shard.borrow();
             (
-                shard.delays_proposals(now_ns),
-                shard.awaited_proposals(now_ns),
-                shard.has_open_batches(),
+                shard.writes.delays_proposals(now_ns),
+                shard.writes.awaited_proposals(now_ns),
+                shard.writes.has_open_batches(),
                 shard.producers.due_ns(),
             )
         };

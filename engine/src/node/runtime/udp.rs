@@ -13,7 +13,7 @@ use crate::clock::now_ns;
 use crate::config::hosts;
 use crate::node::yielding::yield_now;
 use crate::shard::Shard;
-use crate::shard::lane::Parcel;
+use crate::shard::peers::udp_heartbeats::Parcel;
 
 /// A shard's UDP socket. Datagrams go to a node's listen address, because a connection that the node dialed may come
 /// from another address of the same host.
@@ -50,10 +50,10 @@ impl HeartbeatSocket {
 impl Driver {
     /// Sends the shard's queued datagrams without blocking.
     pub(super) fn send_datagrams(&self, shard: &mut Shard, links: &rustc_hash::FxHashMap<u64, Rc<Link>>) {
-        for parcel in std::mem::take(&mut shard.lanes.outgoing) {
+        for parcel in std::mem::take(&mut shard.peers.lanes().outgoing) {
             if let Some(udp) = &*self.udp.borrow()
                 && let Some((node, _)) = links.get(&parcel.connection).and_then(|link| link.peer)
-                && let Some(address) = shard.address_of(node).and_then(hosts::known)
+                && let Some(address) = shard.cx.address_of(node).and_then(hosts::known)
             {
                 udp.send(address, &parcel);
             }
@@ -68,7 +68,7 @@ impl Driver {
             match udp.receive(&mut buffer).await {
                 Ok(len) => {
                     let mut shard = self.shard.borrow_mut();
-                    shard.now_ns = now_ns();
+                    shard.cx.now_ns = now_ns();
                     if shard.on_datagram(&buffer[..len]) {
                         self.turn.set();
                     }

@@ -20,7 +20,7 @@ const OUTBOXES_BYTES_MAX: usize = 64 << 20;
 pub(super) const LANE_BYTES_MAX: usize = OUTBOXES_BYTES_MAX + RESPONSE_BYTES_MAX;
 
 /// Builds the response to a submission. Drops oversized state machine responses now, before they occupy a mailbox.
-pub(super) fn response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
+pub(crate) fn submit_response(outcome: Result<ExecutedBatch, SubmitError>) -> Response {
     Response::Submit(match outcome {
         Ok(ExecutedBatch { committed, answers }) => {
             let answers = answers.into_iter().map(|answer| answer.map_or(Answer::None, Answer::Bytes));

@@ -2,20 +2,24 @@
 
 use synod_core::Slot;
 
+use super::refuse;
 use crate::api::groups::{GroupChange, GroupError, GroupOutcome, directory_number};
 use crate::api::keep::Keep;
 use crate::api::outcome::{GroupId, Outcome, ProposeError, Rejection};
 use crate::api::placement::{Order, PlacementError, Replicas};
 use crate::client::log_requests::{AdminReply, AdminRequest, LogReply};
 use crate::shard::Shard;
+use crate::shard::catalog::Catalog;
+use crate::shard::context::Context;
 use crate::shard::group::{Reply, Run};
+use crate::shard::groups::Groups;
 use crate::shard::request::{Callback, ReplyTo};
-use crate::shard::sessions::Ask;
+use crate::shard::writes::sessions::Ask;
 
 /// A response, or an error message.
-pub(in crate::shard) type Response = Result<AdminReply, String>;
+pub(crate) type Response = Result<AdminReply, String>;
 
-pub(in crate::shard) fn retry(reason: impl ToString) -> AdminReply {
+pub(crate) fn retry(reason: impl ToString) -> AdminReply {
     AdminReply::Retry { reason: reason.to_string() }
 }
 
@@ -24,50 +28,28 @@ impl Shard {
     pub(super) fn on_admin(&mut self, target: GroupId, request: AdminRequest, reply: Callback<LogReply>) {
         let respond: Callback<Response> =
             Box::new(|response| reply(response.map_or_else(|text| LogReply::Failed { text }, LogReply::Admin)));
-        let now_ns = self.now_ns;
+        let now_ns = self.cx.now_ns;
         let after = |ms: u32| now_ns.saturating_add(u64::from(ms) * 1_000_000);
         match request {
-            AdminRequest::Create { group, .. } if directory_number(target) != Some(self.shard_map.directory(group)) => {
-                respond(Err(format!("group {group} belongs to directory {}", self.shard_map.directory(group))));
+            AdminRequest::Create { group, .. }
+                if directory_number(target) != Some(self.cx.shard_map.directory(group)) =>
+            {
+                respond(Err(format!("group {group} belongs to directory {}", self.cx.shard_map.directory(group))));
             }
             AdminRequest::Create { group, phase_2, replicas, token, wait_ms } => {
-                match self.earlier_creation(group, token) {
+                match earlier_creation(group, token, &self.cx, &self.groups, &self.catalog) {
                     Some(earlier) => respond(Ok(earlier)),
                     None => self.create((group, phase_2, replicas), token, after(wait_ms), respond),
                 }
             }
             AdminRequest::Keep { uid, keep } => self.keep_by_uid(target, uid, keep, respond),
             AdminRequest::Fence { node, token, hold_ms } => respond(Ok(self.fence(node, token, after(hold_ms)))),
-            AdminRequest::Forget { node, token } => respond(self.request_forgetting(node, token)),
-            AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.forgotten().collect()))),
+            AdminRequest::Forget { node, token } => respond(self.peers.request_forgetting(node, token, &mut self.cx)),
+            AdminRequest::Forgotten => respond(Ok(AdminReply::Nodes(self.peers.forgotten().collect()))),
         }
     }
 
-    /// Deduplicates a create request. Returns the response if an earlier request has taken effect, or still may.
-    fn earlier_creation(&self, group: GroupId, token: u64) -> Option<AdminReply> {
-        let receipts = &self.made.receipts;
-        if let Some(slot) = receipts.find(group, token) {
-            return Some(AdminReply::Created {
-                uid: self.made.maker.config.uid_of_group(group, slot),
-                version: slot.0,
-            });
-        }
-        let Some((at, directory)) = self.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
-        let replica = &self.groups[at];
-        // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
-        // that can take effect, and its own are pending or applied.
-        if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
-            return Some(retry(Rejection::NotLeader { leader: self.leader_of(at) }));
-        }
-        match directory.find(group) {
-            Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
-            None => {
-                (self.made.has_order_for(group) || self.placing.has_order_for(group)).then(|| retry(GroupError::Busy))
-            }
-        }
-    }
-
-    fn create(
+    pub(crate) fn create(
         &mut self,
         (group, phase_2, replicas): (GroupId, u16, Option<Replicas>),
         token: u64,
@@ -75,7 +57,7 @@ impl Shard {
         respond: Callback<Response>,
     ) {
         if let Some(replicas) = replicas {
-            let config = self.made.maker.config.clone();
+            let config = self.cx.config.clone();
             let reply = Box::new(move |outcome| {
                 respond(match outcome {
                     Ok(version) => Ok(AdminReply::Created { uid: config.uid_of_group(group, Slot(version)), version }),
@@ -101,7 +83,9 @@ impl Shard {
     }
 
     fn keep_by_uid(&mut self, id: GroupId, uid: u128, keep: Keep, respond: Callback<Response>) {
-        let Some(at) = self.groups.find(id) else { return respond(Ok(retry(self.not_here(id)))) };
+        let Some(at) = self.groups.find(id) else {
+            return respond(Ok(retry(self.catalog.not_here(id, &self.cx, &self.groups, &self.peers))));
+        };
         if self.groups[at].names.uid != uid {
             return respond(Err(format!("group {id} was dropped, and another group has its number now")));
         }
@@ -113,8 +97,33 @@ impl Shard {
                 Err(error) => Ok(retry(error)),
             });
         }));
-        let run = Run { reply, tag: 0, count: 0, submitted_ns: self.now_ns, handle: None };
+        let run = Run { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
         let proposed = self.ask(at, Ask::Keep(keep), run);
-        self.refuse(proposed);
+        refuse(proposed, &mut self.cx, &self.groups, &mut self.clients, &mut self.peers, &mut self.writes);
+    }
+}
+
+/// Deduplicates a create request. Returns the response if an earlier request has taken effect, or still may.
+fn earlier_creation(
+    group: GroupId,
+    token: u64,
+    cx: &Context,
+    groups: &Groups,
+    catalog: &Catalog,
+) -> Option<AdminReply> {
+    let receipts = catalog.receipts();
+    if let Some(slot) = receipts.find(group, token) {
+        return Some(AdminReply::Created { uid: cx.config.uid_of_group(group, slot), version: slot.0 });
+    }
+    let Some((at, directory)) = groups.directory_of(group) else { return Some(retry(Rejection::UnknownGroup)) };
+    let replica = &groups[at];
+    // Only a caught-up leader can rule out an earlier request: it has applied every proposal of earlier leaders
+    // that can take effect, and its own are pending or applied.
+    if replica.replica.epoch().is_none() || replica.apply.slot < replica.replica.log().chosen() {
+        return Some(retry(Rejection::NotLeader { leader: groups[at].leader_of() }));
+    }
+    match directory.find(group) {
+        Some((slot, _)) => Some(AdminReply::Exists { is_foreign: receipts.covers(group, slot) }),
+        None => catalog.has_command_for(group).then(|| retry(GroupError::Busy)),
     }
 }

@@ -26,7 +26,7 @@ use crate::codec::wire::kind;
 use crate::config::Config;
 use crate::data_dir::meta::{self, DirectoryLock, MetaV8};
 use crate::data_dir::peers::{Owner, Peers};
-use crate::shard::recovery::Recoverer;
+use crate::shard::storage::recovery::Recoverer;
 use crate::state::apply::ApplyState;
 use crate::state::directory::{Birth, GroupDirectory, Made};
 use crate::state::payload::Payload;

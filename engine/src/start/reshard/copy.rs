@@ -9,7 +9,7 @@ use synod_wal::ops::RecordPlace;
 use synod_wal::record::RecordHeader;
 
 use crate::api::shard_map::ShardMap;
-use crate::shard::recovery::Recoverer;
+use crate::shard::storage::recovery::Recoverer;
 use crate::start::new_log::NewLog;
 
 /// How many bytes are copied between two progress messages.

@@ -1,0 +1,375 @@
+//! Delivers committed batches to state machines: inline on the shard, or through a [queue](queue) and [jobs](job) on
+//! apply threads.
+//!
+//! With apply threads a group has two watermarks: [`Group::machine_next`] is the next index to deliver, and
+//! [`Group::applied_next`] the next to be applied. Outcomes, reads and checkpoints wait for the latter. When a queue is
+//! full, the state machine catches up from the log later, as after a restart.
+//!
+//! Invariants:
+//! - A state machine is either on its shard or in exactly one job.
+//! - A group neither migrates nor restores a checkpoint while its state machine is in a job.
+//! - The bytes in a shard's queues and jobs are bounded.
+
+use std::collections::BTreeSet;
+
+use synod_core::Slot;
+use synod_core::planted::{AnyBug, Bug, is, is_any};
+
+use super::Applier;
+use super::job::{ApplyJob, Delivery, Query, failure};
+use super::queue::{ApplyQueue, OVERHEAD_BYTES};
+use super::stalls::Stalls;
+use crate::api::answers::Answers;
+use crate::api::limits::{APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX};
+use crate::api::machine::StateMachine;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::{Group, Pending};
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::storage::Storage;
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+use std::sync::Arc;
+
+/// A shard's apply queues and jobs.
+#[derive(Default)]
+pub(crate) struct Feeding {
+    /// Byte limits for one queue, and for all queues and jobs together; `None` without apply threads.
+    limits: Option<(usize, usize)>,
+    pub(super) bytes: usize,
+    /// Groups that may have work for an apply thread. May contain duplicates.
+    due: Vec<GroupIdx>,
+    /// Groups whose next batch did not fit in the queues.
+    starved: BTreeSet<GroupIdx>,
+    jobs: Vec<ApplyJob>,
+    pub(super) loans: usize,
+    /// The number of finished jobs.
+    pub(super) ended: u64,
+    stalls: Stalls,
+}
+
+impl Feeding {
+    pub(crate) fn on_shard(stalls: Stalls) -> Self {
+        Self { stalls, ..Self::default() }
+    }
+
+    pub(crate) fn on_threads() -> Self {
+        Self::on_threads_within(APPLY_QUEUE_BYTES_MAX, APPLY_QUEUES_BYTES_MAX)
+    }
+
+    pub(crate) fn on_threads_within(queue_bytes: usize, all_bytes: usize) -> Self {
+        Self { limits: Some((queue_bytes, all_bytes)), ..Self::default() }
+    }
+
+    pub(crate) fn has_threads(&self) -> bool {
+        self.limits.is_some()
+    }
+
+    /// Takes the jobs for the driver to run. Each returns through [`Shard::on_apply_done`].
+    pub(crate) fn take_jobs(&mut self) -> impl Iterator<Item = ApplyJob> {
+        self.jobs.drain(..)
+    }
+
+    pub(crate) fn is_busy(&self) -> bool {
+        self.loans > 0 || !self.due.is_empty() || !self.starved.is_empty()
+    }
+
+    pub(crate) fn stalls(&self) -> u64 {
+        self.stalls.count()
+    }
+
+    /// Drops the jobs that the driver has not taken, including their queries.
+    pub(crate) fn abandon(&mut self) {
+        self.jobs.clear();
+    }
+}
+
+/// A group's state machine, and how far entries have been delivered to it.
+#[derive(Default)]
+pub(crate) struct GroupDelivery {
+    pub(super) machine: Option<Box<dyn StateMachine>>,
+    /// The next index to deliver to the state machine.
+    pub(super) machine_next: u64,
+    /// The state machine's queue for apply threads, allocated on first use.
+    queue: Option<Box<ApplyQueue>>,
+    /// The state machine's responses for waiting proposers.
+    pub(super) answers: Arc<Answers>,
+    /// The first slot of the large entry being reassembled for the state machine.
+    pub(super) gathers_from: Option<Slot>,
+    /// In the shard's list of groups with chosen slots to apply.
+    pub(super) chosen: bool,
+    /// A WAL read for the state machine is in flight.
+    pub(super) feeding: bool,
+    /// Entries before this index came from the state machine's own storage or a checkpoint, so they have no responses.
+    fed_from: u64,
+}
+
+impl GroupDelivery {
+    /// `restored`: the index of the checkpoint from which the state machine was restored, or 0.
+    pub(crate) fn new(machine: Option<Box<dyn StateMachine>>, next_index: u64, restored: u64) -> Self {
+        let needed = machine.as_ref().map(|machine| machine.durable_index().max(restored) + 1);
+        Self { machine, machine_next: needed.unwrap_or(next_index), fed_from: needed.unwrap_or(0), ..Self::default() }
+    }
+
+    /// Whether chosen entries are still on their way to the state machine.
+    pub(crate) fn is_in_progress(&self) -> bool {
+        self.chosen || self.feeding || self.queue.as_deref().is_some_and(ApplyQueue::is_busy)
+    }
+
+    pub(crate) fn machine(&self) -> Option<&dyn StateMachine> {
+        self.machine.as_deref()
+    }
+
+    pub(crate) fn machine_next(&self) -> u64 {
+        self.machine_next
+    }
+
+    pub(crate) fn fed_from(&self) -> u64 {
+        self.fed_from
+    }
+
+    pub(crate) fn answers(&self) -> &Answers {
+        &self.answers
+    }
+
+    pub(crate) fn chosen(&self) -> bool {
+        self.chosen
+    }
+
+    pub(crate) fn feeding(&self) -> bool {
+        self.feeding
+    }
+
+    pub(crate) fn queue(&self) -> Option<&ApplyQueue> {
+        self.queue.as_deref()
+    }
+
+    pub(crate) fn machine_mut(&mut self) -> Option<&mut (dyn StateMachine + 'static)> {
+        self.machine.as_deref_mut()
+    }
+
+    /// Takes the state machine out, to restore it on another thread or to migrate it.
+    pub(crate) fn take_machine(&mut self) -> Option<Box<dyn StateMachine>> {
+        self.machine.take()
+    }
+
+    /// Puts the state machine back. `restored`: the index of the checkpoint that it holds now, unless the restore failed.
+    pub(crate) fn return_machine(&mut self, machine: Box<dyn StateMachine>, restored: Option<u64>) {
+        assert!(self.machine.replace(machine).is_none(), "a group has one state machine");
+        if let Some(index) = restored {
+            (self.machine_next, self.fed_from) = (index + 1, index + 1);
+        }
+    }
+
+    /// Skips entries, in a group that has no state machine.
+    pub(crate) fn skip_to(&mut self, next_index: u64) {
+        self.machine_next = next_index;
+    }
+
+    /// Cancels the checkpoint that waits in the apply queue. Returns whether there was one.
+    pub(crate) fn cancel_checkpoint(&mut self) -> bool {
+        self.queue.as_mut().and_then(|queue| queue.take_checkpoint()).is_some()
+    }
+}
+
+impl Group {
+    /// Whether the group has a state machine: on the shard, in a job, or being restored.
+    pub(crate) fn has_machine(&self) -> bool {
+        self.delivery.machine.is_some() || self.checkpoints.away || self.is_machine_lent()
+    }
+
+    /// Whether the state machine is in an apply job.
+    pub(crate) fn is_machine_lent(&self) -> bool {
+        self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_lent)
+    }
+
+    /// Whether the state machine is in an apply job or has queued work.
+    pub(crate) fn is_machine_busy(&self) -> bool {
+        self.delivery.queue.as_deref().is_some_and(ApplyQueue::is_busy)
+    }
+
+    /// The first index that the state machine has not applied.
+    pub(crate) fn applied_next(&self) -> u64 {
+        self.delivery.queue.as_deref().and_then(ApplyQueue::first_unapplied).unwrap_or(self.delivery.machine_next)
+    }
+}
+
+impl Group {
+    /// Shrinks the backlog after the state machine has applied entries or was restored.
+    pub(crate) fn note_machine_progress(&mut self) {
+        let next_index = self.applied_next();
+        self.delivery.queue.iter_mut().for_each(|queue| queue.note_answered(next_index));
+    }
+
+    /// The last index that the state machine has persisted.
+    pub(crate) fn durable_index(&self) -> u64 {
+        let lent = || self.delivery.queue.as_deref().map_or(0, ApplyQueue::durable_index);
+        self.delivery.machine.as_ref().map_or_else(lent, |machine| machine.durable_index())
+    }
+
+    /// Values up to this slot may be evicted from memory. Later ones are unapplied, or are parts of a large entry that
+    /// is incomplete or being reassembled.
+    pub(crate) fn spare(&self) -> Slot {
+        let settled = self.apply.settled_slot();
+        self.delivery.gathers_from.map_or(settled, |first| settled.min(first.prev()))
+    }
+}
+
+impl Applier {
+    /// Whether the queues have room for the group's next batch. If not, delivery is retried when a job finishes.
+    pub(super) fn may_hand_over(&mut self, at: GroupIdx, groups: &Groups) -> bool {
+        let Some((queue_bytes, all_bytes)) = self.feeding.limits else { return true };
+        let group = &groups[at];
+        let is_full = group.delivery.queue.as_ref().is_some_and(|queue| queue.bytes() > queue_bytes);
+        let has_room = !is_full && self.feeding.bytes <= all_bytes || !group.has_machine();
+        if !has_room {
+            mark(Mark::ApplyQueueFull);
+            self.feeding.starved.insert(at);
+        }
+        has_room
+    }
+
+    /// Delivers the batch in `slot`, whose entries start at `first_index`, if the state machine needs it next.
+    pub(crate) fn hand_over(
+        &mut self,
+        at: GroupIdx,
+        slot: Slot,
+        first_index: u64,
+        body: &[u8],
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) {
+        let needed_index = groups[at].delivery.machine_next;
+        self.deliver(at, Delivery { slot, first_index, needed_index, large: None, bytes: body }, cx, groups);
+    }
+
+    /// Delivers a reassembled large entry whose last part is in `slot`.
+    pub(super) fn hand_over_large(
+        &mut self,
+        at: GroupIdx,
+        slot: Slot,
+        index: u64,
+        entry: Vec<u8>,
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) {
+        let (needed_index, large) = (groups[at].delivery.machine_next, Some((entry.len() as u32).to_le_bytes()));
+        self.deliver(at, Delivery { slot, first_index: index, needed_index, large, bytes: entry }, cx, groups);
+    }
+
+    pub(crate) fn deliver<B: AsRef<[u8]> + Into<Vec<u8>>>(
+        &mut self,
+        at: GroupIdx,
+        delivery: Delivery<B>,
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) {
+        let group = &mut groups[at];
+        if group.delivery.machine.is_none() && !group.is_machine_lent() || cx.has_failed() {
+            return;
+        }
+        debug_assert!(group.delivery.machine.is_none() || !group.is_machine_lent(), "a state machine has one owner");
+        let entries = delivery.entries();
+        let next = delivery.first_index + entries.len() as u64;
+        // After a power failure, a state machine with its own storage may be ahead of the log: a slot chosen by the
+        // other voters can be applied before it is durable here.
+        if !(delivery.first_index..next).contains(&delivery.needed_index) && !is(Bug::MachinesAreFedAgain) {
+            return;
+        }
+        group.delivery.machine_next = next;
+        let is_request = group.apply.requests.as_ref().is_some_and(|requests| requests.is_at(delivery.slot));
+        if is_request && delivery.needed_index == delivery.first_index {
+            group.delivery.answers.keep(delivery.first_index, entries.len());
+        }
+        if let (false, Some(machine)) = (self.feeding.has_threads(), &mut group.delivery.machine) {
+            let (id, batch) = (group.names.id, delivery.batch(entries, &**machine, &group.delivery.answers));
+            let applied = batch.and_then(|batch| self.feeding.stalls.watch(id, || machine.apply(&batch)));
+            if let Err(error) = applied {
+                cx.fail(failure(id, delivery.slot, &error));
+            }
+        } else {
+            let Delivery { slot, first_index, needed_index, large, bytes } = delivery;
+            let owned = Delivery { slot, first_index, needed_index, large, bytes: bytes.into() };
+            self.feeding.bytes += self.queue_of(at, groups).push(owned);
+        }
+    }
+
+    /// Returns the group's queue, and schedules a check for work at the end of the turn.
+    pub(super) fn queue_of<'a>(&mut self, at: GroupIdx, groups: &'a mut Groups) -> &'a mut ApplyQueue {
+        self.feeding.due.push(at);
+        groups[at].delivery.queue.get_or_insert_default()
+    }
+
+    /// Queues a query for an apply thread. The state machine must be on the shard, at the query's read index.
+    pub(crate) fn queue_query(&mut self, at: GroupIdx, query: Query, groups: &mut Groups) {
+        debug_assert!(self.feeding.has_threads() && groups[at].delivery.machine.is_some());
+        self.queue_of(at, groups).push_query(query);
+    }
+
+    /// Schedules a checkpoint on an apply thread, for when the state machine has reached `state`.
+    pub(crate) fn queue_checkpoint(&mut self, at: GroupIdx, state: ApplyState, groups: &mut Groups) {
+        self.queue_of(at, groups).plan_checkpoint(state);
+    }
+
+    /// Backpressure: charges a chosen local proposal to the group's backlog until the state machine has applied it.
+    pub(crate) fn note_unanswered(&mut self, at: GroupIdx, pending: &Pending, groups: &mut Groups) {
+        let index = groups[at].apply.next_index - 1;
+        if self.feeding.has_threads() && self.awaits_machine(&groups[at], index) {
+            self.queue_of(at, groups).note_unanswered(index, pending.bytes + OVERHEAD_BYTES * pending.runs.len());
+        }
+    }
+
+    /// Whether an outcome must wait for the state machine to apply `index`.
+    pub(crate) fn awaits_machine(&self, group: &Group, index: u64) -> bool {
+        if self.feeding.has_threads() && !is_any(AnyBug::AnswersOutrunApplyThreads) {
+            group.applied_next() <= index && group.has_machine() && !group.checkpoints.lacks
+        } else {
+            group.delivery.feeding && group.delivery.machine_next <= index
+        }
+    }
+
+    /// Whether an apply thread still has work to do for the group.
+    pub(crate) fn is_applying(&self, at: GroupIdx, groups: &Groups) -> bool {
+        groups[at].is_machine_busy() || self.feeding.starved.contains(&at)
+    }
+
+    /// Turns the work queued in this turn into jobs.
+    pub(crate) fn lend_machines(&mut self, groups: &mut Groups) {
+        while let Some(at) = self.feeding.due.pop() {
+            let Group { names, delivery: GroupDelivery { queue, machine, answers, machine_next, .. }, .. } =
+                &mut groups[at];
+            let job = queue.as_mut().and_then(|queue| queue.lend((at, names.id), machine, answers, *machine_next));
+            self.feeding.loans += usize::from(job.is_some());
+            self.feeding.jobs.extend(job);
+            debug_assert!(self.feeding.jobs.len() <= self.feeding.loans);
+        }
+    }
+
+    /// Resumes delivery to groups that hit a queue limit: idle state machines first, the longest idle first.
+    pub(super) fn feed_starved(&mut self, cx: &mut Context, groups: &mut Groups, peers: &Peers, storage: &mut Storage) {
+        let mut starved = Vec::from_iter(std::mem::take(&mut self.feeding.starved));
+        let order = |queue: &ApplyQueue| (queue.is_busy(), queue.last_job());
+        starved.sort_by_key(|at| groups[*at].delivery.queue.as_deref().map(order));
+        starved.into_iter().for_each(|at| self.feed_machine(at, cx, groups, peers, storage));
+    }
+
+    /// Drops the queue of a group that leaves the shard. Its state machine must not be in a job.
+    pub(crate) fn forget_queue(
+        &mut self,
+        at: GroupIdx,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+        storage: &mut Storage,
+    ) {
+        self.chosen.retain(|other| *other != at);
+        self.feeding.starved.remove(&at);
+        if let Some(queue) = groups[at].delivery.queue.take() {
+            assert!(!queue.is_lent(), "a group cannot leave during an apply job");
+            assert!(queue.bytes() <= self.feeding.bytes);
+            self.feeding.bytes -= queue.bytes();
+            self.feed_starved(cx, groups, peers, storage);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! A unit of work for an apply thread. A job owns the state machine, so a group has one job at a time.
+
+use std::sync::Arc;
+
+use synod_core::Slot;
+
+use crate::api::answers::Answers;
+use crate::api::batch::Batch;
+use crate::api::formats::Format;
+use crate::api::machine::{Checkpoint, CommittedBatch, MachineError, StateMachine};
+use crate::api::outcome::GroupId;
+use crate::api::reads::ReadPoint;
+use crate::shard::reads::read_index::AtPoint;
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+
+/// A committed batch on its way to a state machine. `B` holds the bytes.
+pub(crate) struct Delivery<B> {
+    pub(super) slot: Slot,
+    pub(super) first_index: u64,
+    /// The first index that the state machine needs. Lies inside the batch if the state machine has persisted a prefix.
+    pub(super) needed_index: u64,
+    /// For a large entry, its length. `bytes` is then the bare entry, not an encoded batch.
+    pub(super) large: Option<[u8; 4]>,
+    pub(super) bytes: B,
+}
+
+impl<B: AsRef<[u8]>> Delivery<B> {
+    pub(super) fn entries(&self) -> Batch<'_> {
+        match &self.large {
+            Some(end) => Batch::of_one(end, self.bytes.as_ref()),
+            None => Batch::decode(self.bytes.as_ref()).expect("batches are validated on arrival"),
+        }
+    }
+
+    /// The batch to pass to `StateMachine::apply`.
+    pub(super) fn batch<'a>(
+        &'a self,
+        entries: Batch<'a>,
+        machine: &dyn StateMachine,
+        answers: &'a Answers,
+    ) -> Result<CommittedBatch<'a>, MachineError> {
+        if self.needed_index > self.first_index && !machine.skips_what_it_holds() {
+            return Err(format!("its durable index {} is in the middle of a batch", self.needed_index - 1).into());
+        }
+        Ok(CommittedBatch::new(self.slot.0, self.first_index, entries).with_answers(answers))
+    }
+}
+
+/// The fatal error for a failed apply.
+pub(super) fn failure(group: GroupId, slot: Slot, error: &MachineError) -> String {
+    format!("the state machine of group {group} failed at slot {slot}: {error}")
+}
+
+/// A read of the state machine, and the read index at which it runs.
+pub(crate) type Query = (ReadPoint, Box<dyn FnOnce(AtPoint<'_>) + Send>);
+
+/// A snapshot of the state machine, and the formats needed to read it.
+pub(crate) type View = Result<(Box<dyn Checkpoint>, Vec<Format>), String>;
+
+pub(crate) fn freeze(machine: &mut dyn StateMachine) -> View {
+    let formats = machine.formats_of_state();
+    machine.checkpoint().map(|view| (view, formats)).map_err(|error| error.to_string())
+}
+
+/// Runs queries, then applies batches, then optionally takes a checkpoint.
+pub(crate) struct ApplyJob {
+    pub(super) at: GroupIdx,
+    pub(super) group: GroupId,
+    pub(super) machine: Box<dyn StateMachine>,
+    pub(super) answers: Arc<Answers>,
+    pub(super) queries: Vec<Query>,
+    pub(super) batches: Vec<Delivery<Vec<u8>>>,
+    /// The apply state after the batches, if a checkpoint is due there.
+    pub(super) checkpoint: Option<ApplyState>,
+}
+
+/// A finished job, which returns the state machine to its shard.
+pub(crate) struct ApplyDone {
+    pub(super) at: GroupIdx,
+    pub(super) machine: Box<dyn StateMachine>,
+    /// An error stops the node.
+    pub(super) result: Result<Option<(ApplyState, View)>, String>,
+}
+
+impl ApplyJob {
+    pub(crate) fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// Runs the job. Blocks for as long as the state machine does.
+    pub(crate) fn run(mut self) -> ApplyDone {
+        for (point, query) in std::mem::take(&mut self.queries) {
+            query(Ok((point, Some(&*self.machine))));
+        }
+        let result = self.apply().map(|()| self.checkpoint.map(|state| (state, freeze(&mut *self.machine))));
+        ApplyDone { at: self.at, machine: self.machine, result }
+    }
+
+    pub(crate) fn apply(&mut self) -> Result<(), String> {
+        let Some(first) = self.batches.first() else { return Ok(()) };
+        let batches: Result<Vec<_>, _> =
+            self.batches.iter().map(|of| of.batch(of.entries(), &*self.machine, &self.answers)).collect();
+        let applied = batches.and_then(|batches| self.machine.apply_batches(&batches));
+        applied.map_err(|error| match self.batches.len() {
+            1 => failure(self.group, first.slot, &error),
+            count => format!("{}, or in the {} batches after it", failure(self.group, first.slot, &error), count - 1),
+        })
+    }
+}

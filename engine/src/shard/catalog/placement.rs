@@ -1,0 +1,160 @@
+//! Placed groups, which have replicas on only some of the nodes. See `docs/internals/placement.md`.
+//!
+//! A catalog's leader handles admin commands ([`orders`]). Each node creates and deletes its [`replicas`] to match its
+//! copy of the catalog. A group's leader changes the [`voters`] to match, and reports completion. Nodes that share no
+//! group need no [`connections`]. This file holds the shared state and the message handling.
+
+pub(crate) mod commands;
+pub(crate) mod connections;
+pub(crate) mod layout;
+pub(crate) mod replicas;
+pub(crate) mod steps;
+pub(crate) mod voters;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod_core::Slot;
+
+use super::Catalog;
+use crate::api::outcome::{GroupId, NodeId};
+use crate::codec::wire::placement::{PlacementMessage, Profile, append_greeting};
+use crate::shard::context::Context;
+use crate::shard::group::GroupKind;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
+use crate::state::placements::{Assignment, Stage};
+use commands::Orders;
+
+/// The limits on replica incarnations per wire frame, and per peer.
+const STAYS_AT_ONCE: usize = 4096;
+const STAYS_MAX: usize = 1 << 20;
+
+/// A replica's view of its group's placement.
+pub(crate) struct Placed {
+    pub(super) assignment: Assignment,
+    /// When to take the next step of a replica move.
+    due_ns: u64,
+    /// The commit index when this leader began to wait for new voters.
+    goal: Option<Slot>,
+    /// The peers that have reached `goal`.
+    caught_up: Vec<usize>,
+    /// This leader is being removed, and has already attempted a leadership transfer.
+    handed_over: bool,
+    /// The leader that is waiting for this replica to catch up.
+    awaited_by: Option<usize>,
+}
+
+impl Placed {
+    /// Whether a new replica may skip entries that the peers in `without` lack. During a move, the leader must be one
+    /// of them: it may be about to delete the only copy.
+    pub(crate) fn may_skip(&self, without: &BTreeSet<usize>) -> bool {
+        self.assignment.stage == Stage::Settled || self.awaited_by.is_some_and(|leader| without.contains(&leader))
+    }
+
+    pub(crate) fn assignment(&self) -> &Assignment {
+        &self.assignment
+    }
+}
+
+/// A shard's pending placement work.
+#[derive(Default)]
+pub(crate) struct Placing {
+    orders: Orders,
+    /// Groups to reconcile with their catalog: in this turn, and at the next tick.
+    changed: BTreeSet<GroupId>,
+    later: BTreeSet<GroupId>,
+    /// Replicas to delete, each once this WAL frame has made its removal durable.
+    leaving: BTreeMap<GroupIdx, u64>,
+    /// Groups with a replica move in progress.
+    moving: BTreeSet<GroupIdx>,
+    /// A local catalog has placements, so peers must support placement.
+    in_use: bool,
+    /// When to recompute which peers are needed.
+    connections_due_ns: u64,
+    /// For the driver: reader cursors to set, or to delete (`None`).
+    pub(crate) readers: Vec<(GroupId, String, Option<u64>)>,
+}
+
+impl Placing {
+    pub(crate) fn is_any(&self) -> bool {
+        self.orders.is_any() || !self.later.is_empty() || !self.moving.is_empty()
+    }
+
+    /// Whether a command for this group is in flight.
+    pub(super) fn has_order_for(&self, id: GroupId) -> bool {
+        self.orders.is_for(id)
+    }
+
+    /// Whether a command that gives this node a replica is in flight.
+    pub(super) fn has_order_naming(&self, node: NodeId) -> bool {
+        self.orders.names(node)
+    }
+}
+
+/// Every segment begins with a summary of each group. This limit keeps the summaries from filling the segment.
+const GROUPS_PER_SEGMENT_MIB: u64 = 1024;
+
+impl Catalog {
+    /// Sends the initial placement messages on a new connection.
+    pub(crate) fn greet(&self, peer: usize, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        let now_us = cx.now_us();
+        (peers[peer].profile, peers[peer].greeted_ns) = (None, cx.now_ns);
+        peers[peer].stays.clear();
+        peers[peer].push_control(append_greeting, now_us);
+        let stays = groups.iter().filter(|group| group.stay > 0).map(|group| (group.names.uid, group.stay));
+        let stays: Vec<_> = stays.collect();
+        // Even an empty list locks out an earlier release, which would ignore the catalog's placement commands.
+        for stays in stays.chunks(STAYS_AT_ONCE).chain(self.placing.in_use.then_some(&[][..])) {
+            peers.tell(peer, &PlacementMessage::Stays(stays.to_vec()), cx);
+        }
+        (peers[peer].needs, peers[peer].needed_ns) = (true, cx.now_ns);
+        if !peers[peer].needed {
+            peers.tell(peer, &PlacementMessage::Needs(false), cx);
+        }
+    }
+
+    /// Schedules all placed groups for reconciliation: at startup, and when peers are added.
+    pub(crate) fn look_at_placed(&mut self, cx: &Context, groups: &Groups, peers: &mut Peers) {
+        for at in groups.indexes() {
+            if groups[at].kind == GroupKind::Directory {
+                self.note_placements(at, true, cx, groups, peers);
+            }
+        }
+    }
+
+    /// Schedules a catalog's most recently changed group, or `all` its placed groups, for reconciliation.
+    pub(crate) fn note_placements(
+        &mut self,
+        directory: GroupIdx,
+        all: bool,
+        cx: &Context,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) {
+        let Some(placements) = groups[directory].apply.directory.placements() else { return };
+        self.placing.changed.insert(placements.last);
+        if all {
+            self.placing.changed.extend(placements.groups.keys());
+        }
+        if !std::mem::replace(&mut self.placing.in_use, true) {
+            peers.tell_all(&PlacementMessage::Stays(Vec::new()), cx);
+        }
+    }
+}
+
+fn profile(cx: &Context) -> Profile {
+    let config = &cx.config;
+    let directories = cx.shard_map.first_shards.div_ceil(cx.shards as u64);
+    let groups_max = config.segment_mib * GROUPS_PER_SEGMENT_MIB / directories;
+    Profile {
+        zone: config.zone.clone(),
+        capacity: config.capacity,
+        groups_max,
+        groups_everywhere: config.groups_everywhere,
+    }
+}
+
+pub(crate) fn on_greeting(peer: usize, cx: &Context, peers: &mut Peers) {
+    peers.tell(peer, &PlacementMessage::Profile(profile(cx)), cx);
+}

@@ -1,0 +1,48 @@
+//! Replica moves: a placed group's leader changes one voter at a time until the voters match the catalog.
+//!
+//! Invariants:
+//! - The group's own log records the assignment version that it follows, and a leader acts only on that version. So a
+//!   leader with a stale catalog never promotes a replica that is about to be deleted.
+//! - A move is reported as complete only when every target voter has persisted the log through the last configuration.
+
+use synod_core::Slot;
+
+use super::Placed;
+use crate::codec::wire::placement::PlacementMessage;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+
+/// The retry interval for messages and proposals.
+pub(super) const AGAIN_NS: u64 = 50_000_000;
+pub(super) const HAND_OVER_NS: u64 = 500_000_000;
+/// A new voter may lag by this many slots, which can be chosen while its response is in flight.
+const LAG_MAX: u64 = 256;
+
+impl Group {
+    pub(crate) fn placed(&mut self) -> &mut Placed {
+        self.placed.as_mut().expect("only placed groups move")
+    }
+}
+
+pub(super) fn await_peer(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
+    let (uid, chosen) = (group.names.uid, group.replica.log().chosen());
+    group.placed().goal.get_or_insert(chosen);
+    group.placed().due_ns = cx.now_ns + AGAIN_NS;
+    let readers = group.readers().map(|(name, index)| (name.to_owned(), index)).collect();
+    peers.tell(peer, &PlacementMessage::Awaited { uid, readers }, cx);
+}
+
+pub(super) fn on_reached(peer: usize, uid: u128, reached: Slot, groups: &mut Groups, peers: &Peers) {
+    let Some(at) = groups.find_uid(uid).filter(|at| peers.is_current(&groups[*at], peer)) else { return };
+    let group = &mut groups[at];
+    let keeps_up = reached.0.saturating_add(LAG_MAX) >= group.replica.log().chosen().0;
+    if let Some(placed) = &mut group.placed
+        && placed.goal.is_some_and(|goal| goal <= reached && keeps_up)
+        && !placed.caught_up.contains(&peer)
+    {
+        placed.caught_up.push(peer);
+        placed.due_ns = 0;
+    }
+}

@@ -1,0 +1,569 @@
+//! Schedules state machine checkpoints (snapshots) and manages their retention.
+//!
+//! Invariants ([on-demand](demand) checkpoints are exempt from the first and the last):
+//! - A checkpoint's state machine has applied exactly the entries of the apply state that is stored with it.
+//! - A shard writes at most [`WRITES_MAX`] checkpoints at a time, fewer if they are large, and one per group.
+//! - A group retains its newest [`KEPT_MAX`] checkpoints, plus older ones that a peer is still fetching.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use synod_core::planted::{AnyBug, is_any};
+use synod_core::{RecordSeq, Slot};
+
+use super::CatchUp;
+use super::fetch::{Fetch, Fetches};
+use super::limit::Rate;
+use super::on_demand::may_checkpoint_ahead;
+use crate::api::limits::MIB;
+use crate::api::machine::StateMachine;
+use crate::api::outcome::GroupId;
+use crate::checkpoint::format::FormatError;
+use crate::checkpoint::writing::WriteRequest;
+use crate::checkpoint::{Kept, SMALL_BYTES, StoreDone, StoreOp, WRITES_MAX};
+use crate::config::Config;
+use crate::marks::{Mark, mark};
+use crate::shard::apply::Applier;
+use crate::shard::apply::job::{View, freeze};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::storage::Storage;
+use crate::state::apply::ApplyState;
+use crate::state::formats::EXTENDED_CHECKPOINTS;
+use crate::state::group_idx::GroupIdx;
+
+/// The limit on concurrent writes of large checkpoints: each holds a frozen view in memory.
+const LARGE_WRITES_MAX: usize = 2;
+/// How many queued large checkpoints a small one may overtake. Bounds the work per tick.
+const OVERTAKEN_MAX: usize = 256;
+/// Checkpoints retained per group, besides those that peers are fetching.
+pub(crate) const KEPT_MAX: usize = 2;
+/// A checkpoint and the log after it are retained for this long after a peer's last request.
+pub(super) const SERVED_NS: u64 = 10_000_000_000;
+/// The backoff after a failed checkpoint.
+const RETRY_NS: u64 = 5_000_000_000;
+/// How often to check for checkpoints that are due by age.
+const SWEEP_NS: u64 = 1_000_000_000;
+/// The limit on callers waiting for a group's checkpoint.
+const WAITERS_MAX: usize = 64;
+
+/// Receives the last index that a requested checkpoint covers, or an error.
+pub(crate) type CheckpointReply = Box<dyn FnOnce(Result<u64, String>) + Send>;
+
+/// Checkpoint thresholds and transfer limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckpointPolicy {
+    entries: u64,
+    bytes: u64,
+    age_ns: u64,
+    /// The rate limit for fetching checkpoints.
+    fetch: Rate,
+    /// The chunk size for fetching checkpoints.
+    pub(super) pull_bytes: u32,
+}
+
+impl CheckpointPolicy {
+    pub(crate) fn new(config: &Config, pull_bytes: u32) -> Self {
+        let or_never = |number: u64| if number == 0 { u64::MAX } else { number };
+        Self {
+            entries: or_never(config.checkpoint_entries),
+            bytes: or_never(config.checkpoint_mib.saturating_mul(MIB)),
+            age_ns: or_never(config.checkpoint_seconds.saturating_mul(1_000_000_000)),
+
+            fetch: Rate::new(config.catch_up_mib_per_second * MIB),
+            pull_bytes,
+        }
+    }
+}
+
+/// Retention for a peer that is catching up from a checkpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Served {
+    /// The slot of the checkpoint being fetched; afterwards, the slot before the first that the peer requests.
+    slot: Slot,
+    until_ns: u64,
+}
+
+/// A group's checkpoints and the operations in progress on them.
+#[derive(Default)]
+#[repr(C)]
+pub(crate) struct GroupCheckpoints {
+    // The fields used for every slot come first, in one cache line.
+    /// The state machine supports checkpoints.
+    pub(crate) taken: bool,
+    /// Checkpoints are taken only when a replica needs one.
+    pub(super) on_demand: bool,
+    /// Entries and bytes applied since the last checkpoint.
+    entries: u64,
+    bytes: u64,
+    /// Jitter for all thresholds, in thousandths, so that equally loaded groups do not all write at once.
+    scale: u64,
+    /// Once this record is durable, restore the state machine from the newest checkpoint.
+    pub(super) restore: Option<RecordSeq>,
+
+    /// The complete, durable checkpoints, newest last.
+    pub(crate) kept: VecDeque<Kept>,
+    pub(super) writing: bool,
+    /// The group is in the shard's `due` queue.
+    wanted: bool,
+    pub(super) waiters: Vec<CheckpointReply>,
+    /// How many `waiters`, from the front, predate the checkpoint being written.
+    pub(super) asked_before: usize,
+    taken_ns: u64,
+    /// When the newest checkpoint became durable.
+    pub(super) kept_ns: u64,
+    not_before_ns: u64,
+    /// By peer index.
+    pub(super) served: BTreeMap<usize, Served>,
+    /// The store holds the state machine and is restoring it.
+    pub(crate) away: bool,
+    /// The state machine needs trimmed entries that no local checkpoint covers: a peer must provide a checkpoint.
+    pub(crate) lacks: bool,
+    pub(super) fetch: Option<Box<Fetch>>,
+}
+
+impl std::fmt::Debug for GroupCheckpoints {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let kept: Vec<u64> = self.kept.iter().map(|kept| kept.slot().0).collect();
+        let Self { writing, away, restore, lacks, fetch, .. } = self;
+        write!(f, "checkpoints {kept:?} writing {writing} away {away} restore {restore:?} lacks {lacks} {fetch:?}")
+    }
+}
+
+impl GroupCheckpoints {
+    /// When the last checkpoint was taken (0 if before startup); `None` if nothing was applied since.
+    pub(crate) fn outdated_since_ns(&self) -> Option<u64> {
+        (self.is_periodic() && self.entries > 0).then_some(self.taken_ns)
+    }
+
+    /// Whether checkpoints are taken regularly, so that the newest covers all trimmed entries.
+    pub(crate) fn is_periodic(&self) -> bool {
+        self.taken && !self.on_demand
+    }
+
+    pub(crate) fn new(uid: u128, machine: Option<&dyn StateMachine>, newest: Option<Kept>) -> Self {
+        let taken = machine.is_some_and(StateMachine::takes_checkpoints);
+        let on_demand = taken && machine.is_some_and(StateMachine::checkpoints_on_demand);
+        // Any uniform hash will do.
+        let scale = 750 + (uid.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as u64 % 500;
+        Self { kept: newest.into_iter().collect(), taken, on_demand, scale, ..Self::default() }
+    }
+
+    /// Whether a checkpoint is being written or restored.
+    pub(crate) fn is_under_way(&self) -> bool {
+        self.writing || self.away || self.restore.is_some()
+    }
+
+    pub(crate) fn newest(&self) -> Option<&Kept> {
+        self.kept.back()
+    }
+
+    /// The checkpoint that a peer is fetching or catching up from.
+    pub(super) fn served_to(&self, peer: usize, now_ns: u64) -> Option<&Kept> {
+        let served = self.served.get(&peer).filter(|served| served.until_ns > now_ns)?;
+        self.kept.iter().find(|kept| kept.slot() == served.slot)
+    }
+
+    /// The slot after which the log is retained for peers that are catching up from a checkpoint.
+    pub(crate) fn served_from(&self, now_ns: u64) -> Option<Slot> {
+        self.served.values().filter(|served| served.until_ns > now_ns).map(|served| served.slot).min()
+    }
+
+    /// The last slot that a checkpoint covers.
+    pub(crate) fn slot(&self) -> Slot {
+        self.newest().map_or(Slot::ZERO, Kept::slot)
+    }
+
+    /// The last index that a checkpoint covers.
+    pub(crate) fn index(&self) -> u64 {
+        self.newest().map_or(0, Kept::index)
+    }
+
+    pub(crate) fn scaled(&self, threshold: u64) -> u64 {
+        (threshold / 1000).saturating_mul(self.scale).saturating_add(threshold % 1000 * self.scale / 1000)
+    }
+
+    pub(crate) fn on_demand(&self) -> bool {
+        self.on_demand
+    }
+
+    pub(crate) fn restore(&self) -> &Option<RecordSeq> {
+        &self.restore
+    }
+
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.fetch.is_some()
+    }
+
+    pub(crate) fn cancel_fetch(&mut self) {
+        self.fetch = None;
+    }
+}
+
+/// A shard's checkpoint scheduler.
+#[derive(Debug)]
+pub(crate) struct Checkpoints {
+    pub(super) policy: CheckpointPolicy,
+    /// Operations to submit to the checkpoint store.
+    pub(crate) ops: Vec<StoreOp>,
+    /// Groups whose checkpoint is due.
+    due: VecDeque<GroupIdx>,
+    /// Groups whose checkpoint is being written, and whether it may be large.
+    writing: BTreeMap<GroupIdx, bool>,
+    /// The size of the last checkpoint written: the estimate for groups that have none yet.
+    pub(super) last_bytes: u64,
+    sweep_ns: u64,
+    /// When to check again for groups that will soon block a segment's reclamation.
+    ahead_ns: u64,
+    /// The newest segment that this check has covered.
+    ahead_generation: u64,
+    pub(super) transfers: Fetches,
+}
+
+impl std::fmt::Debug for StoreOp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("StoreOp")
+    }
+}
+
+impl Checkpoints {
+    pub(crate) fn new(policy: CheckpointPolicy) -> Self {
+        let transfers = Fetches::new(policy.fetch);
+        Self {
+            policy,
+            ops: Vec::new(),
+            due: VecDeque::new(),
+            writing: BTreeMap::new(),
+            last_bytes: u64::MAX,
+            sweep_ns: 0,
+            ahead_ns: 0,
+            ahead_generation: 0,
+
+            transfers,
+        }
+    }
+}
+
+impl CatchUp {
+    /// Counts an applied batch towards the checkpoint thresholds.
+    pub(crate) fn note_applied(&mut self, at: GroupIdx, entries: u64, bytes: u64, cx: &Context, groups: &mut Groups) {
+        let policy = self.checkpoints.policy;
+        let of = &mut groups[at].checkpoints;
+        if of.is_periodic() {
+            of.entries += entries;
+            of.bytes += bytes;
+            if of.entries >= of.scaled(policy.entries) || of.bytes >= of.scaled(policy.bytes) {
+                self.want_checkpoint(at, cx, groups);
+            }
+        }
+    }
+
+    /// Queues a checkpoint of the group, unless one is pending or the group is backing off.
+    pub(crate) fn want_checkpoint(&mut self, at: GroupIdx, cx: &Context, groups: &mut Groups) {
+        let now_ns = cx.now_ns;
+        let of = &mut groups[at].checkpoints;
+        if of.taken && !of.wanted && !of.writing && of.not_before_ns <= now_ns {
+            of.wanted = true;
+            self.checkpoints.due.push_back(at);
+        }
+    }
+
+    /// Replaces an unreadable checkpoint. A damaged one is deleted first, or an idle group would never take another.
+    pub(crate) fn replace_checkpoint(
+        &mut self,
+        at: GroupIdx,
+        slot: Slot,
+        error: &FormatError,
+        cx: &Context,
+        groups: &mut Groups,
+    ) {
+        let group = &mut groups[at];
+        tracing::error!(group = group.names.id, %slot, %error, "a checkpoint cannot be read");
+        // Several reads can fail, and a later failure must not delete the replacement that is being written.
+        let place = group.checkpoints.kept.iter().position(|kept| kept.slot() == slot);
+        if let Some(place) = place.filter(|_| error.is_damage() && !is_any(AnyBug::DamagedCheckpointsStay)) {
+            group.checkpoints.kept.remove(place);
+            self.checkpoints.ops.push(StoreOp::Remove { uid: group.names.uid, slot: slot.0 });
+        }
+        self.want_checkpoint(at, cx, groups);
+    }
+
+    /// Takes a checkpoint at a caller's request.
+    pub(crate) fn request_checkpoint(
+        &mut self,
+        id: GroupId,
+        reply: CheckpointReply,
+        cx: &Context,
+        groups: &mut Groups,
+    ) {
+        let Some(at) = groups.find(id) else { return reply(Err(format!("there is no group {id} on this node"))) };
+        let of = &mut groups[at].checkpoints;
+        if !of.taken {
+            return reply(Err(format!("the state machine of group {id} takes no checkpoints")));
+        }
+        if of.waiters.len() == WAITERS_MAX {
+            return reply(Err("too many wait for a checkpoint of this group: try again when they have it".into()));
+        }
+        of.waiters.push(reply);
+        self.want_checkpoint(at, cx, groups);
+    }
+
+    /// Starts due checkpoints, within the concurrency limits. Called on ticks.
+    pub(crate) fn take_checkpoints(
+        &mut self,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+        storage: &mut Storage,
+        applier: &mut Applier,
+    ) {
+        if cx.now_ns >= self.checkpoints.sweep_ns {
+            self.checkpoints.sweep_ns = groups.next_sweep_ns(SWEEP_NS, cx);
+            for at in groups.indexes() {
+                let (now_ns, policy) = (cx.now_ns, self.checkpoints.policy);
+                let of = &groups[at].checkpoints;
+                let old =
+                    of.outdated_since_ns().is_some_and(|ns| now_ns.saturating_sub(ns) >= of.scaled(policy.age_ns));
+                if old || !of.waiters.is_empty() {
+                    self.want_checkpoint(at, cx, groups);
+                }
+                storage.expire_pins(&mut groups[at], cx);
+                self.drop_old_checkpoints(&mut groups[at], cx);
+                self.drop_unused_checkpoints(&mut groups[at], cx);
+            }
+        }
+        self.take_due_checkpoints(cx, groups, peers, storage, applier);
+    }
+
+    pub(super) fn take_due_checkpoints(
+        &mut self,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+        storage: &mut Storage,
+        applier: &mut Applier,
+    ) {
+        while self.checkpoints.writing.len() < WRITES_MAX {
+            let large = self.checkpoints.writing.values().filter(|large| **large).count();
+            // Small checkpoints overtake large ones. A group's first, of unknown size, may exceed the limit by one.
+            let may_begin = |at: &GroupIdx| {
+                let is_first = groups[*at].checkpoints.newest().is_none();
+                !self.may_be_large(&groups[*at]) || large < LARGE_WRITES_MAX + usize::from(is_first)
+            };
+            let Some(place) = self.checkpoints.due.iter().take(OVERTAKEN_MAX).position(may_begin) else { return };
+            let at = self.checkpoints.due.remove(place).expect("it was just found");
+            groups[at].checkpoints.wanted = false;
+            self.take_checkpoint(at, cx, groups, peers, storage, applier);
+        }
+    }
+
+    fn may_be_large(&self, group: &Group) -> bool {
+        group.checkpoints.newest().map_or(self.checkpoints.last_bytes, |kept| kept.bytes) > SMALL_BYTES
+    }
+
+    /// Takes checkpoints early, so that the WAL stays within its budget. This affects groups with entries in the
+    /// segments that must be reclaimed once the last quarter of the budget is written.
+    pub(crate) fn take_checkpoints_ahead(&mut self, cx: &Context, groups: &mut Groups, storage: &Storage) {
+        let ahead = storage.retain_bytes() / 4 * 3;
+        if storage.writer().bytes_live() <= ahead
+            || cx.now_ns < self.checkpoints.ahead_ns
+            || is_any(AnyBug::CheckpointsWaitInLine)
+        {
+            return;
+        }
+        self.checkpoints.ahead_ns = groups.next_sweep_ns(0, cx);
+        let mut left = storage.writer().bytes_live();
+        let goes = storage.writer().segments().take_while(|segment| {
+            left = left.saturating_sub(segment.segment_bytes);
+            segment.sealed && left >= ahead
+        });
+        // The WAL may have grown by many segments since the last check. A group skipped here would be checkpointed only
+        // once it blocks the oldest segment, a few groups at a time, which is slower than the WAL can grow.
+        let seen = self.checkpoints.ahead_generation;
+        let goes: Vec<u64> = goes.map(|segment| segment.generation).filter(|generation| *generation >= seen).collect();
+        self.checkpoints.ahead_generation = goes.last().copied().unwrap_or(seen);
+        let durable = storage.writer().durable_through();
+        let keeps = |generation: u64, (uid, slot): (u128, u64)| {
+            let at = groups.find_uid(uid)?;
+            let group = &groups[at];
+            let begin = || {
+                group.retention.anchors().first_from(Slot(slot), generation, durable).map_or(Slot(slot), |of| of.slot)
+            };
+            (group.checkpoints.is_periodic() && group.checkpoints.slot() < begin()).then_some(at)
+        };
+        let lacks: Vec<GroupIdx> = goes
+            .into_iter()
+            .flat_map(|generation| {
+                storage.index().segment_slots(generation).filter_map(move |of| keeps(generation, of))
+            })
+            .collect();
+        lacks.into_iter().for_each(|at| self.want_checkpoint(at, cx, groups));
+    }
+
+    pub(crate) fn take_checkpoint(
+        &mut self,
+        at: GroupIdx,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+        storage: &mut Storage,
+        applier: &mut Applier,
+    ) {
+        let (large, is_ahead) = (self.may_be_large(&groups[at]), may_checkpoint_ahead(&groups[at], peers));
+        let group = &mut groups[at];
+        let has_machine = group.has_machine();
+        let of = &mut group.checkpoints;
+        // An apply thread freezes the state machine when it reaches this state, however far it lags now.
+        let gets_here =
+            applier.feeding().has_threads() && group.delivery.machine_next() < group.apply.next_index && !of.lacks;
+        let is_ready = group.delivery.machine_next() == group.apply.next_index || gets_here || is_ahead;
+        if !has_machine || !is_ready || group.still || of.away || of.restore.is_some() {
+            // The group is not ready, for example because its state machine lags or is about to be restored: retry
+            // later.
+            mark(Mark::CheckpointPutOff);
+            return;
+        }
+        if of.slot() >= group.apply.settled_slot() {
+            let index = of.index();
+            of.waiters.drain(..).for_each(|reply| reply(Ok(index)));
+            return;
+        }
+        of.writing = true;
+        of.asked_before = of.waiters.len();
+        self.checkpoints.writing.insert(at, large);
+        let state = group.apply.settled();
+        match group.delivery.machine_mut().filter(|_| !applier.feeding().has_threads()) {
+            Some(machine) => {
+                let view = freeze(machine);
+                self.write_view(at, state, view, cx, groups, storage);
+            }
+            None => applier.queue_checkpoint(at, state, groups),
+        }
+    }
+
+    /// Writes a view of the state machine, frozen at `state`, as a checkpoint.
+    pub(crate) fn write_view(
+        &mut self,
+        at: GroupIdx,
+        state: ApplyState,
+        view: View,
+        cx: &mut Context,
+        groups: &mut Groups,
+        storage: &mut Storage,
+    ) {
+        let (view, formats) = match view {
+            Ok(frozen) => frozen,
+            Err(reason) => {
+                self.end_checkpoint(at, groups);
+                return checkpoint_failed(&mut groups[at], &reason, cx);
+            }
+        };
+        formats.into_iter().for_each(|format| storage.require_format(format, cx));
+        if storage.format_failed() {
+            return;
+        }
+        let group = &mut groups[at];
+        let ahead = group.applied_next().saturating_sub(state.next_index);
+        let of = &mut group.checkpoints;
+        // Entries applied after `state` count towards the next checkpoint.
+        of.entries = group.apply.next_index - state.next_index;
+        (of.bytes, of.taken_ns) = (0, cx.now_ns);
+        tracing::debug!(group = group.names.id, slot = %state.slot, "a checkpoint is taken");
+        self.checkpoints.ops.push(StoreOp::Write(WriteRequest { group: at, uid: group.names.uid, state, ahead, view }));
+    }
+
+    /// Ends a checkpoint write that has completed, failed or been cancelled.
+    pub(super) fn end_checkpoint(&mut self, at: GroupIdx, groups: &mut Groups) {
+        self.checkpoints.writing.remove(&at);
+        groups[at].checkpoints.writing = false;
+    }
+
+    /// Registers a durable checkpoint and deletes obsolete ones.
+    pub(super) fn keep_checkpoint(&mut self, group: &mut Group, kept: Kept, cx: &mut Context, storage: &mut Storage) {
+        if kept.is_extended {
+            storage.require_format(EXTENDED_CHECKPOINTS, cx);
+        }
+        if kept.slot() <= group.checkpoints.slot() {
+            return;
+        }
+        group.checkpoints.kept.push_back(kept);
+        group.checkpoints.kept_ns = cx.now_ns;
+        self.drop_old_checkpoints(group, cx);
+    }
+
+    /// Deletes all but the newest checkpoints and those being fetched: a peer that kept restarting would never finish.
+    fn drop_old_checkpoints(&mut self, group: &mut Group, cx: &Context) {
+        let now_ns = cx.now_ns;
+        let (uid, of) = (group.names.uid, &mut group.checkpoints);
+        of.served.retain(|_, served| served.until_ns > now_ns);
+        let mut older = of.kept.len().saturating_sub(KEPT_MAX);
+        of.kept.retain(|kept| {
+            let stays = older == 0 || of.served.values().any(|served| served.slot == kept.slot());
+            older = older.saturating_sub(1);
+            if !stays {
+                self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });
+            }
+            stays
+        });
+    }
+
+    /// Deletes a removed group's checkpoints and fails its waiters.
+    pub(crate) fn forget_checkpoints(&mut self, uid: u128, of: GroupCheckpoints) {
+        let over = of.kept.iter().map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
+        self.checkpoints.ops.extend(over);
+        of.waiters.into_iter().for_each(|reply| reply(Err("the group is no longer on this shard".into())));
+    }
+
+    /// Cleans up after a store operation whose group has been removed.
+    pub(super) fn on_store_for_nobody(&mut self, group: GroupIdx, done: StoreDone, groups: &Groups) {
+        let uid = groups[group].names.uid;
+        let kept = match done {
+            StoreDone::Written { result, .. } => {
+                self.checkpoints.writing.remove(&group);
+                result.ok()
+            }
+            StoreDone::Finished { result, .. } => result.ok(),
+            StoreDone::Restored { mut machine, .. } => {
+                machine.dropped();
+                None
+            }
+            StoreDone::Read { .. } | StoreDone::Begun { .. } | StoreDone::Appended { .. } => None,
+            StoreDone::Exported { .. } | StoreDone::Imported { .. } | StoreDone::Noted { .. } => None,
+        };
+        if let Some(kept) = kept {
+            self.checkpoints.ops.push(StoreOp::Remove { uid, slot: kept.slot().0 });
+        }
+    }
+
+    /// Cancels the scheduled checkpoint, because the state machine will skip past it or the group is being removed.
+    pub(crate) fn cancel_queued_checkpoint(&mut self, at: GroupIdx, groups: &mut Groups) {
+        if groups[at].delivery.cancel_checkpoint() {
+            self.end_checkpoint(at, groups);
+        }
+    }
+}
+
+pub(super) fn checkpoint_failed(group: &mut Group, reason: &str, cx: &Context) {
+    mark(Mark::CheckpointFailed);
+    group.checkpoints.not_before_ns = cx.now_ns + RETRY_NS;
+    tracing::error!(group = group.names.id, reason, "no checkpoint: it is tried again, and the log grows meanwhile");
+    let reason = format!("no checkpoint could be taken: {reason}");
+    group.checkpoints.waiters.drain(..).for_each(|reply| reply(Err(reason.clone())));
+}
+
+/// Retains the checkpoint at `slot` for a peer that was offered it or is fetching it.
+pub(super) fn note_served(group: &mut Group, peer: usize, slot: Slot, cx: &Context) {
+    let until_ns = cx.now_ns + SERVED_NS;
+    group.checkpoints.served.insert(peer, Served { slot, until_ns });
+}
+
+/// Handles a peer's learn request: if the peer is catching up from a checkpoint, extends the log's retention.
+pub(super) fn note_learner(group: &mut Group, peer: usize, from: Slot, cx: &Context) {
+    let now_ns = cx.now_ns;
+    let served = group.checkpoints.served.get_mut(&peer);
+    if let Some(served) = served.filter(|served| served.until_ns > now_ns) {
+        // During the fetch, the peer still requests slots that the checkpoint covers.
+        *served = Served { slot: served.slot.max(Slot(from.0.saturating_sub(1))), until_ns: now_ns + SERVED_NS };
+    }
+}

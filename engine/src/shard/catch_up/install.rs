@@ -1,0 +1,51 @@
+//! Installs a checkpoint or an apply state in place of entries that the other replicas have trimmed.
+
+use synod_core::planted::{Bug, is};
+
+use super::CatchUp;
+use crate::checkpoint::StoreOp;
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+use std::collections::BTreeSet;
+
+/// How long a replica keeps requesting entries that some peers have trimmed, before it installs a peer's apply state
+/// and leaves a gap in its log.
+pub(super) const ASK_FOR_ENTRIES_NS: u64 = 5_000_000_000;
+
+/// Entries that a replica lacks, and the peers that report having trimmed them.
+#[derive(Default, Debug)]
+pub(crate) struct Lacking {
+    /// The first missing index.
+    pub(super) from: u64,
+    /// When a peer first reported it trimmed.
+    pub(super) since_ns: u64,
+    /// The peers that have trimmed `from`.
+    pub(super) without: BTreeSet<usize>,
+    /// The lowest first index among those peers' logs.
+    pub(super) nearest: u64,
+}
+
+impl Lacking {
+    pub(crate) fn since_ns(&self) -> u64 {
+        self.since_ns
+    }
+}
+
+impl CatchUp {
+    /// Sends the state machine to the store to be restored, once the checkpoint's WAL record is durable.
+    pub(crate) fn restore_machines(&mut self, at: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[at];
+        let is_durable = |seq| group.records.durable() >= seq || is(Bug::CheckpointsAreInstalledEarly);
+        if group.checkpoints.restore.is_some_and(is_durable)
+            && !group.is_machine_busy()
+            && let Some(machine) = group.delivery.take_machine()
+        {
+            let of = &mut group.checkpoints;
+            of.restore = None;
+            of.away = true;
+            let (uid, slot) = (group.names.uid, of.slot().0);
+            self.checkpoints.ops.push(StoreOp::Restore { group: at, uid, slot, machine });
+            self.cancel_queued_checkpoint(at, groups);
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! How learners (non-voting replicas) discover newly chosen slots.
+//!
+//! A learner follows no leader, so it polls its peers round-robin; a peer with nothing new does not respond. Polling
+//! for ten thousand quiescent groups would dominate an idle cluster's load. So a learner polls rarely after a full
+//! round without a response, and the leader notifies it twice a second while the group is active and when it quiesces.
+//!
+//! Invariant: notifications are only an optimization. A learner that misses one catches up at its next poll.
+
+use synod_core::replica::VOTERS_MAX;
+
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::peers::Peers;
+
+/// Whether a learner should poll rarely: no peer had more, and nobody is waiting for it.
+pub(crate) fn asks_rarely(group: &Group, cx: &Context, peers: &Peers) -> bool {
+    let configuration = group.replica.configuration();
+    // A learner on a voter's node has lost its WAL, and regains the vote once it has caught up.
+    let is_awaited = configuration.voter_on(cx.node).is_some();
+    let is_settled = !configuration.voters.is_empty() && !configuration.is_end();
+    !group.replica.votes()
+        && is_settled
+        && !is_awaited
+        && usize::from(group.asking.in_vain) >= peers.nodes().len().min(VOTERS_MAX)
+}
+
+/// Sends the leader's progress to all learners.
+pub(crate) fn tell_learners(group: &Group, cx: &Context, peers: &mut Peers) {
+    if !group.replica.leads() {
+        return;
+    }
+    for peer in 0..peers.len() {
+        let to = peers.address(group, peer);
+        if to.learner_peer().is_some() && peers[peer].connection.is_some() && peers.shares(group, peer) {
+            let message = group.replica.behind_message();
+            peers.send_message(group, to, &message, cx);
+        }
+    }
+}

@@ -1,0 +1,481 @@
+//! Throttles catch-up from other nodes' logs.
+//!
+//! A returning node may lag far behind in many groups while the cluster keeps committing without it. Its replicas'
+//! learn requests share a FIFO queue. Few are in flight at a time, and each completes only when the received values are
+//! durable. While there are commits that catch-up could slow down, the requests are limited to `learn_mib_per_second`
+//! in total, unless the lagging replicas would then fail to outpace their groups.
+//!
+//! Invariants:
+//! - A request is queued only while its replica follows a leader or is a learner. It skips the queue once the leader
+//!   reports a stall, since the quorum may need this replica's vote.
+//! - At most [`REQUESTS_MAX`] throttled requests are in flight.
+//! - A request completes even if its response is lost: at the replica's next request, or when the replica stops
+//!   requesting.
+
+use std::collections::VecDeque;
+
+use synod_core::{MemberId, Message, RecordSeq, Slot, Timer};
+use synod_wal::record::RecordHeader;
+
+use super::CatchUp;
+use crate::api::limits::{LEARN_BYTES, LEARN_BYTES_MAX};
+use crate::codec::wire::value_chosen;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+
+/// Unused capacity accumulates for at most this long.
+const BURST_NS: u64 = 50_000_000;
+/// The rate limit is lifted after this long without a commit. Must exceed a request's queueing time: if all replicas
+/// lag, only responses reveal commits.
+const QUIET_NS: u64 = 1_000_000_000;
+/// Per-value overhead, charged against the rate limit.
+const VALUE_BYTES: u64 = 1 << 10;
+/// The limit on requests in flight.
+pub(crate) const REQUESTS_MAX: usize = 8;
+/// The limit on response bytes in flight, estimated from each group's previous response.
+const UNDER_WAY_BYTES_MAX: usize = REQUESTS_MAX * LEARN_BYTES;
+/// The minimum ratio of learned to newly chosen slots, so that a replica eventually catches up. A higher ratio would
+/// cost a busy cluster more than a tenth of its throughput.
+const GAIN: (i64, i64) = (5, 4);
+/// The most credit, in slots, for learning faster than [`GAIN`] requires.
+const SURPLUS_SLOTS_MAX: i64 = 1 << 14;
+
+/// A limit in bytes per second.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Rate {
+    bytes_per_second: u64,
+    free_ns: u64,
+}
+
+impl Rate {
+    /// # Panics
+    /// If the rate is zero.
+    pub(crate) fn new(bytes_per_second: u64) -> Self {
+        assert!(bytes_per_second > 0);
+        Self { bytes_per_second, free_ns: 0 }
+    }
+
+    pub(super) fn is_free(&self, now_ns: u64) -> bool {
+        self.free_ns <= now_ns
+    }
+
+    pub(crate) fn take(&mut self, bytes: u64, now_ns: u64) {
+        let from_ns = self.free_ns.max(now_ns.saturating_sub(BURST_NS));
+        self.free_ns = from_ns + bytes.saturating_mul(1_000_000_000) / self.bytes_per_second;
+    }
+}
+
+/// How far learning lags behind [`GAIN`] times the commit rate. It does not decay during a catch-up: a response reports
+/// up to a second of commits at once, and a moving average would lose much of each report.
+#[derive(Debug, Default)]
+struct Deficit {
+    /// In slots, times `GAIN.1`. Negative for a surplus.
+    scaled_slots: i64,
+    /// When the catch-up counts as over. An active one gets a response at least once per [`QUIET_NS`].
+    expires_ns: u64,
+}
+
+impl Deficit {
+    pub(crate) fn at(&self, now_ns: u64) -> i64 {
+        if now_ns < self.expires_ns { self.scaled_slots } else { 0 }
+    }
+
+    /// One slot was learned, and `chosen` more were chosen in its group.
+    pub(crate) fn count(&mut self, chosen: u64, now_ns: u64) {
+        let owed = i64::try_from(chosen).unwrap_or(i64::MAX).saturating_mul(GAIN.0);
+        self.scaled_slots = self.at(now_ns).saturating_add(owed - GAIN.1).max(-SURPLUS_SLOTS_MAX * GAIN.1);
+        self.expires_ns = now_ns + 2 * QUIET_NS;
+    }
+}
+
+/// The state of a replica's learn requests.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Asking {
+    pub(super) turn: Turn,
+    /// The group is in the queue, possibly as a stale entry.
+    pub(super) queued: bool,
+    /// The size of the previous response.
+    pub(super) last_bytes: usize,
+    /// The size limit for the next response; zero for the default.
+    pub(super) next_bytes: usize,
+    /// The highest commit index in a response during this catch-up; zero before the first.
+    pub(super) known: Slot,
+    /// Consecutive timeouts.
+    pub(super) in_vain: u8,
+}
+
+impl Asking {
+    /// Whether the last response was close to full, which suggests a large backlog.
+    fn lacks_much(&self) -> bool {
+        self.last_bytes >= LEARN_BYTES / 2
+    }
+
+    /// Sizes the next response. Without throttling, round trips and syncs limit the throughput, and larger responses
+    /// amortize both.
+    pub(crate) fn resize(&mut self, held_up: bool) {
+        let asked = self.next_bytes.max(LEARN_BYTES);
+        let was_full = self.in_vain == 0 && self.last_bytes >= asked / 2;
+        self.next_bytes = match was_full {
+            true if held_up => asked / 2,
+            true => (2 * asked).min(LEARN_BYTES_MAX),
+            false => 0,
+        };
+    }
+
+    pub(crate) fn known(&self) -> Slot {
+        self.known
+    }
+
+    /// Counts a request that got no response.
+    pub(crate) fn count_timeout(&mut self) {
+        self.in_vain = self.in_vain.saturating_add(1);
+    }
+}
+
+/// How a replica's learn requests are scheduled.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) enum Turn {
+    /// Requests are throttled; none is queued.
+    #[default]
+    Patient,
+    /// A request is queued.
+    Waits,
+    /// Requests skip the queue: the leader may be waiting for this replica's vote.
+    AtOnce,
+}
+
+/// A learn request that counts towards [`REQUESTS_MAX`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UnderWay {
+    at: GroupIdx,
+    /// The size of the group's previous response.
+    bytes: usize,
+    /// The group's last record when the request ended. The request completes once that record is durable.
+    answered: Option<RecordSeq>,
+}
+
+/// A shard's queued and in-flight learn requests.
+#[derive(Debug)]
+pub(crate) struct CatchUpLimit {
+    /// `None` for no rate limit.
+    rate: Option<Rate>,
+    under_way: Vec<UnderWay>,
+    /// Each group in [`Pacing::Queued`], once, plus stale entries.
+    pub(super) waiting: VecDeque<GroupIdx>,
+    /// Bytes of the current response received so far.
+    coming_bytes: usize,
+    /// The time of the last commit that did not depend on these requests.
+    stirred_ns: u64,
+    /// Covers only groups with a large backlog.
+    deficit: Deficit,
+}
+
+impl CatchUpLimit {
+    pub(crate) fn new(rate: Option<Rate>) -> Self {
+        Self {
+            rate,
+            under_way: Vec::with_capacity(REQUESTS_MAX),
+            waiting: VecDeque::new(),
+            coming_bytes: 0,
+            stirred_ns: 0,
+            deficit: Deficit::default(),
+        }
+    }
+
+    /// Whether the queue is non-empty.
+    pub(crate) fn is_any(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// The queue's length.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// The number of requests in flight.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn under_way(&self) -> usize {
+        self.under_way.len()
+    }
+
+    /// Drops the requests of a removed group.
+    pub(crate) fn forget(&mut self, at: GroupIdx) {
+        self.waiting.retain(|of| *of != at);
+        self.under_way.retain(|of| of.at != at);
+    }
+
+    /// Whether a group's request may be sent now.
+    pub(crate) fn has_room(&self, at: GroupIdx, now_ns: u64) -> bool {
+        let idle = self.under_way.iter().all(|of| of.at != at);
+        let bytes: usize = self.under_way.iter().map(|of| of.bytes).sum();
+        let fits = self.under_way.len() < REQUESTS_MAX && bytes < UNDER_WAY_BYTES_MAX;
+        idle && fits && !self.is_held_up(now_ns)
+    }
+
+    /// Whether the rate limit currently blocks requests.
+    fn is_held_up(&self, now_ns: u64) -> bool {
+        self.is_limited(now_ns) && self.rate.is_some_and(|rate| !rate.is_free(now_ns))
+    }
+
+    /// Records commit activity, which keeps the rate limit in force.
+    fn stir(&mut self, now_ns: u64) {
+        self.stirred_ns = now_ns;
+    }
+
+    /// Whether the rate limit is in force.
+    fn is_limited(&self, now_ns: u64) -> bool {
+        self.deficit.at(now_ns) <= 0 && now_ns < self.stirred_ns + QUIET_NS
+    }
+
+    /// Ends the group's in-flight request, if any. It counts towards the limits until record `last` is durable.
+    pub(crate) fn end(&mut self, at: GroupIdx, last: RecordSeq) {
+        if let Some(of) = self.under_way.iter_mut().find(|of| of.at == at) {
+            of.answered.get_or_insert(last);
+        }
+    }
+
+    /// Charges a received value against the rate limit.
+    fn pay(&mut self, bytes: usize, now_ns: u64) {
+        // Charge nothing while the limit is lifted. The debt would later block all requests, and with them the
+        // responses that reveal the commit rate.
+        if self.is_limited(now_ns)
+            && let Some(rate) = &mut self.rate
+        {
+            rate.take(bytes as u64 + VALUE_BYTES, now_ns);
+        }
+    }
+
+    /// Adds a value to the current response. Returns the response's total size at its last value.
+    fn answer_bytes(&mut self, bytes: usize, last: bool) -> Option<usize> {
+        self.coming_bytes += bytes;
+        last.then(|| std::mem::take(&mut self.coming_bytes))
+    }
+}
+
+/// The catch-up information in a message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Progress {
+    No,
+    /// A chosen value: whether it ends its response, and the sender's commit index.
+    Learned {
+        last: bool,
+        chosen: Slot,
+    },
+    /// A peer reports its progress.
+    Behind,
+    /// Whether the leader is stalled, waiting for a quorum.
+    Stalled(bool),
+}
+
+impl Progress {
+    pub(crate) fn of(message: &Message<Payload>, header: &RecordHeader) -> Self {
+        match message {
+            Message::Learned { slot, through, .. } => {
+                Self::Learned { last: slot >= through, chosen: value_chosen(header) }
+            }
+            Message::Behind { .. } => Self::Behind,
+            Message::Commit { stalled, .. } => Self::Stalled(*stalled),
+            _ => Self::No,
+        }
+    }
+}
+
+impl Group {
+    /// Whether a replica's requests are throttled, which is the case if nobody is waiting for its vote.
+    fn takes_turns(&self) -> bool {
+        (self.replica.leader().is_some() || !self.replica.votes()) && self.asking.turn != Turn::AtOnce
+    }
+
+    /// Whether the group's request is still queued, so that its timeout is no peer's fault.
+    pub(crate) fn learn_waits(&self) -> bool {
+        self.asking.turn == Turn::Waits && self.election.timer() == Timer::Learn
+    }
+}
+
+impl CatchUp {
+    /// Sends or queues a replica's request for chosen values.
+    pub(crate) fn ask_to_learn(
+        &mut self,
+        at: GroupIdx,
+        to: MemberId,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
+        let in_turn = groups[at].takes_turns();
+        let held_up = self.limit.is_held_up(cx.now_ns);
+        let group = &mut groups[at];
+        group.asking.resize(held_up);
+        self.limit.end(at, group.records.appended());
+        if in_turn && (self.limit.is_any() || !self.may_ask(at, cx, groups)) {
+            mark(Mark::LearnWaits);
+            let asking = &mut groups[at].asking;
+            asking.turn = Turn::Waits;
+            if !std::mem::replace(&mut asking.queued, true) {
+                self.limit.waiting.push_back(at);
+            }
+            return;
+        }
+        self.send_learn_request(at, to, cx, groups, peers);
+    }
+
+    /// Removes completed requests, then returns whether the group's request may be sent.
+    pub(super) fn may_ask(&mut self, at: GroupIdx, cx: &Context, groups: &Groups) -> bool {
+        self.limit.under_way.retain_mut(|of| {
+            let group = &groups[of.at];
+            if group.replica.asks().is_none() {
+                of.answered.get_or_insert(group.records.appended());
+            }
+            of.answered.is_none_or(|last| group.records.durable() < last)
+        });
+        self.limit.has_room(at, cx.now_ns)
+    }
+
+    pub(super) fn send_learn_request(
+        &mut self,
+        at: GroupIdx,
+        to: MemberId,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
+        let group = &mut groups[at];
+        if group.asking.turn == Turn::Waits {
+            group.asking.turn = Turn::Patient;
+        }
+        let (bytes, next, chosen) = (group.asking.last_bytes, group.asking.next_bytes, group.replica.log().chosen());
+        // A learner polls its peers, and a peer with nothing new does not respond: such polls do not count as in
+        // flight.
+        let lacks = group.replica.votes() || group.asking.known > chosen;
+        if lacks && groups[at].takes_turns() {
+            self.limit.under_way.push(UnderWay { at, bytes, answered: None });
+        }
+        peers.send_message(&groups[at], to, &Message::LearnRequest { from: chosen.next(), bytes: next as u32 }, cx);
+    }
+
+    /// Accounts for a message of `bytes`, before the replica handles it.
+    pub(crate) fn note_answer(&mut self, group: &mut Group, progress: Progress, bytes: usize, cx: &Context) {
+        let Progress::Learned { last, chosen } = progress else { return };
+        group.replica.sender_has(chosen);
+        let in_turn = group.takes_turns();
+        let asking = &mut group.asking;
+        asking.in_vain = 0;
+        let more = if asking.known == Slot::ZERO { 0 } else { chosen.0.saturating_sub(asking.known.0) };
+        asking.known = asking.known.max(chosen);
+        if more > 0 {
+            self.limit.stir(cx.now_ns);
+        }
+        if in_turn {
+            self.limit.pay(bytes, cx.now_ns);
+            if asking.lacks_much() {
+                self.limit.deficit.count(more, cx.now_ns);
+            }
+        }
+        if let Some(bytes) = self.limit.answer_bytes(bytes, last) {
+            asking.last_bytes = bytes;
+        }
+    }
+
+    /// The rate limit holds only while this shard takes part in commits.
+    pub(crate) fn note_live_traffic(&mut self, cx: &Context) {
+        self.limit.stir(cx.now_ns);
+    }
+
+    pub(crate) fn forget_learning(&mut self, at: GroupIdx) {
+        self.limit.forget(at);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_is_kept_on_average_and_nothing_is_saved_up() {
+        let mut rate = Rate::new(1000);
+        assert!(rate.is_free(0));
+        rate.take(500, 0);
+        assert!(!rate.is_free(499_999_999));
+        assert!(rate.is_free(500_000_000));
+        // However long the rate was free, it allows only a short burst.
+        rate.take(1000, 10_000_000_000);
+        assert!(!rate.is_free(10_949_000_000));
+        assert!(rate.is_free(10_950_000_000));
+    }
+
+    #[test]
+    fn few_requests_are_under_way_and_fewer_of_those_that_bring_large_values() {
+        let fill = |bytes: usize| {
+            let mut limit = CatchUpLimit::new(None);
+            while limit.has_room(GroupIdx::new(99), 0) {
+                limit.under_way.push(UnderWay { at: GroupIdx::new(limit.under_way.len()), bytes, answered: None });
+            }
+            limit.under_way.len()
+        };
+        assert_eq!(fill(0), REQUESTS_MAX);
+        assert_eq!(fill(LEARN_BYTES), REQUESTS_MAX);
+        assert_eq!(fill(4 * LEARN_BYTES), 2);
+        assert_eq!(fill(1 << 20), 1, "one always may");
+    }
+
+    #[test]
+    fn a_rate_holds_only_while_more_is_learned_than_is_chosen() {
+        const S: u64 = 1_000_000_000;
+        let mut limit = CatchUpLimit::new(Some(Rate::new(VALUE_BYTES)));
+        limit.stir(S);
+        limit.pay(VALUE_BYTES as usize, S);
+        limit.deficit.count(0, 3 * S);
+        let until = |limit: &CatchUpLimit| {
+            (S..4 * S).step_by(S as usize / 100).find(|now_ns| limit.has_room(GroupIdx::new(99), *now_ns))
+        };
+        assert!(!limit.has_room(GroupIdx::new(99), S + QUIET_NS - 1));
+        assert_eq!(until(&limit), Some(S + QUIET_NS), "nothing is chosen any more");
+        limit.stir(3 * S);
+        assert_eq!(until(&limit), Some(3 * S - BURST_NS));
+        limit.deficit.count(0, 3 * S);
+        limit.deficit.count(2, 3 * S);
+        limit.deficit.count(2, 3 * S);
+        limit.deficit.count(0, 3 * S);
+        assert_eq!(until(&limit), Some(3 * S - BURST_NS), "five for four is enough");
+        limit.deficit.count(1, 3 * S);
+        assert_eq!(until(&limit), Some(S), "six for five is not");
+        limit.pay(VALUE_BYTES as usize, S);
+        limit.deficit.count(0, 3 * S);
+        assert_eq!(until(&limit), Some(3 * S - BURST_NS), "what had to come is no debt");
+    }
+
+    /// Tiny values exhaust the rate for seconds, so the replica waits [`QUIET_NS`] between bursts of answers.
+    #[test]
+    fn a_laggard_gains_however_many_slots_are_chosen_between_two_answers() {
+        for slots_per_second in [2_000, 9_500, 100_000] {
+            let mut limit = CatchUpLimit::new(Some(Rate::new(1 << 20)));
+            let (mut learned, mut reported) = (0, 0);
+            for now_ns in (1..=20).map(|second| second * QUIET_NS) {
+                let chosen = slots_per_second * now_ns / QUIET_NS;
+                while limit.has_room(GroupIdx::new(0), now_ns) {
+                    limit.stir(now_ns);
+                    for _ in 0..300 {
+                        limit.pay(100, now_ns);
+                        limit.deficit.count(chosen - std::mem::replace(&mut reported, chosen), now_ns);
+                        learned += 1;
+                    }
+                }
+            }
+            let gain = learned as f64 / reported as f64;
+            assert!((1.25..1.3).contains(&gain), "{gain} at {slots_per_second} slots per second");
+        }
+    }
+
+    #[test]
+    fn a_deficit_ends_with_its_catch_up() {
+        let mut deficit = Deficit::default();
+        deficit.count(u64::MAX, 0);
+        assert!(deficit.at(QUIET_NS) > 0 && deficit.at(2 * QUIET_NS) == 0);
+    }
+}

@@ -1,0 +1,78 @@
+//! On-demand checkpoints, for state machines that persist their own state. The log is trimmed past the newest
+//! checkpoint, so a lagging replica triggers a new one.
+//!
+//! Invariants:
+//! - A replica that has the group's state can take a checkpoint without a quorum.
+//! - A checkpoint is deleted only when a restart would not need it.
+
+use synod_core::planted::{AnyBug, is_any};
+
+use super::CatchUp;
+use super::checkpoints::{SERVED_NS, note_served};
+use super::serve::offer_newest;
+use crate::checkpoint::StoreOp;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
+
+impl CatchUp {
+    /// Returns whether the newest checkpoint can serve a peer: it `reaches` far enough, and the log continues from it.
+    /// Otherwise queues a new checkpoint.
+    pub(super) fn demand_checkpoint(
+        &mut self,
+        at: GroupIdx,
+        peer: usize,
+        reaches: bool,
+        cx: &Context,
+        groups: &mut Groups,
+    ) -> bool {
+        let group = &groups[at];
+        let of = &group.checkpoints;
+        if reaches && !(of.on_demand && of.slot() < group.retention.gone()) {
+            return true;
+        }
+        if of.on_demand && !of.writing {
+            mark(Mark::CheckpointDemanded);
+            // Retain the log after the new checkpoint while it is being written.
+            let slot = group.apply.settled_slot();
+            note_served(&mut groups[at], peer, slot, cx);
+        }
+        self.want_checkpoint(at, cx, groups);
+        false
+    }
+
+    /// Deletes a group's on-demand checkpoints once they have been unused for [`SERVED_NS`].
+    pub(super) fn drop_unused_checkpoints(&mut self, group: &mut Group, cx: &Context) {
+        let of = &group.checkpoints;
+        let is_unused = !of.is_under_way() && of.served.is_empty() && of.kept_ns + SERVED_NS <= cx.now_ns;
+        if !of.on_demand || of.kept.is_empty() || !is_unused {
+            return;
+        }
+        if group.durable_index() >= of.index() || is_any(AnyBug::CheckpointsGoBeforeTheMachineSyncs) {
+            let uid = group.names.uid;
+            let unused = group.checkpoints.kept.drain(..).map(|kept| StoreOp::Remove { uid, slot: kept.slot().0 });
+            self.checkpoints.ops.extend(unused);
+        }
+    }
+}
+
+/// Offers a new checkpoint to the waiting peers at once. By their next retry a short log may have been trimmed past
+/// it, and likewise past every later checkpoint.
+pub(super) fn offer_demanded_checkpoint(group: &mut Group, cx: &Context, peers: &mut Peers) {
+    let of = &group.checkpoints;
+    if of.on_demand {
+        Vec::from_iter(of.served.keys().copied()).into_iter().for_each(|peer| offer_newest(group, peer, cx, peers));
+    }
+}
+
+/// Whether to checkpoint a state machine that is ahead of its log, as after a crash. Waiting for the log could
+/// deadlock: the group may have no quorum without the peer that needs the checkpoint.
+pub(super) fn may_checkpoint_ahead(group: &Group, peers: &Peers) -> bool {
+    group.checkpoints.on_demand
+        && group.delivery.machine_next() > group.apply.next_index
+        && !is_any(AnyBug::CheckpointsWaitForTheLog)
+        && peers.sharers(group).into_iter().all(|peer| peers.is_upgraded(peer) != Some(false))
+}

@@ -1,0 +1,175 @@
+//! Serves a lagging peer: chosen values from memory or the WAL, else a checkpoint or the apply state.
+
+use synod_core::{Body, Slot};
+use synod_wal::ops::DiskError;
+
+use super::CatchUp;
+use super::checkpoints::note_served;
+use super::fetch::{READS_MAX, send_checkpoint};
+use crate::checkpoint::format::FormatError;
+use crate::checkpoint::{Kept, Part, StoreOp};
+use crate::codec::checkpoints::CheckpointMessage;
+use crate::codec::persist::base_of;
+use crate::codec::wire;
+use crate::codec::wire::value_with;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::peers::peer::RecordChunk;
+use crate::shard::request::Purpose;
+use crate::shard::storage::Storage;
+use crate::shard::storage::records::{read_back, record_of};
+use crate::shard::storage::retention::keep_of;
+use crate::state::apply::ApplyState;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::{Payload, Place};
+
+pub(super) fn value_bytes(body: &Body<Payload>) -> usize {
+    match body {
+        Body::Batch(payload) => payload.header().bytes as usize,
+        Body::Noop | Body::EpochStart | Body::Configuration(_) => 0,
+    }
+}
+
+impl CatchUp {
+    pub(super) fn on_pull(
+        &mut self,
+        at: GroupIdx,
+        peer: usize,
+        (part, offset, bytes): (Part, u64, u32),
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
+        let group = &groups[at];
+        let has = group.checkpoints.kept.iter().any(|kept| (kept.slot().0, kept.id) == (part.slot, part.id));
+        if !has {
+            return offer_newest(&mut groups[at], peer, cx, peers);
+        }
+        let uid = group.names.uid;
+        note_served(&mut groups[at], peer, Slot(part.slot), cx);
+        // Ignore duplicates: the peer retries even while the store is still verifying a large file.
+        let (transfers, read) = (&mut self.checkpoints.transfers, (peer, at, part, offset));
+        let is_new = bytes > 0 && !transfers.reads.values().any(|under_way| *under_way == read);
+        if is_new && transfers.reads.len() < READS_MAX {
+            let request = transfers.next_read;
+            transfers.next_read += 1;
+            transfers.reads.insert(request, read);
+            self.checkpoints.ops.push(StoreOp::Read { request, uid, slot: part.slot, offset, bytes });
+        }
+    }
+
+    pub(super) fn on_checkpoint_read(
+        &mut self,
+        request: u64,
+        result: Result<Vec<u8>, FormatError>,
+        cx: &Context,
+        groups: &mut Groups,
+        peers: &mut Peers,
+    ) {
+        let Some((peer, at, part, offset)) = self.checkpoints.transfers.reads.remove(&request) else { return };
+        match result {
+            Ok(bytes) if bytes.is_empty() => {}
+            Ok(bytes) => {
+                send_checkpoint(&groups[at], peer, &CheckpointMessage::Chunk { part, offset, bytes }, cx, peers);
+            }
+            Err(error) => self.replace_checkpoint(at, Slot(part.slot), &error, cx, groups),
+        }
+    }
+}
+
+pub(super) fn offer_newest(group: &mut Group, peer: usize, cx: &Context, peers: &mut Peers) {
+    if let Some(kept) = group.checkpoints.newest() {
+        offer(group, peer, kept.clone(), cx, peers);
+    }
+}
+
+pub(super) fn offer(group: &mut Group, peer: usize, kept: Kept, cx: &Context, peers: &mut Peers) {
+    mark(Mark::CheckpointOffered);
+    if group.checkpoints.served_to(peer, cx.now_ns).is_none() {
+        // Retain the checkpoint until the peer requests it.
+        note_served(group, peer, kept.slot(), cx);
+    }
+    send_checkpoint(group, peer, &CheckpointMessage::Offer(kept), cx, peers);
+}
+
+/// Sends a peer the apply state that replaces a group's trimmed slots. If the group retains entries, this is the
+/// state at the start of the log, so that the peer can fetch the retained slots. Otherwise it is the newest state.
+pub(super) fn send_state(
+    at: GroupIdx,
+    peer: u16,
+    cx: &Context,
+    groups: &Groups,
+    peers: &mut Peers,
+    storage: &mut Storage,
+) {
+    let group = &groups[at];
+    let is_kept = keep_of(group, cx).is_some() && !peers.replica_of(&groups[at], peer as usize).is_witness();
+    let begin = group
+        .anchor_at(group.retention.gone())
+        .filter(|anchor| is_kept && anchor.sequence <= storage.writer().durable_through());
+    match begin.map(|anchor| anchor.place) {
+        Some(place) => storage.read_disk(vec![place], Purpose::Begin { group: at, peer }),
+        None => send_newest_state(&groups[at], peer, cx, peers),
+    }
+}
+
+pub(crate) fn on_begin_read(
+    group: &Group,
+    peer: u16,
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    cx: &Context,
+    peers: &mut Peers,
+) {
+    let uid = group.names.uid;
+    let record = result.into_iter().next().and_then(Result::ok);
+    let state = record.as_deref().and_then(record_of).and_then(|(header, body)| base_of(&header, body));
+    match state {
+        Some((state, true)) => push_state(peer, uid, &state, cx, peers),
+        _ => send_newest_state(group, peer, cx, peers),
+    }
+}
+
+fn send_newest_state(group: &Group, peer: u16, cx: &Context, peers: &mut Peers) {
+    let (uid, state) = (group.names.uid, group.apply.settled());
+    push_state(peer, uid, &state, cx, peers);
+}
+
+fn push_state(peer: u16, uid: u128, state: &ApplyState, cx: &Context, peers: &mut Peers) {
+    let mut record = Vec::new();
+    wire::append_state(&mut record, uid, state);
+    let now_us = cx.now_us();
+    peers[peer as usize].push_bulk(RecordChunk::Owned(record), now_us);
+}
+
+pub(crate) fn on_learn_read(
+    group: &Group,
+    peer: u16,
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    cx: &Context,
+    peers: &mut Peers,
+) {
+    let uid = group.names.uid;
+    let mut values = Vec::new();
+    for record in result {
+        let record = match record {
+            Ok(record) => record,
+            Err(error) => {
+                tracing::error!(%error, "cannot read a chosen value from the WAL");
+                break;
+            }
+        };
+        let Some((header, body)) = read_back(&record).filter(|(header, _)| header.uid == uid) else { break };
+        let Ok(value) = value_with(&header, body, Place::Owned(body.into())) else { break };
+        values.push((Slot(header.numbers[0]), peers.kept_by(group, peer, &value)));
+    }
+    let Some(through) = values.last().map(|(slot, _)| *slot) else { return };
+    let mut records = Vec::new();
+    let chosen = group.replica.log().chosen();
+    for (slot, value) in values {
+        wire::append_learned(&mut records, uid, slot, through, chosen, &value);
+    }
+    peers.send_records(peer, records, cx);
+}

@@ -1,0 +1,103 @@
+//! What every part of a shard needs: the clock, the node's config, and the ways to report to the driver and to the
+//! embedder.
+
+pub(crate) mod counters;
+pub(crate) mod events;
+pub(crate) mod timeouts;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::request::Notice;
+use crate::api::outcome::NodeId;
+use crate::api::shard_map::{Placement, ShardMap};
+use crate::config::Config;
+use crate::metrics::Phases;
+use counters::Measures;
+use events::OnEvent;
+use timeouts::Timeouts;
+
+pub(crate) struct Context {
+    pub(crate) notices: Vec<Notice>,
+    pub(crate) phases: Phases,
+    pub(crate) measures: Measures,
+    pub(crate) now_ns: u64,
+    pub(crate) started: bool,
+    pub(crate) node: u64,
+    /// This shard's number.
+    pub(crate) shard: usize,
+    /// How many shards the node has.
+    pub(crate) shards: usize,
+    pub(crate) shard_map: ShardMap,
+    pub(crate) placement: Arc<Placement>,
+    random: u64,
+    /// The fatal error that stops this shard.
+    fatal: Option<String>,
+    pub(crate) stopping: bool,
+    /// The embedder's event listener.
+    pub(crate) events: Option<OnEvent>,
+    pub(crate) timeouts: Timeouts,
+    /// The node's config, with the nodes that were registered since the start.
+    pub(crate) config: Config,
+}
+
+impl Context {
+    pub(crate) fn new(config: Config, shard: usize, placement: Arc<Placement>, seed: u64) -> Self {
+        assert!(shard < config.shards, "the shard number is below the shard count");
+        Self {
+            now_ns: 1,
+            node: config.node,
+            shard,
+            shards: config.shards,
+            shard_map: config.shard_map(),
+            placement,
+            timeouts: Timeouts::new(config.leader_timeout_ms),
+            config,
+            started: false,
+            stopping: false,
+            random: seed | 1,
+            fatal: None,
+            notices: Vec::new(),
+            events: None,
+            phases: Phases::default(),
+            measures: Measures::default(),
+        }
+    }
+}
+
+impl Context {
+    pub(crate) fn now_us(&self) -> u64 {
+        self.now_ns / 1000
+    }
+
+    pub(crate) fn draw(&mut self, range: std::ops::Range<u64>) -> u64 {
+        self.random ^= self.random << 13;
+        self.random ^= self.random >> 7;
+        self.random ^= self.random << 17;
+        range.start + self.random % (range.end - range.start)
+    }
+
+    /// Stops the shard with a fatal error.
+    pub(crate) fn fail(&mut self, reason: String) {
+        self.fatal = Some(reason);
+    }
+
+    pub(crate) fn has_failed(&self) -> bool {
+        self.fatal.is_some()
+    }
+
+    /// The reason why the shard must stop, if there is one.
+    pub(crate) fn check_failure(&self) -> Result<(), String> {
+        self.fatal.clone().map_or(Ok(()), Err)
+    }
+
+    /// Whether this node is a witness: its replicas store votes but no entries.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.config.is_witness(self.node)
+    }
+
+    /// Another node's listen address.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<SocketAddr> {
+        self.config.members.iter().find(|member| member.node == node).map(|member| member.address)
+    }
+}

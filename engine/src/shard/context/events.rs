@@ -1,0 +1,151 @@
+//! Events for the embedder's listener: leadership, membership, checkpoints, peers and disk health.
+
+use std::sync::Arc;
+
+use super::Context;
+use crate::api::outcome::{Epoch, GroupId, NodeId};
+
+/// Something that happened to a group or a shard, as this node sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Event {
+    /// The group's leader changed, or became unknown. This node is reported as leader only once it accepts proposals.
+    LeaderChanged {
+        /// The group.
+        group: GroupId,
+        /// The leader, if known.
+        leader: Option<NodeId>,
+        /// The leader's epoch.
+        epoch: Option<Epoch>,
+    },
+    /// The group's membership changed.
+    ConfigurationChanged {
+        /// The group.
+        group: GroupId,
+        /// The configuration's version, which grows with each change.
+        version: u64,
+        /// The nodes that vote.
+        voters: Vec<NodeId>,
+        /// Whether this node's replica is one of the voters.
+        votes: bool,
+    },
+    /// A dynamic group was created and has a replica on this node. Not repeated after a restart.
+    GroupMade {
+        /// The group.
+        group: GroupId,
+    },
+    /// The group was dropped, and its replica on this node was deleted.
+    GroupDropped {
+        /// The group.
+        group: GroupId,
+    },
+    /// A replica of the group is moving to this node. It starts empty and catches up.
+    GroupArrived {
+        /// The group.
+        group: GroupId,
+    },
+    /// The group moved to other nodes, and its replica on this node was deleted.
+    GroupLeft {
+        /// The group.
+        group: GroupId,
+    },
+    /// This node took and persisted a checkpoint of the group's state machine.
+    CheckpointTaken {
+        /// The group.
+        group: GroupId,
+        /// The last index that the checkpoint covers.
+        index: u64,
+    },
+    /// The group's state machine was restored from another node's checkpoint, because the entries it needed were
+    /// trimmed.
+    CheckpointInstalled {
+        /// The group.
+        group: GroupId,
+        /// The last index that the checkpoint covers.
+        index: u64,
+    },
+    /// This replica and another node's have diverged at or before a slot that both applied: one node's memory or disk
+    /// is corrupt. A replica that differs from a majority of voters stops.
+    ReplicasDiffer {
+        /// The group.
+        group: GroupId,
+        /// The slot.
+        slot: u64,
+        /// The other node.
+        node: NodeId,
+    },
+    /// The group migrated from another shard of this node.
+    GroupMoved {
+        /// The group.
+        group: GroupId,
+        /// The group's new shard.
+        shard: usize,
+    },
+    /// A shard connected to another node for the first time, or reached it again after [`PeerLost`](Event::PeerLost).
+    PeerConnected {
+        /// The shard.
+        shard: usize,
+        /// The other node.
+        node: NodeId,
+    },
+    /// Another node's shard timed out, so the groups it led elect new leaders. Its groups may still have a quorum.
+    PeerLost {
+        /// The shard.
+        shard: usize,
+        /// The other node.
+        node: NodeId,
+    },
+    /// The disk has no space for the shard's WAL to grow. Its groups reject proposals until space is freed.
+    DiskFull {
+        /// The shard.
+        shard: usize,
+    },
+    /// The shard's WAL has reached `wal_mib_max` and this group prevents trimming, so proposals are rejected. Repeated
+    /// every minute while the condition lasts.
+    LogFull {
+        /// The shard.
+        shard: usize,
+        /// The group, or the first of several.
+        group: GroupId,
+        /// Why the WAL cannot be trimmed, for humans.
+        why: String,
+    },
+    /// Entries left a group's retention [window](crate::Keep::Window) and were deleted without being read on this node.
+    /// Reported at most once an hour per group, covering all such entries since the last report.
+    EntriesUnread {
+        /// The group.
+        group: GroupId,
+        /// The first unread index.
+        first: u64,
+        /// The last unread index.
+        last: u64,
+    },
+    /// Disk space is available again after [`DiskFull`](Event::DiskFull).
+    DiskHasRoom {
+        /// The shard.
+        shard: usize,
+    },
+    /// The shard's WAL has synced much more slowly than other nodes' for several seconds. The shard transfers
+    /// leadership of its groups to those nodes.
+    DiskSlow {
+        /// The shard.
+        shard: usize,
+    },
+    /// Sync latency is back to normal after [`DiskSlow`](Event::DiskSlow).
+    DiskRecovered {
+        /// The shard.
+        shard: usize,
+    },
+}
+
+/// An event listener. It is called on the shards' threads, in order for each group and shard, and must not block: pass
+/// the event to another thread, or use a [`Handle`](crate::Handle) without waiting.
+pub type OnEvent = Arc<dyn Fn(&Event) + Send + Sync>;
+
+impl Context {
+    pub(crate) fn tell_event(&self, event: Event) {
+        if let Some(listener) = &self.events {
+            listener(&event);
+        }
+    }
+}

@@ -1,0 +1,21 @@
+//! Scales the failure detector's and the elections' timeouts with `leader_timeout_ms`.
+//!
+//! Nodes may use different values: [lease grants](super::support) have a fixed duration and do not depend on them.
+
+use crate::config::LEADER_TIMEOUT_MS_MIN;
+
+/// Scales timeouts that are specified for the minimum `leader_timeout_ms`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timeouts {
+    leader_timeout_ms: u64,
+}
+
+impl Timeouts {
+    pub(crate) fn new(leader_timeout_ms: u64) -> Self {
+        Self { leader_timeout_ms }
+    }
+
+    pub(crate) fn scaled(self, ns: u64) -> u64 {
+        ns * self.leader_timeout_ms / LEADER_TIMEOUT_MS_MIN
+    }
+}

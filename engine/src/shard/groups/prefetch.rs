@@ -1,0 +1,172 @@
+//! Prefetches groups into the CPU cache shortly before a loop reaches them.
+//!
+//! Thousands of busy groups do not fit in the cache. Prefetching overlaps the cache misses that would otherwise stall
+//! each slot in turn. It never changes behavior, and is a no-op except on x86-64.
+
+use std::collections::VecDeque;
+use std::mem::offset_of;
+
+use synod_core::{Body, Replica};
+
+use super::Groups;
+use crate::shard::group::Group;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+
+/// Fewer groups than this fit in the CPU cache anyway.
+pub(super) const GROUPS_MIN: usize = 128;
+/// A pointer can be followed only once its owner is cached, so a group is prefetched in stages, this many groups apart.
+const STAGE_GROUPS: usize = 3;
+const LINE_BYTES: usize = 64;
+/// The hardware prefetcher loads the rest of a longer batch.
+const BATCH_BYTES_MAX: usize = 256;
+
+/// Every event reads from the batches in flight, which end `Group::proposals`, onwards.
+const EVENT_START: usize = offset_of!(Group, names) - size_of::<VecDeque<()>>();
+/// Offsets in `Group` at which the replica's role fields, and the fields that a typical event touches, end.
+const ROLE_END: usize = offset_of!(Group, replica) + Replica::<Payload>::ROLE_BYTES;
+const HOT_END: usize = offset_of!(Group, replica) + Replica::<Payload>::HOT_BYTES;
+const _: () = assert!(offset_of!(Group, names) < ROLE_END && ROLE_END <= HOT_END && HOT_END <= size_of::<Group>());
+
+/// What a loop does with each group, which determines the fields to prefetch.
+#[derive(Clone, Copy)]
+pub(crate) enum Work {
+    /// Passes an event to the replica.
+    Event,
+    /// Reports that records are durable, which touches little in a follower.
+    Durable,
+    /// Closes the open batch into a slot.
+    Close,
+    /// Applies the next slot.
+    Apply,
+    /// Evicts the oldest value from memory.
+    Release,
+}
+
+impl Work {
+    fn stages(self) -> usize {
+        match self {
+            Self::Event => 2,
+            Self::Durable | Self::Close | Self::Release => 3,
+            Self::Apply => 4,
+        }
+    }
+}
+
+impl Groups {
+    /// Call before each step of a loop, counting from 0. `group` maps a step to its group's index.
+    #[inline]
+    pub(crate) fn prefetch(&self, work: Work, step: usize, group: impl Fn(usize) -> Option<GroupIdx>) {
+        if self.len() < self.prefetch_min {
+            return;
+        }
+        for stage in 0..work.stages() {
+            let last = step + (work.stages() - 1 - stage) * STAGE_GROUPS + 1;
+            for at in (if step == 0 { 0 } else { last }..=last).map_while(&group) {
+                self[at].prefetch(work, stage);
+            }
+        }
+    }
+
+    /// Resolves the uids in a wire frame to group indexes, in order. Empty if prefetching is off.
+    pub(crate) fn places_ahead(&self, uids: impl Iterator<Item = u128>) -> Vec<Option<GroupIdx>> {
+        if self.len() < self.prefetch_min {
+            return Vec::new();
+        }
+        uids.map(|uid| self.find_uid(uid)).collect()
+    }
+}
+
+impl Group {
+    /// Prefetches the fields between two offsets.
+    #[inline(always)]
+    pub(crate) fn fetch_fields(&self, from: usize, to: usize) {
+        fetch(std::ptr::from_ref(self).cast::<u8>().wrapping_add(from), to - from);
+    }
+
+    #[inline(always)]
+    pub(crate) fn prefetch(&self, work: Work, stage: usize) {
+        let fields = |from, to| self.fetch_fields(from, to);
+        let log = self.replica.log();
+        let payload = |slot| match &log.get(slot)?.value.body {
+            Body::Batch(payload) => Some(payload),
+            _ => None,
+        };
+        match (work, stage) {
+            (Work::Event, 0) => fields(EVENT_START, HOT_END),
+            (Work::Durable, 0) => {
+                fields(EVENT_START, ROLE_END);
+                fetch_one(self.checkpoints.restore());
+            }
+            (Work::Durable, _) if self.proposals.pending().is_empty() => {}
+            (Work::Durable, 1) => fields(ROLE_END, HOT_END),
+            (Work::Event | Work::Durable, _) => {
+                self.replica.visit_heap(fetch);
+                self.proposals.pending().front().into_iter().for_each(fetch_one);
+            }
+            (Work::Close, 0) => fields(0, HOT_END),
+            (Work::Close, 1) => {
+                self.replica.visit_heap(fetch);
+                self.proposals.open().front().into_iter().for_each(fetch_one);
+                fetch_end(self.proposals.pending());
+            }
+            (Work::Close, _) => {
+                if let Some(batch) = self.proposals.open().front() {
+                    batch.entries.ends.first().into_iter().for_each(fetch_one);
+                    fetch(batch.entries.bytes.as_ptr(), batch.entries.bytes.len().min(BATCH_BYTES_MAX));
+                }
+            }
+            (Work::Apply, 0) => fields(0, offset_of!(Self, checkpoints) + LINE_BYTES),
+            (Work::Apply, 1) => {
+                log.get(self.apply.slot.next()).into_iter().for_each(fetch_one);
+                self.proposals.pending().front().into_iter().for_each(fetch_one);
+                fetch_end(&self.indexes);
+                self.delivery.machine().into_iter().for_each(|machine| fetch(std::ptr::from_ref(machine).cast(), 1));
+            }
+            (Work::Apply, 2) => {
+                payload(self.apply.slot.next()).into_iter().for_each(|payload| payload.visit_heap(fetch))
+            }
+            (Work::Apply, _) => {
+                if let Some(body) = payload(self.apply.slot.next()).and_then(|payload| payload.framed_body()) {
+                    fetch(body.cast(), body.len().min(BATCH_BYTES_MAX));
+                }
+            }
+            (Work::Release, 0) => {
+                fetch_one(log);
+                fetch_one(self.records.recorded_again());
+            }
+            (Work::Release, 1) => log.get(log.floor().next()).into_iter().for_each(fetch_one),
+            (Work::Release, _) => payload(log.floor().next()).into_iter().for_each(|payload| payload.visit_heap(fetch)),
+        }
+    }
+}
+
+/// Prefetches the likely address of the next `push_back`.
+fn fetch_end<T>(queue: &VecDeque<T>) {
+    let (front, back) = queue.as_slices();
+    fetch(if back.is_empty() { front } else { back }.as_ptr_range().end.cast(), size_of::<T>());
+}
+
+#[inline(always)]
+pub(crate) fn fetch_one<T>(item: &T) {
+    fetch(std::ptr::from_ref(item).cast(), size_of::<T>());
+}
+
+/// Prefetches the cache lines that cover `bytes` bytes from `start`.
+#[inline(always)]
+#[allow(unsafe_code)]
+pub(crate) fn fetch(start: *const u8, bytes: usize) {
+    let skew = start.addr() % LINE_BYTES;
+    let mut offset = 0;
+    while offset < skew + bytes {
+        let line = start.wrapping_sub(skew).wrapping_add(offset);
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: a prefetch is a hint. It reads nothing that the program sees, and ignores an address that is not valid.
+        unsafe {
+            std::arch::x86_64::_mm_prefetch(line.cast(), std::arch::x86_64::_MM_HINT_T1);
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = line;
+        offset += LINE_BYTES;
+    }
+}

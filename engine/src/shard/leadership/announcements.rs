@@ -1,0 +1,100 @@
+//! Commit index announcements. The leader of an idle group sends its commit index until every voter has persisted it.
+//! The group is then *quiescent* and sends nothing.
+//!
+//! Quiescing costs one WAL record per replica and three messages per follower: more than the entries themselves, if
+//! many groups are rarely written. Such groups first send only a [`Hint`](synod_core::Hint), and quiesce if they stay
+//! idle.
+//!
+//! While a node is down, none of its groups can quiesce. If there are many, they *linger*: they repeat their
+//! announcements round-robin, so the cost does not grow with their number.
+
+use super::Leadership;
+use super::heartbeats::BEAT_NS;
+use crate::codec::wire;
+use crate::marks::{Mark, mark};
+use crate::shard::catch_up::learners::tell_learners;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::fetch_one;
+use crate::shard::peers::Peers;
+use crate::state::group_idx::GroupIdx;
+
+/// Maintenance ticks between announcements of a group that is not quiescent.
+pub(super) const ANNOUNCE_AGAIN_BEATS: u32 = 25;
+/// Maintenance ticks without a chosen slot before the leader sends its commit index.
+pub(super) const PAUSE_BEATS: u32 = 2;
+/// Idle maintenance ticks before a group quiesces, on a shard with many active groups.
+pub(super) const SETTLE_BEATS: u32 = 12;
+/// A shard with more non-quiescent groups than this counts as having many.
+pub(super) const UNSETTLED_MAX: usize = 250;
+
+/// How far a group is from being quiescent.
+#[derive(Default)]
+pub(crate) struct Announcing {
+    /// If the next maintenance tick checks the group: the number of ticks since it was listed.
+    pub(super) beats: Option<u32>,
+    /// The number of maintenance ticks that found the group busy.
+    pub(super) busy_beats: u32,
+    /// In the shard's list of groups that [linger](super::announcements).
+    pub(super) lingers: bool,
+}
+
+impl Announcing {
+    #[cfg(feature = "simulation")]
+    pub(crate) fn beats(&self) -> Option<u32> {
+        self.beats
+    }
+}
+
+impl Leadership {
+    /// Schedules a group for maintenance ticks until it is quiescent, and resets its idle time.
+    pub(crate) fn beat(&mut self, at: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[at];
+        match &mut group.announcing.beats {
+            Some(beats) => *beats = 0,
+            None => {
+                group.announcing.beats = Some(0);
+                self.beating.push(at);
+            }
+        }
+    }
+
+    pub(super) fn linger(&mut self, at: GroupIdx, cx: &Context, groups: &mut Groups) {
+        if !std::mem::replace(&mut groups[at].announcing.lingers, true) {
+            self.lingering.push_back((cx.now_ns + u64::from(ANNOUNCE_AGAIN_BEATS) * BEAT_NS, at));
+        }
+    }
+
+    /// Called on a voter's response: a lingering group that can now quiesce skips the queue.
+    pub(crate) fn end_lingering(&mut self, at: GroupIdx, groups: &mut Groups) {
+        let group = &groups[at];
+        if group.announcing.lingers
+            && group.announcing.beats.is_none()
+            && group.replica.low() == group.replica.log().chosen()
+        {
+            self.beat(at, groups);
+        }
+    }
+
+    pub(crate) fn forget_announcements(&mut self, at: GroupIdx) {
+        self.beating.retain(|other| *other != at);
+    }
+
+    /// Prefetches the counters of the groups that the next maintenance tick checks.
+    pub(super) fn prefetch_beating(&self, groups: &Groups) {
+        self.beating.iter().for_each(|at| fetch_one(&groups[*at].announcing.beats));
+    }
+}
+
+pub(super) fn send_hint(group: &Group, cx: &Context, peers: &mut Peers) {
+    let Some(hint) = group.replica.hint().filter(|_| !group.still) else { return };
+    mark(Mark::HintSent);
+    let (uid, now_us) = (group.names.uid, cx.now_us());
+    for voter in 0..group.replica.members().len() {
+        if let Some(peer) = peers.peer_of(group, group.replica.members()[voter]) {
+            peers[peer].push_control(|out| wire::append_hint(out, uid, hint), now_us);
+        }
+    }
+    tell_learners(group, cx, peers);
+}

@@ -1,0 +1,309 @@
+//! Per-group timers, and the limit on concurrent elections.
+//!
+//! A shard's groups often lose their leaders all at once: at startup, or when a node fails. Concurrent elections share
+//! messages and WAL syncs. But thousands at once would time out, restart, and flood the connections with stale
+//! messages. So at most [`ELECTIONS_MAX`] run at a time, and the rest are queued. On a host that is too slow even for
+//! that, [timeouts grow](Shard::grace_ns) with the response time.
+//!
+//! Invariants:
+//! - An election counts towards the limit until its group has a leader that accepts proposals, or its timer fires. A
+//!   stuck election therefore yields to queued groups after one timeout.
+//! - A group has at most one entry in the timer set, no later than its deadline.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use synod_core::planted::{AnyBug, is_any};
+use synod_core::{Ballot, Timer, Vote};
+
+use super::Leadership;
+use super::heartbeats::HEARTBEAT_NS;
+use crate::shard::catch_up::learners::asks_rarely;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::peers::peer::Peer;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+
+/// Enough concurrent elections to share WAL frames and syncs, but few enough to finish within their timeouts.
+const ELECTIONS_MAX: usize = 1024;
+/// With this many concurrent elections, the elections themselves may be slowing responses down.
+const CROWD: usize = 64;
+const GRACE_NS_MAX: u64 = 2_000_000_000;
+/// The election timeout: the duration of one attempt, and the wait for a new leader after losing one.
+pub(super) const ELECTION_NS: std::ops::Range<u64> = 50_000_000..250_000_000;
+/// The timeout of a node that defers to others, as in a new group whose preferred leader is another node.
+const ELECTION_FIRST_NS: std::ops::Range<u64> = 700_000_000..1_200_000_000;
+/// The timeout of a group's preferred leader.
+const ELECTION_PREFERRED_NS: std::ops::Range<u64> = 5_000_000..25_000_000;
+/// The limit on a preferred leader's early attempts, in case it cannot win.
+const PREFERRED_TRIES: u32 = 40;
+const PROGRESS_NS: u64 = 400_000_000;
+const LEARN_NS: u64 = 500_000_000;
+/// A learner's polling interval after no peer has responded.
+const LEARN_RARELY_NS: u64 = 10_000_000_000;
+/// The timeout of a learn request to an unreachable peer, if another peer is reachable.
+const LEARN_ELSEWHERE_NS: u64 = 5_000_000;
+
+/// A leader steps down after this long without a response from a phase-2 quorum.
+pub(crate) const QUORUM_LOST_NS: u64 = 1_000_000_000;
+/// How often leaders recheck their quorums while the same peers stay unresponsive.
+pub(crate) const SILENT_AGAIN_NS: u64 = 200_000_000;
+/// The state of a group's election on this node.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) enum Election {
+    /// No election is queued or running.
+    #[default]
+    None,
+    /// The timer has fired, and the group is queued.
+    Due,
+    /// The election counts towards the limit.
+    Running,
+    /// Another node is campaigning in a leadership transfer. A second candidate would depose it as soon as it wins.
+    Ordered,
+}
+
+/// The timers and elections of a shard's groups.
+#[derive(Debug)]
+pub(crate) struct Elections {
+    pub(super) timers: BTreeSet<(u64, GroupIdx)>,
+    /// A FIFO queue with each [`Election::Due`] group once, plus stale entries.
+    pub(super) due: VecDeque<GroupIdx>,
+    pub(super) running: usize,
+    pub(crate) max: usize,
+    /// How long the last WAL frame took to become durable.
+    pub(super) write_ns: u64,
+    /// The unresponsive peers at the last quorum check, and when to repeat the check.
+    pub(super) silent_peers: (Vec<usize>, u64),
+}
+
+impl Default for Elections {
+    fn default() -> Self {
+        let (timers, due) = (BTreeSet::new(), VecDeque::new());
+        Self { timers, due, running: 0, max: ELECTIONS_MAX, write_ns: 0, silent_peers: Default::default() }
+    }
+}
+
+impl Elections {
+    /// The number of armed timers.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn timers(&self) -> usize {
+        self.timers.len()
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn running(&self) -> usize {
+        self.running
+    }
+
+    /// When the next timer fires.
+    pub(crate) fn next_ns(&self) -> Option<u64> {
+        self.timers.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(super) fn is_any_due(&self) -> bool {
+        !self.due.is_empty()
+    }
+}
+
+/// How many elections a node starts with the short timeout, depending on whether it is the preferred leader.
+pub(crate) fn early_tries(prefers: bool) -> u32 {
+    if prefers { PREFERRED_TRIES } else { 0 }
+}
+
+/// A group's timer, and its part in elections.
+pub(crate) struct GroupElection {
+    pub(super) state: Election,
+    pub(super) timer: (Timer, Option<u64>),
+    /// The time of its entry in the shard's timer queue: at or before its deadline.
+    pub(super) timer_queued: Option<u64>,
+    /// The leader last reported to the event listener.
+    pub(super) told_leader: Option<synod_core::Ballot>,
+    /// How many more elections start early because this node is the preferred leader.
+    pub(super) early_tries: u32,
+    won: u64,
+    /// The peer that this replica follows as leader.
+    follows: Option<usize>,
+}
+
+impl GroupElection {
+    pub(crate) fn follows(&self) -> Option<usize> {
+        self.follows
+    }
+
+    pub(crate) fn won(&self) -> u64 {
+        self.won
+    }
+
+    pub(crate) fn timer(&self) -> Timer {
+        self.timer.0
+    }
+
+    pub(crate) fn set_early_tries(&mut self, tries: u32) {
+        self.early_tries = tries;
+    }
+
+    pub(crate) fn forget_leader(&mut self) {
+        self.follows = None;
+    }
+
+    pub(crate) fn on_elected(&mut self) {
+        (self.won, self.follows) = (self.won + 1, None);
+    }
+}
+
+impl Default for GroupElection {
+    fn default() -> Self {
+        Self {
+            state: Election::None,
+            timer: (Timer::Off, None),
+            timer_queued: None,
+            told_leader: None,
+            early_tries: 0,
+            won: 0,
+            follows: None,
+        }
+    }
+}
+
+impl Group {
+    /// Whether this replica's election is unfinished: no other leader is known, and it does not accept proposals yet.
+    fn is_electing(&self) -> bool {
+        self.replica.timer() == Timer::Election || self.replica.leads() && self.replica.epoch().is_none()
+    }
+
+    /// Follows a leader, which ends a leadership that a user transferred here.
+    pub(crate) fn follow(&mut self, leader: Option<usize>) {
+        (self.election.follows, self.preference.sent_here) = (leader, None);
+    }
+}
+
+impl Leadership {
+    pub(crate) fn arm_timer(
+        &mut self,
+        at: GroupIdx,
+        rearm: bool,
+        cx: &mut Context,
+        groups: &mut Groups,
+        peers: &Peers,
+    ) {
+        let group = &groups[at];
+        let (wanted, armed, election) = (group.replica.timer(), group.election.timer.0, group.election.state);
+        if wanted == armed && !rearm {
+            return;
+        }
+        let deadline = match wanted {
+            Timer::Off => None,
+            Timer::Election => {
+                let new = groups[at].replica.promised() == Ballot::ZERO;
+                // A node that should not lead, or is transferring leadership, campaigns only if nobody else wins.
+                let defers = self.shuns_leadership() || groups[at].transfer.is_some();
+                let range = match election {
+                    Election::Running => ELECTION_NS,
+                    Election::Ordered => ELECTION_FIRST_NS,
+                    Election::None | Election::Due if defers => ELECTION_FIRST_NS,
+                    Election::None | Election::Due if groups[at].election.early_tries > 0 => ELECTION_PREFERRED_NS,
+                    Election::None | Election::Due if new => ELECTION_FIRST_NS,
+                    Election::None | Election::Due => ELECTION_NS,
+                };
+                let range = cx.timeouts.scaled(range.start)..cx.timeouts.scaled(range.end);
+                // No replica campaigns before it may promise.
+                let from = cx.now_ns.max(self.promises_from(&groups[at]));
+                // An election that restarts before the disks have synced would never finish.
+                let sync_ns =
+                    if is_any(AnyBug::ElectionsOutrunDisks) { 0 } else { self.election_sync_ns(&groups[at], peers) };
+                Some(from + cx.draw(range.start + sync_ns..range.end + 2 * sync_ns))
+            }
+            Timer::Progress => Some(cx.now_ns + cx.timeouts.scaled(PROGRESS_NS)),
+            Timer::Learn if !groups[at].learn_waits() && asks_in_vain(&groups[at], peers) => {
+                Some(cx.now_ns + LEARN_ELSEWHERE_NS)
+            }
+            Timer::Learn if asks_rarely(&groups[at], cx, peers) => Some(cx.now_ns + LEARN_RARELY_NS),
+            Timer::Learn => Some(cx.now_ns + cx.timeouts.scaled(LEARN_NS)),
+        };
+        groups[at].election.timer = (wanted, deadline);
+        self.queue_timer(at, groups);
+    }
+
+    /// Schedules a wake-up by the group's deadline. An earlier wake-up is kept, because a leader sets and clears its
+    /// timer for every slot.
+    pub(super) fn queue_timer(&mut self, at: GroupIdx, groups: &mut Groups) {
+        let group = &mut groups[at];
+        let Some(deadline) = group.election.timer.1 else { return };
+        if group.election.timer_queued.is_none_or(|queued| deadline < queued) {
+            if let Some(queued) = group.election.timer_queued.replace(deadline) {
+                self.elections.timers.remove(&(queued, at));
+            }
+            self.elections.timers.insert((deadline, at));
+        }
+    }
+
+    /// The extra delay of all timers during an election storm. A restarted election discards in-flight responses and
+    /// sends new requests, so many restarts could keep responses late indefinitely.
+    pub(super) fn grace_ns(&self, cx: &Context, peers: &Peers) -> u64 {
+        if self.elections.running < CROWD || is_any(AnyBug::CrowdsAreImpatient) {
+            return 0;
+        }
+        let delay = |peer: &Peer| {
+            let overdue = cx.now_ns.saturating_sub(peer.answered_ns + HEARTBEAT_NS);
+            overdue.max(peer.round_trip_ns.unwrap_or(0))
+        };
+        let delay = peers.iter().filter(|peer| peer.is_up()).map(delay).max().unwrap_or(0);
+        // Phase 1 needs one WAL write at the candidate and one at the voter.
+        (4 * (delay + 2 * self.elections.write_ns)).min(GRACE_NS_MAX)
+    }
+
+    /// Ends the group's election if it has a leader now. Called after each replica event.
+    pub(crate) fn note_election(&mut self, group: &mut Group) {
+        if matches!(group.election.state, Election::Running | Election::Ordered) && !group.is_electing() {
+            self.end_election(group);
+        }
+    }
+
+    /// Defers this replica's own campaign if `vote` is a Prepare from the target of a leadership transfer.
+    pub(crate) fn note_successor(&mut self, group: &mut Group, vote: &Vote<Payload>) {
+        if let Vote::Prepare { ballot, order, .. } = vote
+            && *order != Ballot::ZERO
+            && *ballot > group.replica.promised()
+        {
+            self.end_election(group);
+            group.election.state = Election::Ordered;
+        }
+    }
+
+    /// Stops counting the group's election towards the limit.
+    pub(super) fn end_election(&mut self, group: &mut Group) {
+        let election = &mut group.election.state;
+        self.elections.running -= usize::from(*election == Election::Running);
+        if *election != Election::Due {
+            *election = Election::None;
+        }
+    }
+
+    /// Cancels the election and timer of a removed or frozen group.
+    pub(crate) fn forget_election(&mut self, at: GroupIdx, groups: &mut Groups) {
+        self.end_election(&mut groups[at]);
+        groups[at].election.timer.1 = None;
+        if let Some(deadline) = groups[at].election.timer_queued.take() {
+            self.elections.timers.remove(&(deadline, at));
+        }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn silent_peers(&self) -> &[usize] {
+        &self.elections.silent_peers.0
+    }
+}
+
+/// Whether the group's learn request targets an unreachable peer while another is reachable. Under load, a replica
+/// that waited out each such peer would never catch up.
+fn asks_in_vain(group: &Group, peers: &Peers) -> bool {
+    let Some(asked) = group.replica.asks() else { return false };
+    let votes = group.replica.votes();
+    let in_vain = peers.peer_of(group, asked).is_none_or(|peer| {
+        // A witness has no values for a learner.
+        !peers[peer].is_up() || !votes && peers.replica_of(group, peer).is_witness()
+    });
+    in_vain && (0..peers.len()).any(|peer| peers[peer].is_up() && peers.shares(group, peer))
+}

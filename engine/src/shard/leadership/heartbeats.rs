@@ -1,0 +1,35 @@
+//! Heartbeats between shards, and the deadline of the shard's next tick.
+//!
+//! Heartbeats are per pair of shards, not per group. Each side sends one every [`HEARTBEAT_NS`] and acknowledges the
+//! other's. A side whose heartbeat is nearly due piggybacks it on its acknowledgement, so an exchange takes three
+//! writes. Heartbeats use [UDP](super::lane) where available.
+
+use super::Leadership;
+use crate::codec::wire::Heartbeat;
+use crate::shard::context::Context;
+use crate::shard::peers::grants::SUPPORT_NS;
+use crate::shard::peers::{PEER_LOST_NS, Peers};
+
+/// The heartbeat interval. A lease grant spans several intervals, so a late or retransmitted heartbeat costs neither a
+/// lease nor a leader.
+pub(crate) const HEARTBEAT_NS: u64 = 100_000_000;
+/// The interval of the maintenance tick, which announces commit indexes and reclaims WAL space.
+pub(crate) const BEAT_NS: u64 = 20_000_000;
+
+const _: () = assert!(4 * HEARTBEAT_NS < SUPPORT_NS && 5 * HEARTBEAT_NS < PEER_LOST_NS);
+
+impl Leadership {
+    /// Updates a peer's health. TCP and UDP heartbeats can be reordered, so the one sent last wins.
+    pub(super) fn note_health(&mut self, index: usize, heartbeat: &Heartbeat, cx: &Context, peers: &mut Peers) {
+        let peer = &mut peers[index];
+        if heartbeat.sent_ns < peer.beat_sent_ns {
+            return;
+        }
+        peer.beat_sent_ns = heartbeat.sent_ns;
+        peer.disk_full = heartbeat.full;
+        if heartbeat.full {
+            peer.well_ns = peer.well_ns.max(cx.now_ns);
+        }
+        self.on_condition(index, heartbeat.condition, cx, peers);
+    }
+}

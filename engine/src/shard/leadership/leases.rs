@@ -1,0 +1,350 @@
+//! Leader leases: how long a voter refuses to elect anyone else, and when the leader may therefore read locally.
+//!
+//! *Support* is a lease grant between two shards: each heartbeat received grants its sender [`SUPPORT_NS`]. A grant has
+//! an epoch, which changes when the grant expires on the voter's clock or either end restarts. Within an epoch, a voter
+//! makes a per-group *lease promise* if the leader requests one for exactly the voter's promised ballot. While the
+//! lease promise and the grant both hold, the voter neither campaigns nor responds to other candidates.
+//!
+//! A leader holds a group's *lease* while it has lease promises from a phase-2 quorum, counting itself. It times each
+//! grant from when it sent the last acknowledged heartbeat, which is before the voter starts timing, and subtracts the
+//! maximum clock drift.
+//!
+//! Invariants:
+//! - Grants and lease promises expire at the leader before they expire at the voter, whatever times the clocks show.
+//! - A lease promise ends with its ballot, with its grant epoch, or after [`LEASE_PROMISE_NS`], whichever is first.
+//! - A restarted voter promises no ballot until any lease promise from before the restart has expired.
+//! - A leader that gives up its lease has none for the rest of its ballot. A former leader has none.
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Message, Timer, Vote};
+
+use super::Leadership;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::peers::grants::SUPPORT_NS;
+use crate::shard::peers::{PEER_LOST_NS, Peers};
+use crate::shard::storage::Storage;
+use crate::state::payload::Payload;
+
+/// The duration of a lease promise; a leader that uses its lease renews it earlier. An unused lease therefore does not
+/// delay failover, even if the voters never hear that the leader stepped down.
+const BINDING_NS: u64 = 2_000_000_000;
+
+const _: () = assert!(SUPPORT_NS < PEER_LOST_NS && SUPPORT_NS < BINDING_NS);
+
+/// The maximum difference in rate between two clocks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Drift {
+    percent: u64,
+}
+
+impl Drift {
+    pub(super) fn of_percent(percent: u64) -> Self {
+        assert!(percent < 100, "the configuration is validated");
+        Self { percent: if is(Bug::DriftIsIgnored) { 0 } else { percent } }
+    }
+
+    /// A local duration after which `ns` has certainly not elapsed on any other clock.
+    fn shortened(self, ns: u64) -> u64 {
+        ns / 100 * (100 - self.percent)
+    }
+
+    /// A local duration after which `ns` has certainly elapsed on every other clock.
+    fn stretched(self, ns: u64) -> u64 {
+        ns / 100 * (100 + self.percent)
+    }
+}
+
+/// A voter's promise to elect nobody but `peer` in one group.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Binding {
+    peer: usize,
+    ballot: Ballot,
+    epoch: u64,
+    until_ns: u64,
+}
+
+/// What a peer has confirmed to the leader of a ballot.
+#[derive(Clone, Copy, Debug, Default)]
+struct Confirmed {
+    /// The last ReadIndex round in which the peer confirmed the ballot.
+    round: u64,
+    /// The grant epoch of the peer's lease promise; 0 if it has made none.
+    epoch: u64,
+    /// When that lease promise was requested.
+    asked_ns: u64,
+}
+
+/// A leader's lease state for one ballot.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tenure {
+    ballot: Ballot,
+    lease_given_up: bool,
+    /// When lease promises were last requested.
+    pub(super) bind_asked_ns: u64,
+    peers: Vec<Confirmed>,
+}
+
+impl Tenure {
+    /// Whether to ask the voters for their lease promises now: with a round that is `due` anyway, or to renew them in time.
+    pub(crate) fn ask_to_bind(&mut self, due: bool, now_ns: u64) -> bool {
+        let due = due || self.bind_asked_ns + BINDING_NS / 2 <= now_ns;
+        if due {
+            self.bind_asked_ns = now_ns;
+        }
+        due
+    }
+}
+
+/// A group's lease, as leader and as voter.
+#[derive(Default)]
+pub(crate) struct GroupLease {
+    /// No promise is sent before this time: a lease granted on the group's previous shard may still be valid.
+    promises_from_ns: u64,
+    /// This voter's lease promise to a leader.
+    binding: Option<Binding>,
+    /// The lease state, if this replica leads.
+    tenure: Tenure,
+}
+
+impl GroupLease {
+    pub(crate) fn withhold_promises_until(&mut self, until_ns: u64) {
+        self.promises_from_ns = until_ns;
+    }
+}
+
+impl Group {
+    /// How many other voters complete a phase-2 quorum, which intersects every phase-1 quorum.
+    fn others_needed(&self) -> usize {
+        self.replica.quorums().phase_2 - 1
+    }
+}
+
+impl Leadership {
+    /// When this leader's lease expires; 0 if it has none. The lease of a leader that is a phase-2 quorum by itself
+    /// never expires, since nobody can be elected without its vote.
+    fn lease_end(&self, group: &Group, peers: &Peers) -> u64 {
+        let Some(ballot) = group.replica.epoch() else { return 0 };
+        let needed = group.others_needed();
+        let tenure = Some(&group.lease.tenure).filter(|tenure| tenure.ballot == ballot);
+        if tenure.is_some_and(|tenure| tenure.lease_given_up) || needed > 0 && tenure.is_none() {
+            return 0;
+        }
+        if needed == 0 {
+            return u64::MAX;
+        }
+        among_voters(
+            group,
+            needed,
+            |peer, confirmed| {
+                let support = &peers[peer].support;
+                // A lease promise counts only within the epoch of the peer's latest grant.
+                if confirmed.epoch == 0 || confirmed.epoch != support.epoch {
+                    return 0;
+                }
+                let supported = support.sent_ns + self.drift.shortened(SUPPORT_NS);
+                supported.min(confirmed.asked_ns + self.drift.shortened(BINDING_NS))
+            },
+            peers,
+        )
+    }
+
+    pub(crate) fn holds_lease(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+        cx.now_ns < self.lease_end(group, peers)
+    }
+
+    /// Whether this replica must not campaign now: it has a lease promise, may have had one before a restart, or lacks
+    /// the state to lead.
+    pub(super) fn must_not_campaign(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+        let election = group.election.timer.0 == Timer::Election;
+        election && (!self.may_promise(group, cx) || bound_to(group, cx, peers).is_some() || group.lacks_state())
+    }
+
+    /// When this voter may start to promise ballots. After a restart it waits out any forgotten lease promise; after a
+    /// migration it waits out the one made on the old shard.
+    pub(super) fn promises_from(&self, group: &Group) -> u64 {
+        let restarted = if is(Bug::RestartForgetsSupport) { 0 } else { self.promises_from_ns };
+        restarted.max(group.lease.promises_from_ns)
+    }
+
+    fn may_promise(&self, group: &Group, cx: &Context) -> bool {
+        cx.now_ns >= self.promises_from(group)
+    }
+
+    /// Until when this voter may be bound by a lease promise; 0 if it is not.
+    pub(crate) fn bound_until(&self, group: &Group, cx: &Context, peers: &Peers) -> u64 {
+        let binding = group.lease.binding.as_ref().filter(|_| bound_to(group, cx, peers).is_some());
+        binding.map_or(0, |binding| binding.until_ns).max(self.promises_from(group))
+    }
+
+    pub(crate) fn wait_before_promising(&mut self, cx: &Context, peers: &Peers, storage: &Storage) {
+        // An empty WAL has cast no votes.
+        if storage.recovered_end() > 0 && !peers.is_empty() {
+            self.promises_from_ns = cx.now_ns + self.drift.stretched(SUPPORT_NS);
+        }
+    }
+
+    /// Releases a lease promise if `message` ends it. Returns whether to withhold the message from the replica.
+    pub(crate) fn withholds_message(
+        &self,
+        group: &mut Group,
+        peer: usize,
+        message: &Message<Payload>,
+        cx: &Context,
+        peers: &Peers,
+        storage: &Storage,
+    ) -> bool {
+        match message {
+            // A peer that resigns, or campaigns above its ballot, no longer leads.
+            Message::Resign { ballot } | Message::PreVote { ballot, .. }
+                if bound_to(group, cx, peers).is_some_and(|(to, bound)| to == peer && bound <= *ballot) =>
+            {
+                mark(Mark::BindingReleased);
+                group.lease.binding = None;
+                false
+            }
+            // Also refuse a leadership transfer while this voter may have a lease promise to another leader.
+            Message::Campaign { .. } => !self.may_promise(group, cx) || group.lacks_state(),
+            // A stalled WAL cannot persist a promise, so candidates that won this pre-vote would fail again and again.
+            Message::PreVote { .. }
+                if !self.may_promise(group, cx) || bound_to(group, cx, peers).is_some() || storage.wal_stuck(cx) =>
+            {
+                mark(Mark::PreVoteWithheld);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether to withhold a Prepare from the replica because of a lease promise or this leader's own lease. Only a
+    /// leadership transfer from the promised leader's ballot overrides a lease promise.
+    pub(crate) fn withholds_vote(
+        &self,
+        group: &Group,
+        peer: usize,
+        vote: &Vote<Payload>,
+        cx: &Context,
+        peers: &Peers,
+    ) -> bool {
+        let Vote::Prepare { order, .. } = vote else { return false };
+        let bound = bound_to(group, cx, peers).is_some_and(|(to, ballot)| to != peer && ballot != *order);
+        let withholds = !self.may_promise(group, cx) || bound || self.holds_own_lease(group, cx, peers);
+        if withholds {
+            mark(Mark::PrepareWithheld);
+        }
+        withholds
+    }
+
+    /// Whether this leader's own vote is part of a lease.
+    fn holds_own_lease(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+        !peers.is_empty() && self.holds_lease(group, cx, peers)
+    }
+}
+
+/// The lease state for the current ballot; `None` unless this replica leads and accepts proposals.
+pub(crate) fn tenure<'a>(group: &'a mut Group, peers: &Peers) -> Option<&'a mut Tenure> {
+    let count = peers.len();
+    let ballot = group.replica.epoch()?;
+    if group.lease.tenure.ballot != ballot {
+        group.lease.tenure = Tenure { ballot, peers: vec![Confirmed::default(); count], ..Tenure::default() };
+    }
+    // Nodes may have been registered since.
+    group.lease.tenure.peers.resize(count, Confirmed::default());
+    Some(&mut group.lease.tenure)
+}
+
+/// The `needed`-th highest value of `value_of` among the group's other voters.
+fn among_voters(group: &Group, needed: usize, of: impl Fn(usize, &Confirmed) -> u64, peers: &Peers) -> u64 {
+    let confirmations = &group.lease.tenure.peers;
+    let voters =
+        confirmations.iter().enumerate().filter(|(peer, _)| peers.address(group, *peer).learner_peer().is_none());
+    let mut numbers: Vec<u64> = voters.map(|(peer, confirmed)| of(peer, confirmed)).collect();
+    numbers.sort_unstable_by(|a, b| b.cmp(a));
+    numbers.get(needed - 1).copied().unwrap_or(0)
+}
+
+/// The last ReadIndex round in which a phase-2 quorum confirmed this leader's ballot.
+pub(crate) fn confirmed_round(group: &Group, peers: &Peers) -> u64 {
+    let needed = group.others_needed();
+    if needed == 0 {
+        u64::MAX
+    } else if group.replica.epoch().is_some_and(|ballot| ballot == group.lease.tenure.ballot) {
+        among_voters(group, needed, |_, confirmed| confirmed.round, peers)
+    } else {
+        0
+    }
+}
+
+/// Disables lease reads for the rest of this ballot.
+pub(super) fn give_up_lease(group: &mut Group, peers: &Peers) {
+    if is(Bug::LeaseIsKeptInTransfer) {
+        return;
+    }
+    if let Some(tenure) = tenure(group, peers) {
+        tenure.lease_given_up = true;
+    }
+}
+
+/// Whether this leader may acquire or renew its lease.
+pub(crate) fn may_lease(group: &mut Group, peers: &Peers) -> bool {
+    tenure(group, peers).is_some_and(|tenure| !tenure.lease_given_up)
+}
+
+/// Confirms a peer's leadership, and makes a lease promise if `bind`. Returns whether it made one, or `None` if
+/// this voter cannot confirm that `ballot` is the peer's and its own promised ballot.
+pub(crate) fn confirm(
+    group: &mut Group,
+    peer: usize,
+    ballot: Ballot,
+    bind: bool,
+    cx: &Context,
+    peers: &Peers,
+    storage: &Storage,
+) -> Option<bool> {
+    let own = ballot.member == peers.address(group, peer) && group.replica.promised() == ballot;
+    if !own || !group.replica.votes() || storage.is_suspect() {
+        return None;
+    }
+    // A restarted voter waits out its lease promises only if its WAL is not empty.
+    let granted = peers[peer].granted;
+    let binds = bind && granted.holds(granted.epoch, cx.now_ns) && storage.writer().durable_through() > 0;
+    if binds {
+        let until_ns = cx.now_ns + BINDING_NS;
+        group.lease.binding = Some(Binding { peer, ballot, epoch: granted.epoch, until_ns });
+    }
+    Some(binds)
+}
+
+/// Records a voter's confirmation of `ballot` in a ReadIndex round. `bound` is the epoch of its lease promise, if
+/// any.
+pub(crate) fn confirmed(
+    group: &mut Group,
+    peer: usize,
+    ballot: Ballot,
+    (round, sent_ns): (u64, u64),
+    bound: Option<u64>,
+    cx: &Context,
+    peers: &Peers,
+) {
+    let now_ns = cx.now_ns;
+    let Some(tenure) = tenure(group, peers) else { return };
+    if tenure.ballot != ballot || sent_ns > now_ns {
+        return;
+    }
+    let confirmed = &mut tenure.peers[peer];
+    confirmed.round = confirmed.round.max(round);
+    if let Some(epoch) = bound {
+        mark(Mark::VoterBound);
+        (confirmed.epoch, confirmed.asked_ns) = (epoch, sent_ns);
+    }
+}
+
+/// The peer and ballot of this voter's lease promise, while it holds.
+fn bound_to(group: &Group, cx: &Context, peers: &Peers) -> Option<(usize, Ballot)> {
+    let binding = group.lease.binding.as_ref()?;
+    let lasts = binding.ballot == group.replica.promised()
+        && cx.now_ns < binding.until_ns
+        && peers[binding.peer].granted.holds(binding.epoch, cx.now_ns);
+    lasts.then_some((binding.peer, binding.ballot))
+}

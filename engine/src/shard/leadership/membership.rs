@@ -1,0 +1,267 @@
+//! Membership changes: adding, removing and replacing voters, and changing quorum sizes.
+//!
+//! The leader accepts a change only for the configuration version that the caller has seen. It reports success once a
+//! slot after the new configuration is chosen. That takes a leader elected by the new voters, so the old voters are no
+//! longer needed.
+//!
+//! Invariant: a group has at most one pending change, and is then in the shard's list of changing groups.
+
+use synod_core::replica::VOTERS_MAX;
+use synod_core::{Ballot, Configuration, Quorums, ReplicaId};
+
+use super::{Leadership, tell_configuration};
+use crate::api::membership::{Membership, MembershipChange, MembershipError, MembershipOutcome};
+use crate::api::outcome::Rejection;
+use crate::api::placement::Move;
+use crate::shard::clients::Clients;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::request::ReplyTo;
+use crate::state::group_idx::GroupIdx;
+use crate::state::placements;
+
+/// How often to check whether a new voter has caught up.
+pub(super) const ASK_NS: u64 = 500_000_000;
+
+/// A membership change in progress.
+pub(crate) struct PendingChange {
+    pub(super) change: MembershipChange,
+    pub(super) stage: Stage,
+    pub(super) until_ns: u64,
+    /// When to next poll the new voter's progress, or repeat the request to the catalog.
+    pub(super) ask_ns: u64,
+    pub(super) reply: ReplyTo<MembershipOutcome>,
+}
+
+pub(crate) enum Stage {
+    /// Not proposed yet: the leader is busy, or the new voter is catching up.
+    Waits,
+    /// The group is placed, so the change is requested from its catalog as a replica move.
+    Wished(Move),
+    /// The configuration was proposed at this ballot.
+    Proposed(Configuration, Ballot),
+    /// The configuration is in effect.
+    Governs(Configuration),
+}
+
+impl Leadership {
+    /// Whether a change that involves `node` is proposed but not yet known to be chosen.
+    pub(crate) fn has_proposed_vote_for(&self, node: u64, groups: &Groups) -> bool {
+        let mut changes = self.changing.iter().filter_map(|at| groups[*at].change.as_ref());
+        changes.any(|pending| matches!(pending.stage, Stage::Proposed(..)) && pending.change.node() == Some(node))
+    }
+
+    /// Fails the group's membership change, if one is in progress.
+    pub(crate) fn cancel_change(
+        &mut self,
+        at: GroupIdx,
+        error: MembershipError,
+        cx: &mut Context,
+        groups: &mut Groups,
+        clients: &mut Clients,
+    ) {
+        self.changing.retain(|other| *other != at);
+        if let Some(pending) = groups[at].change.take() {
+            clients.answer(pending.reply, Err(error), cx);
+        }
+    }
+}
+
+/// A group's membership, as known on this node.
+pub(crate) fn membership(group: &Group, cx: &Context, peers: &Peers) -> Membership {
+    membership_of(group, group.replica.configuration(), cx, peers)
+}
+
+fn membership_of(group: &Group, configuration: &Configuration, cx: &Context, peers: &Peers) -> Membership {
+    let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
+    let mut learners: Vec<u64> =
+        peers.sharers(group).into_iter().map(|peer| peers[peer].node).chain([cx.node]).collect();
+    learners.retain(|node| !voters.contains(node));
+    learners.sort_unstable();
+    let (Quorums { phase_1, phase_2 }, majority) = (configuration.quorums(), configuration.phase_2 == 0);
+    let witnesses = configuration.voters.iter().filter(|voter| voter.is_witness()).map(|voter| voter.node).collect();
+    Membership { version: configuration.version, phase_1, phase_2, majority, voters, witnesses, learners }
+}
+
+pub(super) fn check_change(
+    group: &Group,
+    version: u64,
+    change: MembershipChange,
+    cx: &Context,
+    peers: &Peers,
+) -> Result<(), MembershipError> {
+    let configuration = group.replica.configuration();
+    if cx.stopping {
+        return Err(Rejection::Stopping.into());
+    }
+    if group.replica.epoch().is_none() {
+        return Err(Rejection::NotLeader { leader: group.leader_of() }.into());
+    }
+    if configuration.version != version {
+        return Err(MembershipError::VersionConflict { version: configuration.version });
+    }
+    if group.change.is_some() {
+        return Err(MembershipError::Busy);
+    }
+    let unknown = |node: &u64| {
+        *node != cx.node && peers.peers_on(*node).next().is_none() && configuration.voter_on(*node).is_none()
+    };
+    if let Some(node) = change.node().filter(unknown) {
+        return Err(MembershipError::UnknownNode(node));
+    }
+    let votes = change.node().is_some_and(|node| configuration.voter_on(node).is_some());
+    let is_witness = |node| cx.config.is_witness(node);
+    match change {
+        MembershipChange::Quorum(phase_2) => match configuration.resize(phase_2) {
+            None => Err(refused(phase_2, configuration.voters.len(), configuration.witnesses())),
+            Some(next) if !peers.works(group, &next, cx) => Err(too_few(group, &next, cx, peers)),
+            Some(_) => Ok(()),
+        },
+        MembershipChange::Add(node) | MembershipChange::AddWitness(node) if votes => {
+            Err(MembershipError::VotesAlready(node))
+        }
+        MembershipChange::Add(node) if is_witness(node) => Err(MembershipError::IsWitness(node)),
+        MembershipChange::AddWitness(node) if !is_witness(node) => Err(MembershipError::NoWitness(node)),
+        // Any replica id of the right kind (witness or not) will do for this check.
+        MembershipChange::Add(node) | MembershipChange::AddWitness(node)
+            if configuration.add(node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
+        {
+            let (voters, witnesses) = (configuration.voters.len() + 1, configuration.witnesses() + 1);
+            let (room, is_witness) = (voters <= VOTERS_MAX, is_witness(node));
+            Err(if room && is_witness {
+                refused(configuration.phase_2, voters, witnesses)
+            } else {
+                MembershipError::TooMany
+            })
+        }
+        MembershipChange::Replace(old, _) if configuration.voter_on(old).is_none() => {
+            Err(MembershipError::DoesNotVote(old))
+        }
+        MembershipChange::Replace(_, node) if votes => Err(MembershipError::VotesAlready(node)),
+        MembershipChange::Replace(old, node) if is_witness(old) != is_witness(node) => {
+            Err(MembershipError::OtherKind(old, node))
+        }
+        MembershipChange::Replace(old, node)
+            if configuration.exchange(old, node, ReplicaId(0).of_kind(is_witness(node))).is_none() =>
+        {
+            Err(MembershipError::TooMany)
+        }
+        MembershipChange::Remove(node) if !votes => Err(MembershipError::DoesNotVote(node)),
+        MembershipChange::Remove(node) => match configuration.remove(node) {
+            None if configuration.voters.len() > 1 => {
+                let witnesses = configuration.witnesses() - usize::from(is_witness(node));
+                Err(refused(configuration.phase_2, configuration.voters.len() - 1, witnesses))
+            }
+            None => Err(MembershipError::LastVoter(node)),
+            Some(next) if !peers.works(group, &next, cx) => Err(MembershipError::WouldStop(node)),
+            Some(_) => Ok(()),
+        },
+        MembershipChange::Add(_) | MembershipChange::AddWitness(_) | MembershipChange::Replace(..) => Ok(()),
+    }
+}
+
+/// The outcome of a change that was requested from the catalog; `None` until the replica move completes.
+fn outcome_of_wish(
+    at: GroupIdx,
+    wish: &Move,
+    cx: &Context,
+    groups: &Groups,
+    peers: &Peers,
+) -> Option<MembershipOutcome> {
+    let assignment = groups.assignment_of(wish.group)?;
+    if assignment.version == wish.version {
+        return None;
+    }
+    if assignment.nodes() != wish.nodes {
+        return Some(Err(MembershipError::Unknown));
+    }
+    let membership = Membership { learners: Vec::new(), ..membership(&groups[at], cx, peers) };
+    let is_known =
+        membership.voters.len() == wish.nodes.len() && membership.voters.iter().all(|node| assignment.wants(*node));
+    (assignment.stage == placements::Stage::Settled && is_known).then_some(Ok(membership))
+}
+
+fn too_few(group: &Group, next: &Configuration, cx: &Context, peers: &Peers) -> MembershipError {
+    let (voters, needed) = (next.voters.len(), next.quorums().both());
+    MembershipError::TooFew { voters, needed, reached: peers.reachable(group, next, cx) }
+}
+
+pub(super) fn outcome_of_change(
+    at: GroupIdx,
+    cx: &Context,
+    groups: &mut Groups,
+    peers: &Peers,
+) -> Option<MembershipOutcome> {
+    let leader = groups[at].leader_of();
+    let group = &mut groups[at];
+    let (chosen, leads) = (group.replica.log().chosen(), group.replica.epoch().is_some());
+    let governing = group.replica.configuration();
+    let pending = group.change.as_mut().expect("it is followed");
+    if let Stage::Proposed(next, _) = &pending.stage
+        && governing.version >= next.version
+    {
+        if governing != next {
+            // Another configuration replaced or followed the proposed one; this node cannot tell which.
+            return Some(Err(MembershipError::Unknown));
+        }
+        pending.stage = Stage::Governs(next.clone());
+    }
+    let late = cx.now_ns >= pending.until_ns || cx.stopping;
+    match &pending.stage {
+        // A later configuration also proves success: the new voters, or their successors, chose it.
+        Stage::Governs(next) if chosen > group.replica.configured_at() || governing != next => {
+            let next = next.clone();
+            Some(Ok(membership_of(&groups[at], &next, cx, peers)))
+        }
+        Stage::Wished(wish) => {
+            let wish = wish.clone();
+            outcome_of_wish(at, &wish, cx, groups, peers).or(late.then_some(Err(MembershipError::Unknown)))
+        }
+        // A new leader has started without the change, so waiting would only use up the caller's timeout.
+        Stage::Proposed(_, epoch) if group.apply.epoch() > *epoch => Some(Err(MembershipError::Unknown)),
+        Stage::Waits if !leads => Some(Err(Rejection::NotLeader { leader }.into())),
+        Stage::Waits if late => {
+            let (change, configuration) = (pending.change, governing.clone());
+            Some(Err(match change {
+                MembershipChange::Add(node) | MembershipChange::AddWitness(node) => {
+                    let peer = peers.peer_on(&groups[at], node).map(|peer| &peers[peer]);
+                    let next = peer.and_then(|peer| configuration.add(node, peers.replica_on(&groups[at], peer)));
+                    match next.filter(|next| {
+                        peers.reachable(&groups[at], next, cx) > peers.reachable(&groups[at], &configuration, cx)
+                    }) {
+                        Some(next) if !peers.works(&groups[at], &next, cx) => too_few(&groups[at], &next, cx, peers),
+                        _ => MembershipError::NotCaughtUp(node),
+                    }
+                }
+                MembershipChange::Replace(_, node) => MembershipError::NotCaughtUp(node),
+                MembershipChange::Remove(node) => MembershipError::WouldStop(node),
+                MembershipChange::Quorum(phase_2) => match configuration.resize(phase_2) {
+                    Some(next) => too_few(&groups[at], &next, cx, peers),
+                    None => MembershipError::Quorum { phase_2, voters: configuration.voters.len() },
+                },
+            }))
+        }
+        _ if late => Some(Err(MembershipError::Unknown)),
+        _ => None,
+    }
+}
+
+pub(crate) fn note_configuration(group: &Group, cx: &Context) {
+    let configuration = group.replica.configuration();
+    if configuration.version > 0 {
+        let voters: Vec<u64> = configuration.voters.iter().map(|voter| voter.node).collect();
+        let (version, votes) = (configuration.version, group.replica.votes());
+        tracing::info!(group = group.names.id, version, ?voters, votes, "membership changed");
+        tell_configuration(group, cx);
+    }
+}
+
+/// The error for a phase-2 quorum size that no configuration with these voters allows.
+fn refused(phase_2: u16, voters: usize, witnesses: usize) -> MembershipError {
+    if usize::from(phase_2) > voters {
+        return MembershipError::Quorum { phase_2, voters };
+    }
+    MembershipError::Witnesses { phase_2: Quorums::of(voters, phase_2).phase_2, voters, witnesses }
+}

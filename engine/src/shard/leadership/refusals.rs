@@ -1,0 +1,58 @@
+//! Tracks which leaders reject proposals for lack of space. Only the leader knows that its WAL is full, so its
+//! heartbeats carry flags. Otherwise followers would report being ready for writes that all fail.
+
+use std::cell::Cell;
+
+use super::Leadership;
+use super::heartbeats::HEARTBEAT_NS;
+use crate::api::keep::Keep;
+use crate::codec::wire::condition::{REFUSES_OTHERS, REFUSES_UNTIL_TRIMMED};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::storage::Storage;
+use crate::shard::storage::retention::keep_of;
+use crate::shard::writes::Writes;
+use crate::state::group_idx::GroupIdx;
+
+/// The cached flags and their expiry time. Computing the flags scans all groups.
+#[derive(Default)]
+pub(crate) struct Refusals(Cell<(u8, u64)>);
+
+impl Leadership {
+    /// The heartbeat flags: the retention classes of the groups that this shard leads and has no space for.
+    pub(super) fn refusal_flags(&self, cx: &Context, groups: &Groups, storage: &Storage, writes: &Writes) -> u8 {
+        if storage.full_for_ns(cx) == 0 {
+            return 0;
+        }
+        let Refusals(cached) = &self.refusals;
+        if cx.now_ns >= cached.get().1 {
+            let is_refused = |at: &GroupIdx| {
+                let group = &groups[*at];
+                group.kind.is_visible()
+                    && group.replica.leads()
+                    && storage.overload_for(&groups[*at], writes.queued_bytes(), cx).is_some()
+            };
+            let refused = groups.indexes().filter(is_refused);
+            cached.set((
+                refused.fold(0, |flags, at| flags | refusal_flag(&groups[at], cx)),
+                groups.next_sweep_ns(HEARTBEAT_NS, cx),
+            ));
+        }
+        cached.get().0
+    }
+}
+
+/// Whether the group's leader is another node that has no space for its proposals.
+pub(crate) fn leader_refuses(group: &Group, cx: &Context, peers: &Peers) -> bool {
+    let leader = group.leader_of().and_then(|node| peers.peer_on(group, node));
+    leader.is_some_and(|peer| peers[peer].fitness.refusals() & refusal_flag(group, cx) != 0)
+}
+
+fn refusal_flag(group: &Group, cx: &Context) -> u8 {
+    match keep_of(group, cx) {
+        Some(Keep::UntilTrimmed) => REFUSES_UNTIL_TRIMMED,
+        _ => REFUSES_OTHERS,
+    }
+}

@@ -1,0 +1,86 @@
+//! The first phase of a graceful shutdown, in which a shard is *leaving* but still serves requests.
+//!
+//! The shard announces the shutdown in its heartbeats, transfers its leaderships, and keeps voting until every peer has
+//! released it. A peer pauses proposals in groups whose quorum is leaving, and releases the shard once their in-flight
+//! proposals are chosen. So no proposal loses its quorum midway, even if all nodes stop at once.
+//!
+//! Invariant: the phase ends after [`STALL_NS`] without a successful transfer, and after [`LEAVE_NS_MAX`] in any case.
+
+use std::time::Duration;
+
+use synod_core::planted::{AnyBug, is_any};
+
+use super::evacuation::TRY_NS;
+use crate::codec::wire::condition::Condition;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::leadership::Leadership;
+use crate::shard::peers::Peers;
+
+/// Long enough to try a second successor.
+const STALL_NS: u64 = 5 * TRY_NS / 2;
+const LEAVE_NS_MAX: u64 = 10_000_000_000;
+/// The maximum duration of this phase.
+pub(crate) const LEAVE_TIME_MAX: Duration = Duration::from_nanos(LEAVE_NS_MAX);
+/// A shutdown announcement expires after this long: either leaders have noticed that the peer is gone, or it kept
+/// running.
+const ANNOUNCED_NS: u64 = LEAVE_NS_MAX + 3_000_000_000;
+
+/// Receives the number of groups that were transferred.
+pub(crate) type OnLeft = Box<dyn FnOnce(usize) + Send>;
+
+/// The progress of a shard that is leaving.
+pub(crate) struct Leaving {
+    pub(in crate::shard::leadership) began_ns: u64,
+    pub(in crate::shard::leadership) progress_ns: u64,
+    pub(in crate::shard::leadership) transferred: usize,
+    /// `None` once the phase has ended.
+    pub(in crate::shard::leadership) on_left: Option<OnLeft>,
+}
+
+impl Leaving {
+    pub(super) fn count_transfer(&mut self, now_ns: u64) {
+        self.progress_ns = now_ns;
+        self.transferred += 1;
+    }
+}
+
+impl Leadership {
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.transfers.leaving.is_some()
+    }
+
+    /// Ends the phase once the groups are transferred and the peers have released this shard, or on timeout.
+    pub(crate) fn step_leaving(&mut self, is_evacuated: bool, cx: &Context, peers: &Peers) {
+        let Some(leaving) = self.transfers.leaving.as_mut().filter(|leaving| leaving.on_left.is_some()) else { return };
+        let is_needed = peers.iter().any(|peer| peer.is_up() && peer.fitness.is_consent_due());
+        let is_done = is_evacuated && (!is_needed || is_any(AnyBug::VotersLeaveUnasked));
+        let is_late = cx.now_ns >= (leaving.progress_ns + STALL_NS).min(leaving.began_ns + LEAVE_NS_MAX);
+        if !is_done && (!is_late || is_any(AnyBug::StopsWaitForEver)) {
+            return;
+        }
+        let (shard, groups) = (cx.shard, leaving.transferred);
+        if !is_evacuated && self.transfers.groups.len() + self.transfers.evacuation.waiting() > 0 {
+            tracing::warn!(shard, groups, "not all groups were handed over in time: the others will elect a leader");
+        } else if groups > 0 {
+            tracing::info!(shard, groups, "groups were handed over before the stop");
+        }
+        leaving.on_left.take().into_iter().for_each(|on_left| on_left(groups));
+    }
+
+    /// Handles the health report in a peer's heartbeat.
+    pub(crate) fn on_condition(&mut self, peer: usize, condition: Option<Condition>, cx: &Context, peers: &mut Peers) {
+        let fitness = &mut peers[peer].fitness;
+        let was_leaving = fitness.is_leaving();
+        fitness.update(condition, cx.now_ns);
+        if fitness.is_leaving() && !was_leaving {
+            self.transfers.peers_leave_until_ns = cx.now_ns + ANNOUNCED_NS;
+        }
+    }
+
+    /// Whether a group's proposals are paused because its quorum depends on nodes that are leaving or down.
+    pub(crate) fn quorum_is_leaving(&self, group: &Group, cx: &Context, peers: &Peers) -> bool {
+        cx.now_ns < self.transfers.peers_leave_until_ns
+            && peers.staying_voters(group).count() + 1 < group.replica.quorums().phase_2
+    }
+}

@@ -1,0 +1,123 @@
+//! Finds the shard of another node that hosts a group.
+//!
+//! A shard has one peer on a node with the same shard count. On any other node it has one peer per shard with which it
+//! shares a group home. A group's *counterpart* on a node is the peer that owns the group's home.
+//!
+//! Invariants:
+//! - A group has at most one counterpart per node, and ignores all other peers. Replica ids alone would not ensure
+//!   that: all WALs resharded from one WAL share them.
+//! - A node's active peers all have the same shard count; retired peers have no shard and no connection.
+
+use rustc_hash::FxHashMap;
+use synod_core::planted::{AnyBug, is_any};
+
+use super::Peers;
+use super::grants::Granted;
+use super::peer::Peer;
+use crate::api::outcome::NodeId;
+use crate::api::shard_map::ShardOf;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+
+/// Votes and reads store a peer index in 16 bits. This leaves headroom for nodes registered later.
+pub(super) const PEERS_MAX: usize = 1 << 15;
+
+/// The other nodes. A node's index is stable for the life of the process, because the Paxos core addresses learners by
+/// it.
+#[derive(Default)]
+pub(crate) struct Nodes {
+    /// By node index: the node's active peers, and its retired peers, whose entries are reused.
+    pub(super) peers: Vec<Vec<usize>>,
+    pub(super) spare: Vec<Vec<usize>>,
+    pub(super) places: FxHashMap<NodeId, usize>,
+}
+
+impl Nodes {
+    pub(crate) fn len(&self) -> usize {
+        self.peers.len()
+    }
+
+    pub(crate) fn place(&self, node: NodeId) -> Option<usize> {
+        self.places.get(&node).copied()
+    }
+
+    /// The active peers of the node with this index.
+    pub(crate) fn peers(&self, place: usize) -> &[usize] {
+        self.peers.get(place).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Peers {
+    pub(crate) fn own_shard(&self) -> ShardOf {
+        ShardOf { shard: self.shard, shards: self.shards }
+    }
+
+    /// Adds a node. Until it connects, it is assumed to have this node's shard count.
+    pub(super) fn add_node(&mut self, node: NodeId, granted: Granted) {
+        let place = self.nodes.len();
+        assert_eq!(place, self.nodes.spare.len());
+        self.nodes.places.insert(node, place);
+        self.nodes.peers.push(vec![self.all.len()]);
+        self.nodes.spare.push(Vec::new());
+        self.all.push(Peer::new((node, place), self.own_shard(), granted));
+    }
+
+    /// The peers on a node; none if it is unknown.
+    pub(crate) fn peers_on(&self, node: NodeId) -> impl Iterator<Item = &Peer> {
+        self.nodes.place(node).into_iter().flat_map(|place| self.nodes.peers(place)).map(|peer| &self.all[*peer])
+    }
+
+    /// Whether a peer hosts a group on its node. A migrated group has no counterpart on a node with a different shard
+    /// count.
+    pub(crate) fn is_counterpart(&self, group: &Group, peer: &Peer) -> bool {
+        peer.shard.is_some_and(|ShardOf { shard, shards }| {
+            let home = group.names.home;
+            shards == self.shards
+                || home % shards as u64 == shard as u64 && self.shard_map.shard_of(home) == self.shard
+                || is_any(AnyBug::AnyShardStandsForItsNode)
+        })
+    }
+
+    /// A group's counterpart on the node with this index.
+    pub(crate) fn counterpart(&self, group: &Group, place: usize) -> Option<usize> {
+        self.nodes.peers(place).iter().copied().find(|peer| self.is_counterpart(group, &self.all[*peer]))
+    }
+
+    /// A group's counterpart on a node.
+    pub(crate) fn peer_on(&self, group: &Group, node: NodeId) -> Option<usize> {
+        self.counterpart(group, self.nodes.place(node)?)
+    }
+
+    /// A group's counterparts on all nodes.
+    pub(crate) fn counterparts(&self, group: &Group) -> impl Iterator<Item = &Peer> {
+        self.all.iter().filter(move |peer| self.is_counterpart(group, peer))
+    }
+
+    /// Connected nodes with a different shard count, and that count. May contain duplicates.
+    pub(crate) fn other_sizes(&self) -> impl Iterator<Item = (NodeId, usize)> {
+        let connected = self.all.iter().filter(|peer| peer.connection.is_some());
+        connected.filter_map(|peer| Some((peer.node, peer.shard?.shards))).filter(|(_, shards)| *shards != self.shards)
+    }
+
+    /// Adds a peer for each counterpart on a node with this many shards, reusing the indexes of retired peers.
+    pub(super) fn add_counterparts(
+        &mut self,
+        (node, place): (NodeId, usize),
+        shards: usize,
+        needed: bool,
+        cx: &mut Context,
+    ) {
+        for shard in self.own_shard().counterparts(shards) {
+            let granted = Granted::starting_at(cx.draw(0..u64::MAX));
+            let mut peer = Peer::new((node, place), shard, granted);
+            peer.needed = needed;
+            let at = self.nodes.spare[place].pop().unwrap_or(self.all.len());
+            assert!(self.all.get(at).is_none_or(|spare| spare.shard.is_none()), "only retired peers are reused");
+            match self.all.get_mut(at) {
+                Some(spare) => *spare = peer,
+                None => self.all.push(peer),
+            }
+            self.nodes.peers[place].push(at);
+        }
+    }
+}

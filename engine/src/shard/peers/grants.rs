@@ -1,0 +1,100 @@
+//! The lease grants between this shard and each peer. Heartbeats renew them for all groups at once;
+//! [`leases`](crate::shard::leadership::leases) builds each group's lease on them.
+
+use synod_core::planted::{Bug, is};
+
+use super::Peers;
+use crate::shard::context::Context;
+
+/// The duration of a lease grant. Shorter than the timeout after which a leader counts as failed.
+pub(crate) const SUPPORT_NS: u64 = 500_000_000;
+
+/// The lease grant that this shard has issued to a peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Granted {
+    pub(crate) epoch: u64,
+    until_ns: u64,
+}
+
+impl Granted {
+    /// Epochs must differ across restarts, so they start at a random number.
+    pub(super) fn starting_at(random: u64) -> Self {
+        Self { epoch: random >> 1, until_ns: 0 }
+    }
+
+    /// Extends the grant on a heartbeat. Returns its epoch, which is never 0.
+    fn renew(&mut self, now_ns: u64) -> u64 {
+        if now_ns >= self.until_ns {
+            self.void();
+        }
+        self.until_ns = now_ns + SUPPORT_NS;
+        self.epoch
+    }
+
+    /// Starts a new epoch, which ends all lease promises made under this grant.
+    fn void(&mut self) {
+        self.epoch += 1;
+        self.until_ns = 0;
+    }
+
+    pub(crate) fn holds(&self, epoch: u64, now_ns: u64) -> bool {
+        self.epoch == epoch && now_ns < self.until_ns
+    }
+}
+
+/// The lease grant in a peer's latest heartbeat response.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Support {
+    pub(crate) epoch: u64,
+    /// When the heartbeat was sent.
+    pub(crate) sent_ns: u64,
+}
+
+impl Support {
+    pub(crate) fn answered(&mut self, epoch: u64, sent_ns: u64, now_ns: u64) {
+        if sent_ns > now_ns {
+            return; // Not a heartbeat that this process sent.
+        }
+        // Ignore reordered responses: heartbeats travel over both UDP and TCP.
+        let sent_ns = if is(Bug::LeasesCountFromReceipt) { now_ns } else { sent_ns };
+        if sent_ns > self.sent_ns {
+            *self = Self { epoch, sent_ns };
+        }
+    }
+}
+
+impl Peers {
+    /// Discards all received grants. Called when the host and its clock may have been suspended, so that the grants may
+    /// have expired unnoticed.
+    pub(crate) fn doubt_leases(&mut self, cx: &Context) {
+        for peer in &mut self.all {
+            peer.support = Support { epoch: 0, sent_ns: cx.now_ns };
+        }
+    }
+
+    /// Renews a peer's grant on its heartbeat. Returns the grant epoch.
+    pub(crate) fn grant_support(&mut self, peer: usize, cx: &Context) -> u64 {
+        let now_ns = cx.now_ns;
+        self.all[peer].granted.renew(now_ns)
+    }
+
+    /// Handles a heartbeat response.
+    pub(crate) fn note_support(&mut self, peer: usize, epoch: u64, sent_ns: u64, cx: &Context) {
+        let now_ns = cx.now_ns;
+        self.all[peer].answered_ns = now_ns;
+        self.all[peer].round_trip_ns = now_ns.checked_sub(sent_ns);
+        self.all[peer].support.answered(epoch, sent_ns, now_ns);
+    }
+
+    /// Revokes the grants to and from a restarted peer, which no longer leads any group.
+    pub(super) fn void_support(&mut self, peer: usize) {
+        self.all[peer].granted.void();
+        self.all[peer].support = Support::default();
+    }
+
+    /// The epoch of this shard's grant to a peer; 0 if there is no valid grant.
+    pub(crate) fn support_epoch(&self, peer: usize, cx: &Context) -> u64 {
+        let granted = &self.all[peer].granted;
+        if granted.holds(granted.epoch, cx.now_ns) { granted.epoch } else { 0 }
+    }
+}

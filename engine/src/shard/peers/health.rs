@@ -1,0 +1,93 @@
+//! A peer's fitness to lead, as reported in its heartbeats.
+
+use crate::codec::wire::condition::{Condition, DiskSpeed};
+
+/// Each relapse of a peer's slow disk delays the return of its groups by this much more, so that a flapping disk does
+/// not move leadership back and forth.
+const RELAPSE_NS: u64 = 30_000_000_000;
+const RELAPSES_MAX: u64 = 20;
+/// Relapses are forgotten after this long without a slow disk.
+const FORGET_NS: u64 = 3_600_000_000_000;
+
+/// A peer's latest report, and its history.
+#[derive(Debug, Default)]
+pub(crate) struct Fitness {
+    /// `None` before the first heartbeat of a connection, and from releases that send no report.
+    condition: Option<Condition>,
+    /// When the peer last reported a slow disk.
+    slow_ns: Option<u64>,
+    relapses: u64,
+    /// The peer is shutting down, and has been told that this shard no longer needs it.
+    released: bool,
+}
+
+impl Fitness {
+    pub(crate) fn update(&mut self, condition: Option<Condition>, now_ns: u64) {
+        let was_slow = self.disk() == DiskSpeed::Slow;
+        self.condition = condition;
+        self.released &= self.is_leaving();
+        if self.disk() == DiskSpeed::Slow {
+            if !was_slow {
+                let is_relapse = self.slow_ns.is_some_and(|slow_ns| now_ns < slow_ns + FORGET_NS);
+                self.relapses = if is_relapse { (self.relapses + 1).min(RELAPSES_MAX) } else { 0 };
+            }
+            self.slow_ns = Some(now_ns);
+        }
+    }
+
+    /// Until when the peer's disk counts as slow when returning groups to preferred leaders.
+    pub(crate) fn distrusted_until_ns(&self) -> u64 {
+        self.slow_ns.map_or(0, |slow_ns| slow_ns + self.relapses * RELAPSE_NS)
+    }
+
+    pub(crate) fn disk(&self) -> DiskSpeed {
+        self.condition.map_or(DiskSpeed::Normal, |condition| condition.disk)
+    }
+
+    /// The peer's typical sync time; 0 if unknown.
+    pub(crate) fn sync_us(&self) -> u32 {
+        self.condition.map_or(0, |condition| condition.sync_us)
+    }
+
+    pub(crate) fn refusals(&self) -> u8 {
+        self.condition.map_or(0, |condition| condition.refusals)
+    }
+
+    pub(crate) fn takes_forwarding(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.forwarding)
+    }
+
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.condition.is_some_and(|condition| condition.leaving)
+    }
+
+    /// Whether the peer has yet to release this shard for shutdown. False for earlier releases, which never do.
+    pub(crate) fn is_consent_due(&self) -> bool {
+        self.condition.is_some_and(|condition| !condition.releases)
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        self.released
+    }
+
+    pub(crate) fn release(&mut self) {
+        self.released = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_relapse_prolongs_the_distrust_until_it_is_forgotten() {
+        let mut fitness = Fitness::default();
+        let mut episode = |now_ns| {
+            for disk in [DiskSpeed::Slow, DiskSpeed::Slow, DiskSpeed::Normal] {
+                fitness.update(Some(Condition { disk, ..Condition::default() }), now_ns);
+            }
+            fitness.distrusted_until_ns() - now_ns
+        };
+        assert_eq!([1, 2, 3, 3 + FORGET_NS].map(&mut episode), [0, RELAPSE_NS, 2 * RELAPSE_NS, 0]);
+    }
+}

@@ -1,0 +1,108 @@
+//! Maps peers to group members, and installs a peer's apply state in place of trimmed slots.
+//!
+//! A connection belongs to one WAL of a peer, and thus to one replica of each group in that WAL. A group's
+//! configuration maps replica ids to member ids. A replica outside the configuration is addressed as a learner, and its
+//! votes do not count.
+
+use synod_core::planted::{AnyBug, is_any};
+use synod_core::{Configuration, MemberId, ReplicaId, Value};
+
+use super::Peers;
+use super::peer::Peer;
+use crate::codec::wire;
+
+use crate::shard::context::Context;
+use crate::shard::group::{Group, GroupNames};
+use crate::shard::leadership::elections::QUORUM_LOST_NS;
+use crate::state::payload::Payload;
+use crate::state::placements::replica_in;
+
+impl Peers {
+    /// The member id by which a group addresses a peer's replica.
+    pub(crate) fn address(&self, group: &Group, peer: usize) -> MemberId {
+        let configuration = group.replica.configuration();
+        configuration.member_of(self.replica_of(group, peer)).unwrap_or_else(|| MemberId::learner(self.all[peer].place))
+    }
+
+    /// The id of a group's replica on a peer.
+    pub(crate) fn replica_of(&self, group: &Group, peer: usize) -> ReplicaId {
+        self.replica_on(group, &self.all[peer])
+    }
+
+    /// Like [`Shard::replica_of`]. For a migrated group the id is unknown until the peer announces it: the handshake's
+    /// rules cover only groups whose home is this shard.
+    pub(crate) fn replica_on(&self, group: &Group, peer: &Peer) -> ReplicaId {
+        if !self.is_counterpart(group, peer) {
+            return ReplicaId(0);
+        }
+        let GroupNames { uid, home, .. } = group.names;
+        let by_rule = || if self.shard_map.shard_of(home) == self.shard { peer.names.of(home) } else { 0 };
+        replica_in(ReplicaId(peer.names.of_named(uid).unwrap_or_else(by_rule)), peer.stay_in(uid))
+    }
+
+    /// The peer that a group addresses as `member`, provided that the peer runs exactly that replica.
+    pub(crate) fn peer_of(&self, group: &Group, member: MemberId) -> Option<usize> {
+        if let Some(place) = member.learner_peer() {
+            return self.counterpart(group, place);
+        }
+        let voter = group.replica.voter(member)?;
+        self.peer_on(group, voter.node).filter(|peer| self.replica_of(group, *peer) == voter.replica)
+    }
+
+    /// How many of a configuration's voters have responded recently, including this node.
+    pub(crate) fn reachable(&self, group: &Group, configuration: &Configuration, cx: &Context) -> usize {
+        let answers = |node: u64, replica: ReplicaId| {
+            let lately = |peer: &Peer| cx.now_ns < peer.answered_ns + cx.timeouts.scaled(QUORUM_LOST_NS);
+            node == cx.node || self.peers_on(node).any(|peer| self.replica_on(group, peer) == replica && lately(peer))
+        };
+        configuration.voters.iter().filter(|voter| answers(voter.node, voter.replica)).count()
+    }
+
+    /// Whether the reachable voters of a configuration form both a phase-1 and a phase-2 quorum.
+    pub(crate) fn works(&self, group: &Group, configuration: &Configuration, cx: &Context) -> bool {
+        self.reachable(group, configuration, cx) >= configuration.quorums().both()
+    }
+
+    pub(crate) fn send_name(&mut self, peer: usize, uid: u128, replica: u128, cx: &Context) {
+        let now_us = cx.now_us();
+        if self.all[peer].connection.is_some() {
+            self.all[peer].push_control(|out| wire::append_named(out, uid, replica), now_us);
+        }
+    }
+
+    /// Whether a peer is known to have a replica of a group. Other peers get no messages for the group.
+    pub(crate) fn shares(&self, group: &Group, peer: usize) -> bool {
+        let node = self.all[peer].node;
+        self.is_counterpart(group, &self.all[peer])
+            && group.placed.as_ref().is_none_or(|placed| {
+                placed.assignment().stay_of(node).is_some() || group.replica.configuration().voter_on(node).is_some()
+            })
+    }
+
+    /// The peers that have a replica of a group.
+    pub(crate) fn sharers(&self, group: &Group) -> Vec<usize> {
+        (0..self.all.len()).filter(|peer| self.shares(group, *peer)).collect()
+    }
+
+    /// Whether a peer's replica may be promoted: it is the incarnation in the catalog, and the catalog is not stale.
+    pub(crate) fn is_current(&self, group: &Group, peer: usize) -> bool {
+        let peer = &self.all[peer];
+        let followed = if is_any(AnyBug::OldPlacementsAreFollowed) { 0 } else { group.apply.directory.followed() };
+        group.placed.as_ref().map_or(followed == 0, |placed| {
+            let assignment = placed.assignment();
+            followed <= assignment.version && assignment.stay_of(peer.node) == Some(peer.stay_in(group.names.uid))
+        })
+    }
+
+    /// The value to send to a peer: a witness gets no payload.
+    pub(crate) fn kept_by(&self, group: &Group, peer: u16, value: &Value<Payload>) -> Value<Payload> {
+        if self.replica_of(group, peer as usize).is_witness() { value.stub() } else { value.clone() }
+    }
+
+    /// A group's other voters that are up and have not announced a stop.
+    pub(crate) fn staying_voters(&self, group: &Group) -> impl Iterator<Item = usize> {
+        let voters = group.replica.members().iter();
+        let peers = voters.filter_map(move |member| self.peer_of(group, *member));
+        peers.filter(|peer| self.all[*peer].is_up() && !self.all[*peer].fitness.is_leaving())
+    }
+}

@@ -1,0 +1,351 @@
+//! Per-peer state: the connection, its send queues, and liveness timestamps. A *peer* is one shard of another node.
+//!
+//! Invariants:
+//! - Nothing is queued for a peer without a connection.
+//! - Bulk records are sent in order; control records and acknowledgements may overtake them.
+//! - `bulk_bytes` is the total length of `bulk`.
+
+use std::rc::Rc;
+
+use rustc_hash::FxHashMap;
+use synod_transport::frame::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, FrameHeader, encode_frame};
+use synod_transport::outbox::{Chunk, Outbox};
+use synod_wal::frame::SharedFrame;
+
+use super::grants::{Granted, Support};
+use super::health::Fitness;
+use super::udp_heartbeats::PeerLane;
+use crate::api::limits::PEER_OUTBOX_BYTES_MAX;
+use crate::api::shard_map::{Names, ShardOf};
+use crate::codec::wire::placement::Profile;
+use crate::codec::wire::{ACKS, Ack, RECORDS};
+
+/// An outbox's zero-copy reference to a sealed WAL frame.
+#[derive(Clone, Debug)]
+pub(crate) struct FrameRef(pub(crate) Rc<SharedFrame>);
+
+impl AsRef<[u8]> for FrameRef {
+    fn as_ref(&self) -> &[u8] {
+        self.0.sealed_bytes()
+    }
+}
+
+/// Consecutive records to send to a peer, in order.
+#[derive(Clone, Debug)]
+pub(crate) enum RecordChunk {
+    /// A byte range of a WAL frame.
+    Shared(Rc<SharedFrame>, u32, u32),
+    /// Records encoded for this peer.
+    Owned(Vec<u8>),
+}
+
+impl RecordChunk {
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Shared(_, start, end) => (end - start) as usize,
+            Self::Owned(bytes) => bytes.len(),
+        }
+    }
+}
+
+/// The outbox of one connection.
+pub(crate) type Outgoing = Outbox<FrameRef>;
+
+/// One shard of another node.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    pub(crate) node: u64,
+    /// The node's index in `Shard::nodes`.
+    pub(crate) place: usize,
+    /// The peer's shard number and count; `None` if retired because its node was resharded or removed.
+    pub(crate) shard: Option<ShardOf>,
+    /// The id of the peer's WAL; 0 before the first connection.
+    pub(crate) log: u128,
+    /// The replica ids of the groups in that WAL.
+    pub(crate) names: Names,
+    /// The incarnations of replicas that have moved to the peer's node, by group uid.
+    pub(crate) stays: FxHashMap<u128, u64>,
+    /// The profile from the peer's last connection, if its release supports placement.
+    pub(crate) profile: Option<Profile>,
+    /// When the profile was requested.
+    pub(crate) greeted_ns: u64,
+    /// Whether this shard needs the connection, and whether the peer does.
+    pub(crate) needed: bool,
+    pub(crate) needs: bool,
+    /// When either side last needed the connection.
+    pub(crate) needed_ns: u64,
+    /// Whether the peer has connected since startup.
+    pub(crate) met: bool,
+    /// The peer reports a full disk.
+    pub(crate) disk_full: bool,
+    /// The last frame of the peer's WAL that its votes depend on.
+    pub(crate) log_end: u64,
+    pub(crate) connection: Option<u64>,
+    /// Identifies the peer's process: changes when the peer restarts.
+    pub(crate) boot: u64,
+    pub(crate) outbox: Outgoing,
+    /// The UDP heartbeat channel, if both ends support one.
+    pub(crate) lane: Option<PeerLane>,
+    /// When anything last arrived over the connection.
+    pub(crate) heard_ns: u64,
+    /// When a heartbeat last arrived. Only heartbeats prove that the peer's clock, timers and WAL work, so that it can
+    /// lead.
+    pub(crate) beat_ns: u64,
+    /// When the newest heartbeat was sent, on the peer's clock.
+    pub(crate) beat_sent_ns: u64,
+    /// When to send the next heartbeat, which renews the peer's lease grant.
+    pub(crate) heartbeat_due_ns: u64,
+    /// When the peer last acknowledged a heartbeat.
+    pub(crate) answered_ns: u64,
+    /// The round-trip time of that heartbeat.
+    pub(crate) round_trip_ns: Option<u64>,
+    /// The failure detector considers the peer down.
+    pub(crate) lost: bool,
+    /// Backpressure: the outbox overflowed, and replication to the peer pauses until it drains.
+    pub(crate) full: bool,
+    /// Even a control message did not fit into the outbox: the connection must be closed.
+    pub(crate) stuck: bool,
+    /// Why the connection is being closed, for the operator.
+    pub(crate) fault: Option<&'static str>,
+    /// This shard's lease grant to the peer's leaders.
+    pub(crate) granted: Granted,
+    /// The peer's lease grant to this shard's leaders.
+    pub(crate) support: Support,
+    /// Since when the peer has appeared healthy; may be in the future.
+    pub(crate) well_ns: u64,
+    pub(crate) fitness: Fitness,
+    control: Vec<u8>,
+    acks: Vec<u8>,
+    bulk: Vec<RecordChunk>,
+    bulk_bytes: usize,
+}
+
+/// A peer's handshake.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct PeerHello {
+    pub(crate) shard: ShardOf,
+    /// Identifies the peer's process: changes when the peer restarts.
+    pub(crate) boot: u64,
+    /// The id of the peer's WAL.
+    pub(crate) log: u128,
+    /// The replica ids of the peer's groups.
+    pub(crate) names: Names,
+    /// The last frame of this shard's current WAL that votes seen by the peer depend on; 0 for none.
+    pub(crate) seen: u64,
+    /// Set if the peer has seen votes from before a resharding that were not copied: (last frame copied, last frame
+    /// seen).
+    pub(crate) lost: Option<(u64, u64)>,
+}
+
+impl Peer {
+    pub(crate) fn new((node, place): (u64, usize), shard: ShardOf, granted: Granted) -> Self {
+        Self {
+            node,
+            place,
+            shard: Some(shard),
+            log: 0,
+            names: Names::all(0),
+            stays: FxHashMap::default(),
+            profile: None,
+            greeted_ns: 0,
+            needed: true,
+            needs: true,
+            needed_ns: 0,
+            met: false,
+            disk_full: false,
+            log_end: 0,
+            connection: None,
+            boot: 0,
+            outbox: Outgoing::new(PEER_OUTBOX_BYTES_MAX),
+            lane: None,
+            heard_ns: 0,
+            beat_ns: 0,
+            beat_sent_ns: 0,
+            heartbeat_due_ns: 0,
+            answered_ns: 0,
+            round_trip_ns: None,
+            lost: true,
+            full: false,
+            stuck: false,
+            fault: None,
+            granted,
+            support: Support::default(),
+            well_ns: 0,
+            fitness: Fitness::default(),
+            control: Vec::new(),
+            acks: Vec::new(),
+            bulk: Vec::new(),
+            bulk_bytes: 0,
+        }
+    }
+
+    pub(crate) fn is_up(&self) -> bool {
+        self.connection.is_some() && !self.lost
+    }
+
+    pub(super) fn stay_in(&self, uid: u128) -> u64 {
+        self.stays.get(&uid).copied().unwrap_or(0)
+    }
+
+    /// Resets the connection state and drops all queued messages.
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+        self.lane = None;
+        self.beat_sent_ns = 0;
+        self.full = false;
+        self.stuck = false;
+        self.fault = None;
+        self.outbox.clear();
+        self.control.clear();
+        self.acks.clear();
+        self.bulk.clear();
+        self.bulk_bytes = 0;
+    }
+
+    /// Queues a control record, which may overtake bulk records. Dropped if there is no connection.
+    pub(crate) fn push_control(&mut self, append: impl FnOnce(&mut Vec<u8>), now_us: u64) {
+        if self.connection.is_some() {
+            append(&mut self.control);
+            if self.control.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
+                self.flush_control(now_us);
+            }
+        }
+    }
+
+    /// Queues an acknowledgement that depends on this shard's WAL up to frame `log_end`.
+    pub(crate) fn push_ack(&mut self, ack: &Ack, log_end: u64, now_us: u64) {
+        if self.connection.is_some() {
+            ack.append(&mut self.acks);
+            if self.acks.len() > FRAME_BODY_BYTES_MAX as usize / 4 {
+                self.flush_acks(log_end, now_us);
+            }
+        }
+    }
+
+    /// Queues records that must arrive in order. Returns false if the outbox is full or there is no connection.
+    pub(crate) fn push_bulk(&mut self, part: RecordChunk, now_us: u64) -> bool {
+        if self.connection.is_none() || self.full {
+            return false;
+        }
+        if self.bulk_bytes + part.len() > FRAME_BODY_BYTES_MAX as usize && !self.flush_bulk(now_us) {
+            return false;
+        }
+        self.bulk_bytes += part.len();
+        // Merge records that are adjacent in the WAL frame.
+        if let (Some(RecordChunk::Shared(frame, _, end)), RecordChunk::Shared(next, start, next_end)) =
+            (self.bulk.last_mut(), &part)
+            && Rc::ptr_eq(frame, next)
+            && end == start
+        {
+            *end = *next_end;
+        } else {
+            self.bulk.push(part);
+        }
+        true
+    }
+
+    /// Queued bytes that are not yet in a wire frame.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.control.len() + self.acks.len() + self.bulk_bytes
+    }
+
+    fn flush_acks(&mut self, log_end: u64, now_us: u64) {
+        if !self.acks.is_empty() {
+            self.acks.splice(0..0, log_end.to_le_bytes());
+            let frame = encode_frame(ACKS, 0, &self.acks);
+            self.acks.clear();
+            self.stuck |= self.outbox.push_control(frame, now_us).is_err();
+        }
+    }
+
+    fn flush_control(&mut self, now_us: u64) {
+        if !self.control.is_empty() {
+            let header = self_checked(self.control.len());
+            let mut frame = Vec::with_capacity(FRAME_HEADER_BYTES + self.control.len());
+            frame.extend_from_slice(&header);
+            frame.append(&mut self.control);
+            self.stuck |= self.outbox.push_control(frame, now_us).is_err();
+        }
+    }
+
+    fn flush_bulk(&mut self, now_us: u64) -> bool {
+        debug_assert_eq!(self.bulk_bytes, self.bulk.iter().map(RecordChunk::len).sum::<usize>());
+        if self.bulk.is_empty() {
+            return true;
+        }
+        let mut chunks = Vec::with_capacity(self.bulk.len() + 1);
+        chunks.push(Chunk::Owned(self_checked(self.bulk_bytes).to_vec()));
+        chunks.extend(self.bulk.drain(..).map(|part| match part {
+            RecordChunk::Shared(frame, start, end) => Chunk::Shared { bytes: FrameRef(frame), start, end },
+            RecordChunk::Owned(bytes) => Chunk::Owned(bytes),
+        }));
+        self.bulk_bytes = 0;
+        let fits = self.outbox.push_bulk(chunks, now_us).is_ok();
+        self.full |= !fits;
+        fits
+    }
+
+    /// Packs everything that was queued in this turn into wire frames. Returns false if the outbox has just become full.
+    ///
+    /// `log_end` is this shard's last durable WAL frame, which covers all queued acknowledgements.
+    pub(crate) fn flush(&mut self, now_us: u64, log_end: u64) -> bool {
+        if self.connection.is_none() {
+            assert!(
+                self.control.is_empty() && self.acks.is_empty() && self.bulk.is_empty(),
+                "nothing is queued without a connection"
+            );
+            return true;
+        }
+        self.flush_acks(log_end, now_us);
+        self.flush_control(now_us);
+        let was_full = self.full;
+        self.flush_bulk(now_us) || was_full
+    }
+}
+
+/// The header of a wire frame of records, which carry their own checksums.
+fn self_checked(body_len: usize) -> [u8; FRAME_HEADER_BYTES] {
+    FrameHeader::of_self_checked(RECORDS, 0, body_len).encode()
+}
+
+#[cfg(test)]
+mod tests {
+    use synod_core::{Ballot, MemberId, Slot};
+    use synod_transport::frame::Decoder;
+
+    use super::*;
+
+    #[test]
+    fn acknowledgements_of_very_many_groups_take_several_frames() {
+        const GROUPS: u128 = 50_000;
+        let mut peer = Peer::new((2, 0), ShardOf { shard: 0, shards: 1 }, Granted::starting_at(7));
+        peer.connection = Some(1);
+        let ballot = Ballot { round: 1, member: MemberId(1) };
+        for uid in 0..GROUPS {
+            peer.push_ack(&Ack { uid, ballot, up_to: Slot(1), stable: Slot(0), wal_us: 3 }, 9, 1);
+        }
+        assert!(peer.flush(1, 9));
+        let (mut sent, mut next) = (Vec::new(), 0);
+        let taken: Result<bool, ()> = peer.outbox.flush_with(|slices| {
+            slices.iter().for_each(|slice| sent.extend_from_slice(slice));
+            Ok(slices.iter().map(|slice| slice.len()).sum())
+        });
+        assert_eq!(taken, Ok(true));
+        let (mut decoder, mut frames, mut sent) = (Decoder::new(), 0, &sent[..]);
+        while !sent.is_empty() {
+            sent = &sent[decoder.push(sent)..];
+            while let Some(frame) = decoder.next().unwrap() {
+                let (log_end, acks) = Ack::decode_all(frame.body).unwrap();
+                frames += 1;
+                assert_eq!(log_end, 9);
+                for ack in acks {
+                    assert_eq!(ack.uid, next);
+                    next += 1;
+                }
+            }
+        }
+        assert_eq!(next, GROUPS);
+        assert!((2..20).contains(&frames), "{frames} frames");
+    }
+}

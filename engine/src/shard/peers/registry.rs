@@ -1,0 +1,77 @@
+//! Nodes registered at run time. A registered node gets a new peer; a forgotten node's peers are retired.
+//!
+//! Invariants:
+//! - Peer indexes are stable for the life of the process.
+//! - Registration grants no vote: only a group's configuration does.
+
+pub(crate) mod fences;
+pub(crate) mod forgetting;
+
+use super::Peers;
+use super::grants::Granted;
+use crate::api::outcome::NodeId;
+use crate::codec::wire::introductions::INTRODUCTIONS;
+use crate::codec::wire::{Malformed, introductions};
+use crate::config::Member;
+use crate::config::introductions::Introduction;
+use crate::shard::context::Context;
+use crate::shard::request::Notice;
+use fences::Fences;
+
+/// The nodes registered at run time.
+#[derive(Debug)]
+pub(crate) struct Introduced {
+    /// The nodes in the config, including this one. Registrations do not override them.
+    pub(super) configured: Vec<NodeId>,
+    /// All registrations and tombstones that the node has persisted.
+    pub(super) list: Vec<Introduction>,
+    pub(super) fences: Fences,
+}
+
+impl Introduced {
+    pub(super) fn nobody(node: NodeId, peers: &[NodeId]) -> Self {
+        Self { configured: peers.iter().copied().chain([node]).collect(), list: Vec::new(), fences: Fences::default() }
+    }
+}
+
+impl Peers {
+    /// All registrations, excluding forgotten nodes.
+    pub(crate) fn introductions(&self) -> Vec<Introduction> {
+        self.introduced.list.iter().filter(|entry| !entry.is_tombstone()).copied().collect()
+    }
+
+    /// Adds a registered node as a member, or updates its address and role.
+    pub(super) fn take_in(&mut self, entry: Introduction, cx: &mut Context) {
+        let Introduction { node, address, witness, .. } = entry;
+        let config = &mut cx.config;
+        config.witnesses.retain(|other| *other != node);
+        if witness {
+            config.witnesses.push(node);
+        }
+        if let Some(member) = config.members.iter_mut().find(|member| member.node == node) {
+            member.address = address;
+            return;
+        }
+        config.members.push(Member { node, address });
+        // Lease epochs must differ between processes.
+        let granted = Granted::starting_at(cx.draw(0..u64::MAX));
+        self.add_node(node, granted);
+    }
+
+    /// Sends a peer all registrations. Shard 0 does this for the whole node.
+    pub(super) fn send_introductions(&mut self, peer: usize, cx: &Context) {
+        if self.shard == 0 && !self.introduced.list.is_empty() {
+            self.push_frame(peer, INTRODUCTIONS, &introductions::encode(&self.introduced.list), cx);
+        }
+    }
+
+    /// Handles a peer's registrations. They take effect only after the node has persisted them.
+    pub(crate) fn on_introductions(&self, body: &[u8], cx: &mut Context) -> Result<(), Malformed> {
+        let received = introductions::decode(body)?;
+        let known = |entry: &Introduction| self.introduced.list.contains(entry);
+        if !received.iter().all(known) {
+            cx.notices.push(Notice::Heard(received));
+        }
+        Ok(())
+    }
+}

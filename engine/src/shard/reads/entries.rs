@@ -1,0 +1,140 @@
+//! Serves committed entries to lagging replicas, to readers, and to state machines that replay the log.
+//!
+//! Invariants:
+//! - Slots above the log's floor are read from memory, because they may not be on disk yet.
+//! - `reads.waiters` counts the waiting reads of all groups, and is at most `LOG_READS_MAX`.
+
+use synod_core::{Body, Slot};
+use synod_wal::ops::DiskError;
+
+use super::Reads;
+use crate::api::batch::{Batch, Entries};
+use crate::api::reads::{CommittedEntries, ReadError};
+use crate::client::protocol::ReplyV1;
+use crate::shard::apply::reassembly::part_of;
+use crate::shard::clients::Clients;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::request::{Purpose, ReadRequest, ReplyTo};
+use crate::shard::storage::Storage;
+use crate::shard::storage::records::read_back;
+use crate::state::group_idx::GroupIdx;
+
+/// A shard's pending reads.
+#[derive(Default)]
+pub(crate) struct WaitingReads {
+    /// Groups with waiting readers. Some may be listed more than once, or have none left.
+    pub(super) waiting: Vec<GroupIdx>,
+    /// The number of waiting readers.
+    pub(super) waiters: usize,
+}
+
+impl Reads {
+    /// Takes the reads that are waiting for a group's new entries.
+    pub(crate) fn take_waiters(&mut self, group: &mut Group) -> Vec<ReadRequest> {
+        let waiters = std::mem::take(&mut group.reads.waiters);
+        assert!(waiters.len() <= self.tailing.waiters);
+        self.tailing.waiters -= waiters.len();
+        waiters
+    }
+
+    /// Fails the readers of a removed group, and cancels its disk reads.
+    pub(crate) fn forget_reads(
+        &mut self,
+        at: GroupIdx,
+        waiters: Vec<ReadRequest>,
+        error: &ReadError,
+        cx: &mut Context,
+        clients: &mut Clients,
+        storage: &mut Storage,
+    ) {
+        let mut requests = Vec::new();
+        for purpose in storage.cancel_reads(at) {
+            match purpose {
+                Purpose::Entries { request, .. } => requests.push(request),
+                Purpose::Part { reply, .. } => clients.answer(reply, ReplyV1::Failed { text: error.to_string() }, cx),
+                Purpose::Learn { .. } | Purpose::Machine { .. } | Purpose::Gather { .. } => {}
+                Purpose::Leave { .. } | Purpose::Begin { .. } | Purpose::Clean => {}
+            }
+        }
+        requests.into_iter().chain(waiters).for_each(|request| clients.answer(request.reply, Err(error.clone()), cx));
+        self.tailing.waiting.retain(|other| *other != at);
+    }
+}
+
+/// Responds with a part that was read from the WAL.
+pub(crate) fn on_part_read(
+    slot: Slot,
+    answer: ReplyV1,
+    reply: ReplyTo<ReplyV1>,
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    cx: &mut Context,
+    clients: &mut Clients,
+) {
+    let wrong = || ReadError::Disk("a record does not match the WAL index".into());
+    let body = match result.into_iter().next() {
+        Some(Ok(record)) => part_of(&record, slot).map(<[u8]>::to_vec).ok_or_else(wrong),
+        Some(Err(error)) => Err(ReadError::Disk(error.to_string())),
+        None => Err(wrong()),
+    };
+    let answer = match (body, answer) {
+        (Ok(bytes), ReplyV1::Part { index, part, parts, next_index, .. }) => {
+            ReplyV1::Part { index, part, parts, next_index, bytes }
+        }
+        (Ok(_), answer) => answer,
+        (Err(error), _) => ReplyV1::Failed { text: error.to_string() },
+    };
+    clients.answer(reply, answer, cx);
+}
+
+/// Reads entries from memory, from position `start` in the group's `indexes`: at least one batch, and more while they
+/// fit.
+pub(super) fn read_memory(group: &Group, start: usize, request: &ReadRequest) -> CommittedEntries {
+    let mut entries = Entries::new();
+    for (slot, first) in group.indexes.range(start..).take_while(|(slot, _)| group.indexes.slots(*slot) == 1) {
+        let Some(entry) = group.replica.log().get(*slot) else { break };
+        let Body::Batch(payload) = &entry.value.body else { unreachable!("only batches have indexes") };
+        if !entries.is_empty() && entries.body_bytes() + payload.header().bytes as usize > request.bytes_max {
+            break;
+        }
+        let skip = request.from_index.saturating_sub(*first) as usize;
+        payload.with_body(|body| {
+            let batch = Batch::decode(body).expect("batches are validated on arrival");
+            batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
+        });
+    }
+    CommittedEntries { first_index: request.from_index, entries, next_index: group.apply.next_index, parts: 0 }
+}
+
+/// Decodes entries from WAL records.
+pub(crate) fn collect(
+    result: Vec<Result<Vec<u8>, DiskError>>,
+    firsts: &[u64],
+    request: &ReadRequest,
+    next_index: u64,
+) -> Result<CommittedEntries, ReadError> {
+    let mut entries = Entries::new();
+    for (record, first) in result.into_iter().zip(firsts) {
+        let record = record.map_err(|error| ReadError::Disk(error.to_string()))?;
+        let batch = read_back(&record).and_then(|(_, body)| Batch::decode(body).ok());
+        let batch = batch.ok_or_else(|| ReadError::Disk("a record does not match the WAL index".into()))?;
+        let skip = request.from_index.saturating_sub(*first) as usize;
+        batch.iter().skip(skip).for_each(|entry| entries.append_one(entry));
+    }
+    Ok(CommittedEntries { first_index: request.from_index, entries, next_index, parts: 0 })
+}
+
+impl From<Result<CommittedEntries, ReadError>> for ReplyV1 {
+    fn from(answer: Result<CommittedEntries, ReadError>) -> Self {
+        match answer {
+            Ok(CommittedEntries { first_index, next_index, parts, .. }) if parts > 0 => {
+                Self::InParts { index: first_index, parts, next_index }
+            }
+            Ok(CommittedEntries { first_index, entries, next_index, .. }) => {
+                Self::Entries { first_index, next_index, ends: entries.ends.into_vec(), bytes: entries.bytes }
+            }
+            Err(ReadError::Trimmed { first_index }) => Self::Trimmed { first_index },
+            Err(error) => Self::Failed { text: error.to_string() },
+        }
+    }
+}

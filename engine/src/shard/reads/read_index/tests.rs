@@ -1,0 +1,53 @@
+//! Tests of reads while a state machine is being restored.
+
+use std::error::Error;
+use std::sync::{Arc, Mutex};
+
+use super::{AtPoint, PointRead, PointReply};
+use crate::api::machine::{CommittedBatch, StateMachine};
+use crate::api::reads::{Consistency, ReadError};
+use crate::shard::Shard;
+use crate::shard::clients::Asker;
+use crate::shard::tests::started_with;
+
+struct Nothing;
+
+impl StateMachine for Nothing {
+    fn durable_index(&self) -> u64 {
+        0
+    }
+
+    fn apply(&mut self, _: &CommittedBatch<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
+        Ok(())
+    }
+}
+
+/// Each read's result: whether it got a state machine, or an error.
+type Answers = Arc<Mutex<Vec<Result<bool, ReadError>>>>;
+
+/// Starts a stale read of the only group with deadline `until_ns`, and serves the reads that are ready.
+fn read(shard: &mut Shard, until_ns: u64, answers: &Answers) {
+    let answers = Arc::clone(answers);
+    let reply = move |answer: AtPoint<'_>| {
+        answers.lock().unwrap().push(answer.map(|(_, machine)| machine.is_some()));
+    };
+    let reply = PointReply::Query(Box::new(reply));
+    shard.read_point(1, PointRead::new(Consistency::Stale, until_ns, Asker::default(), reply));
+    shard.serve_points();
+}
+
+#[test]
+fn a_read_waits_while_the_state_machine_is_being_restored() {
+    let mut shard = started_with(1);
+    let (at, answers) = (shard.groups.find(1).unwrap(), Answers::default());
+    shard.groups[at].checkpoints.away = true;
+    let now_ns = shard.cx.now_ns;
+    read(&mut shard, now_ns + 5, &answers);
+    assert!(answers.lock().unwrap().is_empty());
+    read(&mut shard, now_ns, &answers);
+    assert_eq!(*answers.lock().unwrap(), [Err(ReadError::TimedOut)]);
+    shard.groups[at].checkpoints.away = false;
+    shard.groups[at].delivery.return_machine(Box::new(Nothing), None);
+    shard.serve_points();
+    assert_eq!(answers.lock().unwrap()[1..], [Ok(true)]);
+}

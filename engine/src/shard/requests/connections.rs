@@ -1,0 +1,113 @@
+//! Decodes the requests of TCP clients, and collects the parts of large uploads.
+
+use super::translation::{Caller, needs_callback};
+use crate::api::batch::Entries;
+use crate::api::limits::LARGE_ENTRY_BYTES_MAX;
+use crate::api::outcome::{GroupId, ProposeError, Rejection};
+use crate::client::message::ClientRequest;
+use crate::client::protocol::{ReplyV1, Request, SHARDS, rejected};
+use crate::client::submissions::{SubmitRequest, SubmitResponse, Terms};
+use crate::client::texts::MALFORMED;
+use crate::codec::wire::CLIENT_REQUEST;
+use crate::shard::Shard;
+use crate::shard::clients::Uploaded;
+use crate::shard::group::Reply;
+use crate::shard::request::{Notice, ShardRequest};
+use crate::state::large::LargePermit;
+
+impl Shard {
+    /// Handles a complete wire frame from a client.
+    pub(crate) fn on_client_frame(&mut self, connection: u64, kind: u8, request: u64, body: &[u8]) {
+        let body = if kind == CLIENT_REQUEST { body } else { &[] };
+        match ClientRequest::decode(body) {
+            None => {
+                self.clients.reply(connection, request, &ReplyV1::Failed { text: MALFORMED.into() }, &mut self.cx);
+                self.cx.notices.push(Notice::Close(connection));
+            }
+            Some(decoded) if self.clients.denies(connection, request, decoded.needs(), &mut self.cx) => {}
+            Some(ClientRequest::V1(Request::AppendPart { group, session, total, offset, bytes })) => {
+                self.on_append_part(connection, request, (group, session, total), offset as usize, &bytes);
+            }
+            Some(ClientRequest::Submit(SubmitRequest::Terms { .. })) => {
+                // Retries get half of a request id's lifetime: clocks drift, and an attempt takes time to reach the
+                // leader.
+                let repeat_ns = self.cx.config.request_id_seconds.saturating_mul(500_000_000);
+                let terms = SubmitResponse::Terms(Terms { clock_ns: self.cx.now_ns, repeat_ns });
+                self.clients.send_reply(connection, request, &terms.encode(), &mut self.cx);
+            }
+            Some(decoded) => {
+                let target = self.target_of(&decoded);
+                if self.cx.placement.shard_for(target) != self.cx.shard || needs_callback(&decoded) {
+                    return self.cx.notices.push(Notice::Forward(connection, request, decoded));
+                }
+                match self.request_of(decoded, Caller { connection, request, back: None }) {
+                    Ok(decoded) => self.on_request(target.number(), decoded),
+                    Err(rejection) => self.clients.reply(connection, request, &rejected(rejection), &mut self.cx),
+                }
+            }
+        }
+    }
+
+    /// Handles one part of a large entry. Proposes the entry after its last part.
+    fn on_append_part(&mut self, connection: u64, request: u64, entry: Uploaded, offset: usize, bytes: &[u8]) {
+        let (group, session, total) = entry;
+        let now_ns = self.cx.now_ns;
+        if offset == 0 {
+            self.clients.cancel_upload(connection);
+            match self.admit_upload(group, total as usize) {
+                Ok(permit) => self.clients.begin_upload(connection, entry, permit, now_ns),
+                Err(rejection) => {
+                    return self.clients.reply_append(
+                        connection,
+                        request,
+                        Err(ProposeError::Rejected(rejection)),
+                        &mut self.cx,
+                    );
+                }
+            }
+        }
+        let Some((bytes, permit)) =
+            self.clients.extend_upload((connection, request), entry, offset, bytes, &mut self.cx)
+        else {
+            return;
+        };
+        let entries = Entries { ends: smallvec::smallvec![total], bytes };
+        if self.cx.placement.shard(group) == self.cx.shard {
+            let (permit, reply, submitted_ns) = (Some(permit), Reply::Client(connection, request), now_ns);
+            let entry = ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply };
+            self.on_request(group, entry);
+        } else {
+            // The entry takes a new permit when it is forwarded.
+            drop(permit);
+            let append = ClientRequest::V1(Request::Append { group, session, entries });
+            self.cx.notices.push(Notice::Forward(connection, request, append));
+        }
+    }
+
+    /// Runs admission on the first part, so that the client does not upload a whole entry only to have it rejected.
+    fn admit_upload(&mut self, group: GroupId, bytes: usize) -> Result<LargePermit, Rejection> {
+        if bytes > LARGE_ENTRY_BYTES_MAX {
+            return Err(Rejection::TooLarge);
+        }
+        if self.cx.placement.shard(group) == self.cx.shard {
+            let at = self
+                .groups
+                .find(group)
+                .ok_or_else(|| self.catalog.not_here(group, &self.cx, &self.groups, &self.peers))?;
+            self.writes.admit(&self.groups[at], 0, self.cx.now_ns, &self.cx, &self.peers, &self.storage)?;
+        }
+        self.writes.large_budget().take(bytes)
+    }
+
+    /// Describes one group or catalog. If `group` is [`SHARDS`] or higher, describes instead one page of this shard's
+    /// groups with ids above `behind`.
+    pub(super) fn infos(&self, group: GroupId, behind: GroupId) -> ReplyV1 {
+        let places = if group >= SHARDS {
+            self.groups.page_after(behind)
+        } else {
+            self.groups.find_group_or_catalog(group).into_iter().collect()
+        };
+        let groups = places.into_iter().map(|at| self.group_info(at)).collect();
+        ReplyV1::Info { node: self.cx.node, process: std::process::id(), shards: self.cx.shards as u32, groups }
+    }
+}

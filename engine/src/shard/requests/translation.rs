@@ -1,0 +1,207 @@
+//! Translates client requests into [`ShardRequest`]s.
+
+use crate::api::groups::GroupChange;
+use crate::api::outcome::Rejection;
+use crate::api::reads::{ReadError, ReadPoint};
+use crate::api::shard_map::Target;
+use crate::client::log_requests::{LogReply, LogRequest};
+use crate::client::message::{ClientRequest, Response};
+use crate::client::placement;
+use crate::client::protocol::{ReplyV1, Request};
+use crate::client::submissions::SubmitRequest;
+use crate::shard::Shard;
+use crate::shard::clients::Clients;
+use crate::shard::clients::submissions::submit_response;
+use crate::shard::context::Context;
+use crate::shard::group::Reply;
+use crate::shard::reads::read_index::PointReply;
+use crate::shard::request::{Callback, ReplyTo, ShardRequest};
+use crate::shard::writes::Writes;
+use crate::shard::writes::forwarding::submission::{Submission, SubmitReply};
+use crate::shard::writes::sessions::Ask;
+
+/// The return address of a client request.
+pub(crate) struct Caller {
+    pub(crate) connection: u64,
+    pub(crate) request: u64,
+    /// For a request that arrived through the mailbox: sends the response to the shard that owns the connection.
+    pub(crate) back: Option<Callback<Response>>,
+}
+
+impl Caller {
+    pub(crate) fn reply<T: 'static>(self) -> ReplyTo<T>
+    where
+        ReplyV1: From<T>,
+    {
+        if self.back.is_some() { self.callback().into() } else { ReplyTo::Client(self.connection, self.request) }
+    }
+
+    pub(crate) fn outcome(self) -> Reply {
+        if self.back.is_some() {
+            Reply::Callback(self.callback())
+        } else {
+            Reply::Client(self.connection, self.request)
+        }
+    }
+
+    fn point(self) -> PointReply {
+        if self.back.is_none() {
+            return PointReply::Client(self.connection, self.request);
+        }
+        PointReply::Callback(self.callback::<Result<ReadPoint, ReadError>>())
+    }
+
+    fn callback<T: 'static>(self) -> Callback<T>
+    where
+        ReplyV1: From<T>,
+    {
+        self.callback_with(|answer: T| Response::V1(answer.into()))
+    }
+
+    fn callback_with<T: 'static>(self, response: fn(T) -> Response) -> Callback<T> {
+        let back = self.back.expect("a request that needs a callback comes by mail");
+        Box::new(move |answer| back(response(answer)))
+    }
+}
+
+/// Whether the response is delivered by a callback. A callback can reach a connection only through the mailbox.
+pub(super) fn needs_callback(request: &ClientRequest) -> bool {
+    matches!(request, ClientRequest::Log(_) | ClientRequest::Submit(_) | ClientRequest::V1(Request::Introduce { .. }))
+}
+
+impl Shard {
+    /// The group, catalog or shard that handles a client request.
+    pub(crate) fn target_of(&self, asked: &ClientRequest) -> Target {
+        let named = |number| Target::named(number, self.cx.shards);
+        match asked {
+            ClientRequest::V1(asked) => match asked {
+                Request::CreateGroup { .. } | Request::DropGroup { .. } | Request::PlaceGroup { .. } => {
+                    Target::Directory(asked.group())
+                }
+                Request::Groups { .. } | Request::Info { .. } => named(asked.group()),
+                _ => Target::Group(asked.group()),
+            },
+            ClientRequest::Log(asked) => match asked {
+                LogRequest::Place { .. } | LogRequest::Layout { .. } | LogRequest::DropGroup { .. } => {
+                    Target::Directory(asked.group())
+                }
+                _ => named(asked.group()),
+            },
+            ClientRequest::Submit(asked) => Target::Group(asked.group()),
+        }
+    }
+
+    /// Translates a client request.
+    ///
+    /// # Errors
+    /// If the budget for large entries is exhausted.
+    ///
+    /// # Panics
+    /// On `AppendPart` and `Terms`, which the connection's own shard handles.
+    pub(crate) fn request_of(&self, asked: ClientRequest, caller: Caller) -> Result<ShardRequest, Rejection> {
+        match asked {
+            ClientRequest::V1(asked) => translate_v1(asked, caller, &self.cx, &self.clients, &self.writes),
+            ClientRequest::Log(asked) => Ok(translate_log(asked, caller, &self.cx)),
+            ClientRequest::Submit(SubmitRequest::Submit { id, deadline_ns, entries, .. }) => {
+                let reply = SubmitReply::Batch(caller.callback_with(submit_response));
+                Ok(ShardRequest::Submit(Submission::new(entries, deadline_ns, reply).with_id(Some(id))))
+            }
+            ClientRequest::Submit(SubmitRequest::Terms { .. }) => unreachable!("handled on the connection's shard"),
+        }
+    }
+}
+
+fn translate_v1(
+    asked: Request,
+    caller: Caller,
+    cx: &Context,
+    clients: &Clients,
+    writes: &Writes,
+) -> Result<ShardRequest, Rejection> {
+    let submitted_ns = cx.now_ns;
+    let groups = |change, wait_ms, caller: Caller| ShardRequest::ChangeGroups {
+        change,
+        wait_ns: nanoseconds(wait_ms),
+        reply: caller.reply(),
+    };
+    Ok(match asked {
+        Request::Append { session, entries, .. } => {
+            let permit = writes.large_budget().admit(&entries)?;
+            let reply = caller.outcome();
+            ShardRequest::Propose { entries, session, handle: None, submitted_ns, permit, reply }
+        }
+        Request::AppendPart { .. } => unreachable!("handled on the connection's shard"),
+        Request::OpenSession { .. } => ShardRequest::Session { ask: Ask::Open, submitted_ns, reply: caller.outcome() },
+        Request::CloseSession { session, .. } => {
+            ShardRequest::Session { ask: Ask::Close(session), submitted_ns, reply: caller.outcome() }
+        }
+        Request::Read { from_index, bytes_max, wait_ms, .. } => ShardRequest::Read {
+            from_index,
+            bytes_max: bytes_max as usize,
+            wait_ns: nanoseconds(wait_ms),
+            whole: false,
+            asker: clients.asker(caller.connection),
+            reply: caller.reply(),
+        },
+        Request::ReadPart { index, part, .. } => ShardRequest::ReadPart { index, part, reply: caller.reply() },
+        Request::ReadPoint { consistency, wait_ms, .. } => ShardRequest::ReadPoint {
+            consistency,
+            wait_ns: nanoseconds(wait_ms),
+            asker: clients.asker(caller.connection),
+            reply: caller.point(),
+        },
+        Request::Transfer { to, timeout_ms, .. } => {
+            ShardRequest::Transfer { to, timeout_ns: nanoseconds(timeout_ms), reply: caller.reply() }
+        }
+        Request::Trim { before, wait_ms, .. } => {
+            ShardRequest::Trim { before, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
+        }
+        Request::CreateGroup { group, phase_2, wait_ms } => {
+            groups(GroupChange::Create(group, phase_2), wait_ms, caller)
+        }
+        Request::PlaceGroup { group, shard, wait_ms } => {
+            groups(GroupChange::Place(group, shard as usize), wait_ms, caller)
+        }
+        Request::DropGroup { group, wait_ms } => groups(GroupChange::Drop(group, None), wait_ms, caller),
+        Request::Groups { behind, .. } => ShardRequest::Groups { after: Some(behind), reply: caller.reply() },
+        Request::Introduce { member, witness, .. } => {
+            ShardRequest::Introduce { member, witness, reply: caller.callback() }
+        }
+        Request::Introductions { .. } => ShardRequest::Introductions { reply: caller.reply() },
+        Request::Info { behind, .. } => ShardRequest::Info { after: behind, reply: caller.reply() },
+        Request::Membership { .. } => ShardRequest::Membership { reply: caller.reply() },
+        Request::ChangeMembership { version, change, wait_ms, .. } => {
+            ShardRequest::ChangeMembership { version, change, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
+        }
+    })
+}
+
+fn translate_log(asked: LogRequest, caller: Caller, cx: &Context) -> ShardRequest {
+    match asked {
+        LogRequest::Keep { keep, .. } => {
+            ShardRequest::Session { ask: Ask::Keep(keep), submitted_ns: cx.now_ns, reply: caller.outcome() }
+        }
+        LogRequest::Place { order, wait_ms } => {
+            let reply = caller.callback_with(|outcome| Response::V1(placement::reply(outcome)));
+            ShardRequest::Place { order, wait_ns: nanoseconds(wait_ms), reply }
+        }
+        LogRequest::DropGroup { group, uid, wait_ms } => {
+            let change = GroupChange::Drop(group, Some(uid));
+            ShardRequest::ChangeGroups { change, wait_ns: nanoseconds(wait_ms), reply: caller.reply() }
+        }
+        LogRequest::Layout { from, count, .. } => {
+            let reply = caller.callback_with(|layout| Response::Log(LogReply::Layout { layout }));
+            ShardRequest::Layout { from, count: count as usize, reply }
+        }
+        _ => {
+            let reply = caller.callback_with(|reply: Result<LogReply, ReadError>| {
+                Response::Log(reply.unwrap_or_else(|error| LogReply::Failed { text: error.to_string() }))
+            });
+            ShardRequest::Log { asked, reply }
+        }
+    }
+}
+
+fn nanoseconds(milliseconds: u32) -> u64 {
+    u64::from(milliseconds) * 1_000_000
+}

@@ -1,0 +1,186 @@
+//! The shard's write-ahead log (WAL), which all its groups share: frames, the index, the value cache, retention and
+//! compaction.
+//!
+//! The storage performs no I/O. It queues disk operations for the driver, and learns their results through
+//! [`Shard::on_disk`](super::Shard::on_disk).
+
+pub(crate) mod cache;
+pub(crate) mod compaction;
+pub(crate) mod disk_reads;
+pub(crate) mod formats;
+pub(crate) mod frames;
+pub(crate) mod pins;
+pub(crate) mod records;
+pub(crate) mod recovery;
+pub(crate) mod retention;
+pub(crate) mod space;
+pub(crate) mod spare_segments;
+pub(crate) mod steps;
+pub(crate) mod summaries;
+pub(crate) mod trim_requests;
+pub(crate) mod wal_end;
+
+use std::collections::VecDeque;
+
+use synod_core::Slot;
+use synod_wal::buf::BufPool;
+use synod_wal::index::Index;
+use synod_wal::ops::DiskOp;
+use synod_wal::writer::Writer;
+
+use super::context::Context;
+use super::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+use cache::Memory;
+use compaction::Cleaning;
+use disk_reads::DiskReads;
+use formats::FormatGuard;
+use frames::Frames;
+use retention::Retention;
+use space::Space;
+use spare_segments::Stock;
+use summaries::SummaryQueue;
+use synod_wal::ops::DiskDone;
+use synod_wal::writer::{WalError, WalEvent};
+use trim_requests::TrimOrder;
+use wal_end::OwnLog;
+
+pub(crate) struct Storage {
+    writer: Writer,
+    index: Index,
+    frames: Frames,
+    disk_ops: Vec<DiskOp>,
+    /// The values of each submitted WAL frame that may still be in memory, oldest frame first: (group, last slot).
+    cached: VecDeque<Vec<(GroupIdx, Slot)>>,
+    memory: Memory,
+    retention: Retention,
+    space: Space,
+    summaries: SummaryQueue,
+    cleaning: Cleaning,
+    stock: Stock,
+    /// The WAL has opened a new segment since the last maintenance tick.
+    rolled: bool,
+    own_log: OwnLog,
+    formats: FormatGuard,
+    trim_orders: Vec<TrimOrder>,
+    disk_reads: DiskReads,
+    /// The full cache size applies until this time.
+    cache_wanted_until_ns: u64,
+}
+
+impl Storage {
+    pub(crate) fn new(writer: Writer, index: Index, memory: Memory, retention: Retention) -> Self {
+        Self {
+            frames: Frames::new(BufPool::new(memory.pool_bytes()), writer.frame_bytes_max()),
+            own_log: OwnLog::ending_at(writer.durable_through()),
+            writer,
+            index,
+            memory,
+            retention,
+            disk_ops: Vec::new(),
+            disk_reads: DiskReads::default(),
+            cached: VecDeque::new(),
+            cache_wanted_until_ns: 0,
+            space: Space::default(),
+            summaries: SummaryQueue::default(),
+            cleaning: Cleaning::default(),
+            stock: Stock::default(),
+            rolled: false,
+            formats: FormatGuard::default(),
+            trim_orders: Vec::new(),
+        }
+    }
+}
+
+impl Storage {
+    /// Estimated memory for the slots' WAL locations and first entry indexes, in bytes.
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.index.memory_bytes() / 3 * 5
+    }
+
+    /// Removes every reference to a group's records. They stay in their segments until those are reclaimed.
+    pub(crate) fn forget_records(&mut self, at: GroupIdx, uid: u128) {
+        self.cleaning.forget(at);
+        self.cached.iter_mut().for_each(|values| values.retain(|(other, _)| *other != at));
+        self.frames.forget_group(at);
+        self.index.remove(uid);
+    }
+
+    pub(crate) fn writer(&self) -> &Writer {
+        &self.writer
+    }
+
+    pub(crate) fn index(&self) -> &Index {
+        &self.index
+    }
+
+    pub(crate) fn frames(&self) -> &Frames {
+        &self.frames
+    }
+
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
+    /// The disk operations that the driver must submit, in order.
+    pub(crate) fn disk_ops(&mut self) -> &mut Vec<DiskOp> {
+        &mut self.disk_ops
+    }
+
+    /// Whether the frame with this id, and every frame before it, is durable.
+    pub(crate) fn is_durable(&self, frame: u64) -> bool {
+        !self.frames.is_pending(frame)
+    }
+
+    /// Whether a peer has seen votes that this WAL has lost. Its replicas must not vote again.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.own_log.suspect
+    }
+
+    /// The sequence number of the last frame that recovery found.
+    pub(crate) fn recovered_end(&self) -> u64 {
+        self.own_log.recovered_end
+    }
+
+    /// Whether a new segment was opened since the last call.
+    pub(crate) fn take_rolled(&mut self) -> bool {
+        std::mem::take(&mut self.rolled)
+    }
+
+    /// Handles the completion of a write, a sync or a segment operation.
+    pub(crate) fn on_write_done(
+        &mut self,
+        done: DiskDone,
+        cx: &Context,
+        groups: &Groups,
+    ) -> Result<Vec<WalEvent>, WalError> {
+        let (mut events, was_starved) = (Vec::new(), self.writer.starved().is_some());
+        self.writer.on_done(done, &mut self.disk_ops, &mut events)?;
+        self.note_starved(was_starved, cx, groups);
+        Ok(events)
+    }
+
+    /// Begins a new segment with the summaries that are due.
+    pub(crate) fn on_rolled(&mut self, groups: &Groups) {
+        let filled = self.writer.segments().rev().nth(1).map_or(0, |segment| segment.bytes_used);
+        self.cleaning.segment_filled(filled, self.writer.bytes_live());
+        self.schedule_summaries(groups);
+        self.rolled = true;
+        self.fence_segment(groups);
+    }
+
+    /// Whether work is in progress that needs the shard's clock.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.writer.open_generation().is_none()
+            || self.writer.starved().is_some()
+            || !self.frames.is_idle()
+            || !self.disk_reads.under_way.is_empty()
+            || !self.trim_orders.is_empty()
+            || self.own_log.votes_from_ns.is_some()
+            || self.cleaning.is_any()
+    }
+
+    pub(crate) fn abandon(&mut self) {
+        self.disk_reads.under_way.clear();
+    }
+}

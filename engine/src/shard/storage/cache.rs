@@ -1,0 +1,170 @@
+//! Memory limits for a shard's values: backpressure and cache eviction.
+//!
+//! Values live in the buffers of the WAL frames that hold their records. A buffer is freed when its last value is
+//! evicted.
+//!
+//! Invariant: a value is evicted only after it is applied and can be read back from the WAL.
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Message, Slot};
+
+use super::Storage;
+use crate::api::limits::{REPLACED_BYTES_MAX, SHARD_WINDOW_BYTES, UNAPPLIED_BYTES_MAX};
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::Work;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+
+/// Memory limits for a shard's values, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Memory {
+    /// The cache of applied values, for peers and readers.
+    pub(crate) cache_bytes: usize,
+    /// See [`SHARD_WINDOW_BYTES`].
+    pub(crate) window_bytes: usize,
+    /// See [`UNAPPLIED_BYTES_MAX`].
+    pub(crate) unapplied_bytes: usize,
+    /// See [`REPLACED_BYTES_MAX`].
+    pub(crate) replaced_bytes: usize,
+}
+
+impl Memory {
+    /// The limits of a shard with a cache of this size.
+    pub(crate) fn new(cache_bytes: usize) -> Self {
+        Self {
+            cache_bytes,
+            window_bytes: SHARD_WINDOW_BYTES,
+            unapplied_bytes: UNAPPLIED_BYTES_MAX,
+            replaced_bytes: REPLACED_BYTES_MAX,
+        }
+    }
+
+    /// Reduced limits that make the simulator reach them. The cache size is unchanged.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn tight(self) -> Self {
+        Self {
+            cache_bytes: self.cache_bytes,
+            window_bytes: self.window_bytes / 32,
+            unapplied_bytes: self.unapplied_bytes / 8,
+            replaced_bytes: self.replaced_bytes / 8,
+        }
+    }
+
+    /// The buffer pool's capacity, which backpressure keeps out of reach.
+    pub(super) fn pool_bytes(&self) -> usize {
+        4 * self.cache_bytes + 2 * UNAPPLIED_BYTES_MAX
+    }
+
+    /// Above this usage, only values covered by [`REPLACED_BYTES_MAX`] are accepted.
+    pub(crate) fn full_bytes(&self) -> usize {
+        self.cache_bytes + self.unapplied_bytes
+    }
+}
+
+/// The number of WAL frames whose values a witness caches.
+const WITNESS_FRAMES_MAX: usize = 256;
+/// The cache size while no reader or follower needs the cache. Promptly reused memory stays in the CPU cache, and each
+/// new huge page delays a commit while the kernel zeroes it.
+const UNWANTED_BYTES_MAX: usize = 4 << 20;
+/// How long the full cache size applies after a log read.
+const WANTED_NS: u64 = 10_000_000_000;
+
+// The pool must hold `full_bytes` plus the reserve.
+const _: () = assert!(REPLACED_BYTES_MAX < UNAPPLIED_BYTES_MAX);
+
+impl Storage {
+    /// Whether proposals are rejected for lack of memory.
+    pub(crate) fn memory_full(&self) -> bool {
+        self.frames.bytes_in_use() > self.memory.full_bytes()
+    }
+
+    /// Whether there is memory for a message's value. Values that extend the log are dropped first. A value that
+    /// replaces another, or is chosen and thus soon evictable, may use a reserve: otherwise memory full of unchosen
+    /// values could never drain.
+    pub(crate) fn has_memory_for(&self, group: &Group, message: &Message<Payload>) -> bool {
+        let longer = match message {
+            Message::Accept { slot, .. } => *slot > group.replica.log().last(),
+            Message::Learned { .. } => false,
+            _ => return true,
+        };
+        let reserve = if longer { 0 } else { self.memory.replaced_bytes };
+        self.frames.bytes_in_use() <= self.memory.full_bytes() + reserve
+    }
+
+    /// Evicts values, oldest first, while the cache is over its limit.
+    pub(crate) fn release_cache(&mut self, cx: &Context, groups: &mut Groups) {
+        // A witness's values use no buffers, so they are limited by frame count.
+        let frames_max = if cx.is_witness() { WITNESS_FRAMES_MAX } else { usize::MAX };
+        while let Some(oldest) = self.cached.front() {
+            let is_full = self.frames.bytes_in_use() > self.memory.cache_bytes || self.cached.len() > frames_max;
+            if !is_full && !self.is_unwanted(oldest, cx, groups) {
+                return;
+            }
+            // The parts of a large entry stay until reassembled, unless memory is nearly full.
+            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= groups[*at].spare();
+            // Values stay until they are durable and applied.
+            let durable = self.cached.len() > self.frames.flying.len() || is(Bug::ValuesLeaveEarly);
+            if !durable || !oldest.iter().all(applied) {
+                return;
+            }
+            mark(Mark::CacheReleased);
+            let oldest = self.cached.pop_front().expect("the cache is not empty");
+            self.release_values(&oldest, groups);
+        }
+    }
+
+    /// Enables the full cache size for a while: one log read predicts more.
+    pub(crate) fn want_cache(&mut self, cx: &Context) {
+        self.cache_wanted_until_ns = cx.now_ns + WANTED_NS;
+    }
+
+    /// Whether a frame's values may be evicted early: there are no recent readers, and no voter needs them from this
+    /// leader.
+    fn is_unwanted(&self, held: &[(GroupIdx, Slot)], cx: &Context, groups: &Groups) -> bool {
+        let is_everywhere = |(at, slot): &(GroupIdx, Slot)| {
+            let replica = &groups[*at].replica;
+            !replica.leads() || *slot <= replica.low()
+        };
+        self.frames.bytes_in_use() > UNWANTED_BYTES_MAX.min(self.memory.cache_bytes / 2)
+            && cx.now_ns >= self.cache_wanted_until_ns
+            && held.iter().all(is_everywhere)
+    }
+
+    /// When memory is nearly full, evicts applied values out of order, past older frames with unchosen values.
+    pub(crate) fn release_cache_behind(&mut self, groups: &mut Groups) {
+        if self.frames.bytes_in_use() <= self.memory.cache_bytes + self.memory.unapplied_bytes / 2 {
+            return;
+        }
+        let durable = self.cached.len().saturating_sub(self.frames.flying.len());
+        for place in 0..durable {
+            let applied = |(at, slot): &(GroupIdx, Slot)| *slot <= groups[*at].apply.slot;
+            if !self.cached[place].is_empty() && self.cached[place].iter().all(applied) {
+                mark(Mark::CacheReleasedBehind);
+                let held = std::mem::take(&mut self.cached[place]);
+                self.release_values(&held, groups);
+            }
+        }
+    }
+
+    fn release_values(&mut self, held: &[(GroupIdx, Slot)], groups: &mut Groups) {
+        for (step, (at, slot)) in held.iter().enumerate() {
+            groups.prefetch(Work::Release, step, |step| held.get(step).map(|(at, _)| *at));
+            let group = &mut groups[*at];
+            debug_assert!(*slot <= group.apply.slot, "only applied values are evicted");
+            if let Some((lowest, frame)) = group.records.recorded_again
+                && *slot >= lowest
+            {
+                if !self.is_durable(frame) {
+                    continue;
+                }
+                group.records.recorded_again = None;
+            }
+            if *slot > group.replica.log().floor() {
+                group.replica.release(*slot);
+            }
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Downgrade protection: keeps earlier releases from misreading a shard's data.
+//!
+//! - Data that release 3b0b169, or an earlier version of a state machine, cannot read has a [`Format`]. The format is
+//!   recorded in the data directory before the data is written.
+//! - The first release, bb8ef8d, ignores retention and placement commands: it would trim retained entries, or vote in a
+//!   group that has left the node. It accepts every `meta` file that 3b0b169 accepts, so a WAL with such commands gets
+//!   a *fence* instead: a record that bb8ef8d rejects and later releases ignore.
+
+use std::sync::Arc;
+
+use synod_core::{Body, Record};
+
+use super::Storage;
+use crate::api::batch::Batch;
+use crate::api::formats::{Format, Formats};
+use crate::codec::persist::base_record;
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::apply::ApplyState;
+use crate::state::directory::Order;
+use crate::state::formats::{of_header, of_state};
+use crate::state::payload::{BatchHeader, Payload};
+use crate::state::sessions::command::{Command, is_command, is_session};
+
+/// The uid of a fence record. No group has this uid.
+const FENCE_UID: u128 = 0;
+
+/// Durably records a format in the node's data directory.
+pub(crate) type RecordFormat = Arc<dyn Fn(Format) -> Result<(), String> + Send + Sync>;
+
+/// A shard's downgrade protection state.
+#[derive(Default)]
+pub(crate) struct FormatGuard {
+    /// `None` without a data directory, as in the simulator.
+    record: Option<RecordFormat>,
+    /// Recording a format failed: no further WAL frame may be written.
+    failed: bool,
+    /// The open segment has a fence, and every later segment gets one.
+    fenced: bool,
+}
+
+impl Storage {
+    /// Records a format in the data directory, if it is new. On failure the shard stops before writing another WAL
+    /// frame.
+    pub(crate) fn require_format(&mut self, format: Format, cx: &mut Context) {
+        if let Some(Err(error)) = self.formats.record.as_ref().map(|record| record(format)) {
+            self.formats.failed = true;
+            cx.fail(format!("the data directory cannot record that it now holds {format}: {error}"));
+        }
+    }
+
+    /// Records the formats that a group's state machine needs after a restore.
+    pub(crate) fn require_formats_of_state(&mut self, group: &Group, cx: &mut Context) {
+        let formats = group.delivery.machine().map(|machine| machine.formats_of_state());
+        formats.into_iter().flatten().for_each(|format| self.require_format(format, cx));
+    }
+
+    /// Records the formats and fence that a record needs, before it is appended. `received` is the buffer with its
+    /// value.
+    #[inline]
+    pub(super) fn guard_record(
+        &mut self,
+        group: &mut Group,
+        record: &Record<Payload>,
+        received: &[u8],
+        cx: &mut Context,
+    ) {
+        match record {
+            Record::Accept { value, .. } | Record::Learned { value, .. } => {
+                let Body::Batch(payload) = &value.body else { return };
+                let header = payload.header();
+                if header.client != 0 && !is_session(header.client) {
+                    self.guard_header(header, cx);
+                }
+                if group.records.has_unused_formats && !value.is_stub() && !is_command(header.client) {
+                    self.guard_entries(group, payload, received, cx);
+                }
+            }
+            Record::Installed { .. } => {
+                let state = &group.apply;
+                let (format, needs_fence) = (of_state(state), state.keep.is_some());
+                format.into_iter().for_each(|format| self.require_format(format, cx));
+                self.fence_if(needs_fence);
+            }
+            Record::Promise { .. } | Record::Chosen => {}
+        }
+    }
+
+    fn guard_header(&mut self, BatchHeader { client, sequence, .. }: BatchHeader, cx: &mut Context) {
+        of_header(client, sequence).into_iter().for_each(|format| self.require_format(format, cx));
+        let sets_retention = matches!(Command::of(client, sequence), Some(Command::Keep(_)));
+        self.fence_if(sets_retention || matches!(Order::of(client, sequence), Some(Order::Piece(_))));
+    }
+
+    fn guard_entries(&mut self, group: &mut Group, payload: &Payload, received: &[u8], cx: &mut Context) {
+        debug_assert!(!group.records.unused_formats.is_empty(), "`has_unused_formats` is up to date");
+        let (unused, mut needed) = (&mut group.records.unused_formats, Vec::new());
+        payload.with_parts(received, |parts| match (payload.header().part, parts) {
+            (Some(part), [bytes]) if part.number == 0 => unused.take_needed(bytes, &mut needed),
+            (Some(_), _) => {}
+            (None, parts) => take_needed_by_batch(unused, parts, &mut needed),
+        });
+        group.records.has_unused_formats = !group.records.unused_formats.is_empty();
+        needed.into_iter().for_each(|format| self.require_format(format, cx));
+    }
+
+    /// Repeats the fence in a newly opened segment, because the segment with the previous fence may be reclaimed.
+    pub(super) fn fence_segment(&mut self, groups: &Groups) {
+        // A summary with placements needs no fence: the first release rejects it.
+        let is_needed = std::mem::take(&mut self.formats.fenced);
+        self.fence_if(is_needed || groups.iter().any(|group| group.apply.keep.is_some()));
+    }
+
+    fn fence_if(&mut self, is_needed: bool) {
+        if is_needed && !self.formats.fenced {
+            self.formats.fenced = true;
+            let (header, body) = base_record(FENCE_UID, &ApplyState::default(), true);
+            self.frames.push(&header, &[&body]);
+        }
+    }
+
+    pub(crate) fn guard_formats(&mut self, record: RecordFormat) {
+        self.formats.record = Some(record);
+    }
+
+    /// Whether the data directory could not be marked with a new format. Nothing more may be written then.
+    pub(crate) fn format_failed(&self) -> bool {
+        self.formats.failed
+    }
+}
+
+/// Calls [`Formats::take_needed`] for each entry of a batch. `parts` is the whole body, or its offset table and its
+/// data.
+fn take_needed_by_batch(unused: &mut Formats, parts: &[&[u8]], needed: &mut Vec<Format>) {
+    let batch = match parts {
+        [head, bytes] => Ok(Batch::of_parts(head, bytes)),
+        _ => Batch::decode(parts[0]),
+    };
+    batch.iter().flat_map(Batch::iter).for_each(|entry| unused.take_needed(entry, needed));
+}

@@ -1,0 +1,281 @@
+//! Pins: readers' claims that keep a suffix of a group's log from being trimmed.
+//!
+//! A reader's *cursor* is a pin that never expires. A *hold* is a client's pin, for example for an export: it is not
+//! persisted, has a short lease, and is dropped before the WAL fills.
+//!
+//! Invariants:
+//! - The log is trimmed only up to a cursor's durable position, so a restart never finds the cursor before the log's
+//!   start.
+//! - At most [`HOLDS_MAX`] of a group's pins are holds, and every hold expires.
+
+use super::Storage;
+use crate::api::outcome::GroupId;
+use crate::client::log_requests::READER_NAME_BYTES_MAX;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use std::collections::BTreeMap;
+
+/// The limit on pins per group.
+pub(crate) const PINS_MAX: usize = 64;
+/// The limit on holds per group, so that read-only clients cannot crowd out named readers.
+const HOLDS_MAX: usize = 16;
+const HOLD_LEASE_NS_MAX: u64 = 60_000_000_000;
+
+/// A reader's claim on a group's log from `index` on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Pin {
+    pub(super) index: u64,
+    /// When the pin expires unless renewed; `None` for a cursor.
+    pub(super) until_ns: Option<u64>,
+    /// False for a new cursor until it is durable.
+    pub(super) is_noted: bool,
+    pub(super) is_hold: bool,
+}
+
+/// A step in updating a cursor. The new position is persisted between `Hold` and `MoveOn`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum PlaceStep {
+    /// Pin the log from this index, or from the previous position if that is lower.
+    Hold(u64),
+    /// The new position is durable: earlier entries may be trimmed.
+    MoveOn(u64),
+    /// Delete the cursor.
+    Drop,
+}
+
+/// What keeps a group's log from being trimmed on this node.
+#[derive(Default)]
+pub(crate) struct Pins {
+    pub(super) by_name: BTreeMap<String, Pin>,
+    pub(super) trimming_paused: bool,
+}
+
+impl Group {
+    /// Why a pin or a pause forbids trimming a group's log before an index, if one does.
+    pub(super) fn pinned_below(&self, before: u64) -> Option<String> {
+        let (id, retention) = (self.names.id, &self.retention);
+        if retention.pins.trimming_paused {
+            return Some(format!("the trimming of group {id} is paused on this node: resume it first"));
+        }
+        let (name, pin) = retention.pins.by_name.iter().find(|(_, pin)| pin.index < before)?;
+        if pin.is_hold {
+            let index = pin.index;
+            return Some(format!(
+                "an export holds the log of group {id} from index {index} on: try again when it has ended"
+            ));
+        }
+        let end = if pin.until_ns.is_some() { "unpin it" } else { "drop it (`synod reader drop`)" };
+        Some(format!(
+            "a reader named {name:?} has pinned the log of group {id} from index {} on: {end}, or trim up to there",
+            pin.index
+        ))
+    }
+
+    /// A group's cursors: (reader name, index), sorted by name.
+    pub(crate) fn readers(&self) -> impl Iterator<Item = (&str, u64)> {
+        let pins = self.retention.pins.by_name.iter();
+        pins.filter(|(_, pin)| pin.until_ns.is_none()).map(|(name, pin)| (&**name, pin.index))
+    }
+
+    /// Asserts that the trim from `first_before` removed no pinned entry.
+    pub(super) fn check_pins(&self, first_before: u64) {
+        let first_index = self.first_index();
+        let lost = |index: u64| (first_before..first_index).contains(&index);
+        assert!(
+            !self.retention.pins.by_name.values().any(|pin| lost(pin.index)),
+            "group {} is trimmed up to index {first_index}, past a reader that has pinned it",
+            self.names.id
+        );
+    }
+
+    /// Whether this replica has persisted a cursor for each of these readers.
+    pub(crate) fn has_cursors(&self, readers: &[(String, u64)]) -> bool {
+        readers.iter().all(|(name, _)| self.retention.pins.by_name.get(name).is_some_and(|pin| pin.is_noted))
+    }
+
+    /// Whether the persisted cursor of a reader is missing, or before this index.
+    pub(crate) fn cursor_is_behind(&self, name: &str, index: u64) -> bool {
+        self.retention.pins.by_name.get(name).is_none_or(|pin| !pin.is_noted || pin.index < index)
+    }
+}
+
+impl Storage {
+    /// Sets or renews a client's hold from `index`, or from the log's start if that is later. A lease of 0 releases it.
+    pub(crate) fn hold(
+        &self,
+        group: &mut Group,
+        id: u64,
+        index: u64,
+        lease_ns: u64,
+        cx: &Context,
+    ) -> Result<(), String> {
+        // Cannot collide: reader names have no control characters.
+        let (name, has_room) = (format!("\0{id:x}"), self.has_room_for_holds());
+        let until_ns = Some(cx.now_ns + lease_ns.min(HOLD_LEASE_NS_MAX));
+        let index = index.max(group.first_index());
+        let pins = &mut group.retention.pins.by_name;
+        pins.remove(&name);
+        if lease_ns == 0 {
+            return Ok(());
+        }
+        if !has_room {
+            return Err("its WAL or disk is nearly full: raise `wal_mib_max`, or free disk space".into());
+        }
+        if pins.len() == PINS_MAX || pins.values().filter(|pin| pin.is_hold).count() == HOLDS_MAX {
+            return Err(format!("too many readers hold the log of group {}", group.names.id));
+        }
+        pins.insert(name, Pin { index, until_ns, is_noted: true, is_hold: true });
+        debug_assert!(pins.values().filter(|pin| pin.is_hold).count() <= HOLDS_MAX);
+        Ok(())
+    }
+
+    /// Whether the WAL is well below the limits at which proposals are rejected.
+    fn has_room_for_holds(&self) -> bool {
+        self.writer.bytes_live() <= self.writer.bytes_max() / 4 * 3
+            && self.index_bytes() <= self.retention.index_bytes_max / 2 * 3
+            && self.writer.starved().is_none()
+    }
+
+    pub(crate) fn expire_pins(&self, group: &mut Group, cx: &Context) {
+        if group.retention.pins.by_name.is_empty() {
+            return;
+        }
+        let (now_ns, has_room) = (cx.now_ns, self.has_room_for_holds());
+        let id = group.names.id;
+        group.retention.pins.by_name.retain(|name, pin| {
+            let is_valid = pin.until_ns.is_none_or(|until_ns| until_ns > now_ns);
+            if pin.is_hold {
+                debug_assert!(pin.until_ns.is_some(), "every hold expires");
+                return is_valid && has_room;
+            }
+            if !is_valid {
+                mark(Mark::PinExpired);
+                tracing::warn!(
+                    group = id,
+                    name,
+                    index = pin.index,
+                    "a reader's pin expired because it was not renewed"
+                );
+            }
+            is_valid
+        });
+    }
+}
+
+/// Pauses the trimming of a group's log, or resumes it.
+pub(crate) fn pause_trimming(id: GroupId, paused: bool, groups: &mut Groups) -> Result<(), String> {
+    let at = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+    groups[at].retention.pins.trimming_paused = paused;
+    Ok(())
+}
+
+/// The lowest pinned index, the number of pins, and the seconds until the first pin expires (0 if none does).
+pub(crate) fn pinned(group: &Group, cx: &Context) -> (u64, u64, u64) {
+    let pins = &group.retention.pins.by_name;
+    let until_ns = pins.values().filter_map(|pin| pin.until_ns).min().unwrap_or(0);
+    let left = until_ns.saturating_sub(cx.now_ns).div_ceil(1_000_000_000);
+    (pins.values().map(|pin| pin.index).min().unwrap_or(0), pins.len() as u64, left)
+}
+
+pub(super) fn too_many() -> String {
+    format!(
+        "at most {PINS_MAX} readers can pin a group's log, with names of at most {READER_NAME_BYTES_MAX} bytes: unpin one \
+         that is no longer used"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::Shard;
+    use crate::shard::tests::started_with;
+    use crate::state::group_idx::GroupIdx;
+
+    fn place(shard: &mut Shard, name: &str, step: PlaceStep) -> Result<u128, String> {
+        shard.place_reader(1, name.into(), step)
+    }
+
+    fn places(shard: &Shard) -> Vec<(&str, u64)> {
+        shard.groups[GroupIdx::new(0)].readers().collect()
+    }
+
+    #[test]
+    fn the_log_is_held_up_to_the_place_that_is_durable() {
+        let mut shard = started_with(1);
+        assert!(place(&mut shard, "reader", PlaceStep::Hold(5)).is_ok());
+        assert_eq!(places(&shard), [("reader", 5)]);
+        assert!(place(&mut shard, "reader", PlaceStep::Hold(9)).is_ok());
+        assert_eq!(places(&shard), [("reader", 5)], "a start would find it there still");
+        assert!(place(&mut shard, "reader", PlaceStep::MoveOn(9)).is_ok());
+        assert_eq!(places(&shard), [("reader", 9)]);
+        assert!(place(&mut shard, "reader", PlaceStep::Hold(7)).is_ok());
+        assert_eq!(places(&shard), [("reader", 7)], "a reader that goes back needs it at once");
+        shard.cx.now_ns = u64::MAX;
+        shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
+        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), (7, 1, 0), "it never runs out");
+        assert!(place(&mut shard, "reader", PlaceStep::Drop).is_ok());
+        assert!(place(&mut shard, "reader", PlaceStep::MoveOn(11)).is_ok());
+        assert_eq!(places(&shard), [], "it was dropped while its place was written down");
+    }
+
+    #[test]
+    fn a_hold_ends_with_its_lease_and_leaves_room_for_readers() {
+        let mut shard = started_with(1);
+        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 0, u64::MAX, &shard.cx).unwrap();
+        assert_eq!(
+            pinned(&shard.groups[GroupIdx::new(0)], &shard.cx),
+            (1, 1, 60),
+            "from the log's beginning, for a minute at most"
+        );
+        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 2_000_000_000, &shard.cx).unwrap();
+        assert_eq!((pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), places(&shard)), ((5, 1, 2), vec![]));
+        assert!(shard.groups[GroupIdx::new(0)].pinned_below(6).unwrap().contains("an export holds"));
+        shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], 7, 5, 0, &shard.cx).unwrap();
+        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx).1, 0);
+        (0..HOLDS_MAX as u64)
+            .for_each(|id| shard.storage.hold(&mut shard.groups[GroupIdx::new(0)], id, 5, 1_000, &shard.cx).unwrap());
+        assert!(
+            shard
+                .storage
+                .hold(&mut shard.groups[GroupIdx::new(0)], 99, 5, 1_000, &shard.cx)
+                .unwrap_err()
+                .contains("too many")
+        );
+        place(&mut shard, "reader", PlaceStep::Hold(9)).unwrap();
+        shard.cx.now_ns += 1_000;
+        shard.storage.expire_pins(&mut shard.groups[GroupIdx::new(0)], &shard.cx);
+        assert_eq!(pinned(&shard.groups[GroupIdx::new(0)], &shard.cx), (9, 1, 0));
+    }
+
+    #[test]
+    fn places_and_pins_do_not_take_each_others_names() {
+        let mut shard = started_with(1);
+        shard.pin(1, "pinned".into(), Some((5, 1_000))).unwrap();
+        for step in [PlaceStep::Hold(5), PlaceStep::Drop] {
+            assert!(place(&mut shard, "pinned", step).unwrap_err().contains("choose another"));
+        }
+        place(&mut shard, "reader", PlaceStep::Hold(5)).unwrap();
+        assert!(shard.pin(1, "reader".into(), Some((9, 1_000))).unwrap_err().contains("another name"));
+        assert_eq!(places(&shard), [("reader", 5)]);
+        assert!(place(&mut shard, "two\nlines", PlaceStep::Hold(5)).unwrap_err().contains("line breaks"));
+        assert!(shard.place_reader(2, "reader".into(), PlaceStep::Hold(5)).unwrap_err().contains("no group 2"));
+        for number in 2..PINS_MAX {
+            place(&mut shard, &number.to_string(), PlaceStep::Hold(5)).unwrap();
+        }
+        assert!(place(&mut shard, "one too many", PlaceStep::Hold(5)).unwrap_err().contains("at most 64"));
+    }
+
+    #[test]
+    fn a_start_finds_places_as_they_are_and_none_of_an_earlier_group() {
+        let mut shard = started_with(1);
+        let uid = place(&mut shard, "reader", PlaceStep::Hold(5)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let pins = crate::data_dir::pins::Pins::open(dir.path());
+        pins.place([(1, uid, "reader", Some(5)), (1, uid ^ 1 << 64, "of another", Some(6))]).unwrap();
+        let mut shard = started_with(1);
+        shard.pin_again(pins.all());
+        assert_eq!(places(&shard), [("reader", 5)]);
+    }
+}

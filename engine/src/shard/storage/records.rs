@@ -1,0 +1,404 @@
+//! Appends the replicas' records to WAL frames, and submits the frames.
+//!
+//! An Accept is encoded once: the WAL, the peers' outboxes and the cache share its bytes in the frame.
+
+use std::mem::offset_of;
+use std::rc::Rc;
+
+use synod_core::{Body, MemberId, Message, RecordSeq, Slot, Vote};
+use synod_wal::index::Place as IndexPlace;
+use synod_wal::record::{RECORD_HEADER_BYTES, RecordHeader};
+
+use super::Storage;
+use super::frames::Tracked;
+use super::frames::{Flying, Held};
+use crate::api::batch::Entries;
+use crate::api::formats::Formats;
+use crate::api::machine::StateMachine;
+use crate::codec::persist::base_of;
+use crate::codec::persist::record_header;
+use crate::codec::persist::stay_header;
+use crate::codec::wire;
+use crate::codec::wire::{Ack, kind};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::shard::groups::prefetch::fetch;
+use crate::shard::peers::Peers;
+use crate::shard::peers::peer::RecordChunk;
+use crate::state::anchors::WRITTEN_AT_START;
+use crate::state::anchors::padding;
+use crate::state::apply::ApplyState;
+use crate::state::configuration;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::Payload;
+use crate::state::sessions::command::is_of_users;
+use synod_core::Ballot;
+use synod_core::Record;
+use synod_core::planted::{Bug, is};
+
+/// Splits a record read from the WAL into its header and body.
+pub(crate) fn record_of(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
+    let header = RecordHeader::decode(record).ok()?;
+    Some((header, record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + header.body_len as usize)?))
+}
+
+/// Like [`record_of`], for a record that holds a value. A compaction copy is returned as a learned value.
+pub(crate) fn read_back(record: &[u8]) -> Option<(RecordHeader, &[u8])> {
+    let (header, body) = record_of(record)?;
+    match header.kind {
+        kind::ACCEPT | kind::LEARNED => Some((header, body)),
+        kind::KEPT => {
+            let [slot, ballot, origin, _, chosen, client, sequence] = header.numbers;
+            let numbers = [slot, ballot, origin, 0, chosen, client, sequence];
+            Some((RecordHeader { kind: kind::LEARNED, numbers, ..header }, body))
+        }
+        _ => None,
+    }
+}
+
+/// Which of a group's records are appended, and which are durable.
+#[derive(Default)]
+#[repr(C)]
+pub(crate) struct GroupRecords {
+    /// WAL bytes used by the group's values up to slot `counted`, as [`Anchor::written`](crate::state::anchors::Anchor)
+    /// counts them.
+    pub(super) written: u64,
+    pub(super) counted: Slot,
+    /// Caches `!unused_formats.is_empty()`.
+    pub(super) has_unused_formats: bool,
+    pub(super) appended: RecordSeq,
+    pub(super) durable: RecordSeq,
+    /// The id of the WAL frame with the group's last record.
+    last_frame: u64,
+    /// The highest slot with a WAL record.
+    last_recorded: Slot,
+    /// The lowest slot that was re-appended in a WAL frame that may not be durable, and the last such frame. The value
+    /// cannot be read back until that frame is durable.
+    pub(super) recorded_again: Option<(Slot, u64)>,
+    /// The state machine's formats that no entry has needed since startup.
+    pub(super) unused_formats: Formats,
+}
+
+impl GroupRecords {
+    /// For a group whose log ends at slot `last`.
+    pub(crate) fn new(last: Slot, machine: Option<&dyn StateMachine>) -> Self {
+        let unused_formats = machine.map(StateMachine::formats).unwrap_or_default();
+        Self {
+            written: WRITTEN_AT_START,
+            counted: last,
+            last_recorded: last,
+            has_unused_formats: !unused_formats.is_empty(),
+            unused_formats,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn are_durable(&self) -> bool {
+        debug_assert!(self.durable <= self.appended);
+        self.durable == self.appended
+    }
+
+    pub(crate) fn appended(&self) -> RecordSeq {
+        self.appended
+    }
+
+    pub(crate) fn durable(&self) -> RecordSeq {
+        self.durable
+    }
+
+    pub(crate) fn recorded_again(&self) -> &Option<(Slot, u64)> {
+        &self.recorded_again
+    }
+
+    pub(crate) fn set_durable(&mut self, seq: RecordSeq) {
+        assert!(seq <= self.appended, "a record that was never appended cannot be durable");
+        self.durable = seq;
+    }
+
+    /// Continues the count of WAL bytes where recovery ended.
+    pub(crate) fn resume(&mut self, written: u64, counted: Slot) {
+        (self.written, self.counted) = (written, counted);
+    }
+}
+
+impl Storage {
+    /// Appends a record to the open WAL frame.
+    ///
+    /// Returns the buffer that the WAL frame has replaced, for reuse.
+    pub(crate) fn persist(
+        &mut self,
+        at: GroupIdx,
+        (seq, chosen): (RecordSeq, Slot),
+        record: &synod_core::Record<Payload>,
+        received: &[u8],
+        cx: &mut Context,
+        groups: &mut Groups,
+    ) -> Option<Entries> {
+        self.guard_record(&mut groups[at], record, received, cx);
+        let group = &mut groups[at];
+        debug_assert!(seq > group.records.durable, "a new record cannot be durable already");
+        let (header, mut encoded) = match record {
+            synod_core::Record::Installed { .. } => group.summary(),
+            _ => (record_header(group.names.uid, chosen, record), Vec::new()),
+        };
+        let stored = match record {
+            synod_core::Record::Accept { slot, ballot, value, .. } => Some((*slot, *ballot, value)),
+            synod_core::Record::Learned { slot, value } => Some((*slot, synod_core::Ballot::ZERO, value)),
+            synod_core::Record::Promise { .. } | synod_core::Record::Chosen | synod_core::Record::Installed { .. } => {
+                None
+            }
+        };
+        let payload = stored.and_then(|(_, _, value)| match &value.body {
+            Body::Batch(_) if value.is_stub() => {
+                encoded = wire::stub_body(value).expect("the value is a stub").into();
+                None
+            }
+            Body::Batch(payload) => Some(payload),
+            Body::Configuration(configuration) => {
+                encoded = configuration::encode(configuration);
+                None
+            }
+            Body::Noop | Body::EpochStart => None,
+        });
+        if let Some(payload) = payload
+            && let Some((frame, _)) = payload.framed()
+            && self.frames.filling.iter().any(|filling| std::rc::Rc::ptr_eq(&filling.frame, &frame))
+        {
+            // A new leader is re-proposing, at its own ballot, a value that was just re-appended. A value cannot be
+            // copied out of a frame that is still open.
+            payload.detach();
+        }
+        let (filling, span) = match payload {
+            Some(payload) => payload.with_parts(received, |parts| {
+                let (filling, span) = self.frames.push(&header, parts);
+                (filling.id, span)
+            }),
+            None => {
+                let (filling, span) = self.frames.push(&header, &[&encoded]);
+                (filling.id, span)
+            }
+        };
+        let back = self.frames.filling.back_mut().expect("the record was just pushed");
+        debug_assert_eq!(back.id, filling);
+        let spare = payload.and_then(|payload| payload.set_framed(std::rc::Rc::clone(&back.frame), span));
+        if matches!(record, synod_core::Record::Installed { .. }) {
+            let state = group.anchor();
+            back.tracked.push((at, state, span));
+        }
+        if let Some((slot, ballot, _)) = stored {
+            let counts = is_of_users(header.flags, header.numbers[5]);
+            back.held.push(Held { group: at, slot, ballot, span, counts });
+            let frame = back.id;
+            if slot <= group.records.last_recorded {
+                let lowest = group.records.recorded_again.map_or(slot, |(lowest, _)| lowest.min(slot));
+                group.records.recorded_again = Some((lowest, frame));
+            } else {
+                group.records.last_recorded = slot;
+            }
+        }
+        match back.waits.marks.last_mut() {
+            Some((marked, last)) if *marked == at => *last = seq,
+            _ => back.waits.marks.push((at, seq)),
+        }
+        group.records.appended = seq;
+        group.records.last_frame = filling;
+        spare
+    }
+
+    /// Sends an Accept. If its batch is in a WAL frame, the outbox references the frame instead of copying it.
+    pub(crate) fn send_accept(
+        &mut self,
+        group: &mut Group,
+        to: MemberId,
+        message: Message<Payload>,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let Message::Accept { value, .. } = &message else { unreachable!("send_accept takes only Accepts") };
+        let framed = match &value.body {
+            Body::Batch(payload) => payload.framed(),
+            Body::Noop | Body::EpochStart | Body::Configuration(_) => None,
+        };
+        let part = match framed {
+            Some((frame, span)) => RecordChunk::Shared(frame, span.start, span.end),
+            None => {
+                let mut record = Vec::new();
+                wire::append_message(&mut record, uid, &message);
+                RecordChunk::Owned(record)
+            }
+        };
+        let Some(peer) = peers.peer_of(group, to) else {
+            // The voter's node has never connected, or now runs a different replica.
+            return group.replica.disconnected(to);
+        };
+        // An open WAL frame cannot be sent yet, and later Accepts must not overtake it.
+        if let Some(filling) = self.frames.filling.back_mut() {
+            filling.sends.push((peer as u16, part));
+        } else if !peers[peer].push_bulk(part, now_us) {
+            group.replica.disconnected(to);
+        }
+    }
+
+    pub(crate) fn send_vote(
+        &self,
+        group: &Group,
+        peer: u16,
+        vote: &Vote<Payload>,
+        wal_us: u32,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let (uid, now_us) = (group.names.uid, cx.now_us());
+        let log_end = self.writer.durable_through();
+        let peer = &mut peers[peer as usize];
+        match vote {
+            Vote::Accepted { ballot, up_to, stable } => {
+                let ack = Ack { uid, ballot: *ballot, up_to: *up_to, stable: *stable, wal_us };
+                peer.push_ack(&ack, log_end, now_us);
+            }
+            vote => peer.push_control(|out| wire::append_vote(out, uid, vote, log_end), now_us),
+        }
+    }
+
+    /// Prefetches the state needed to index a WAL frame's values. The loops are short enough for their loads to
+    /// overlap.
+    fn prefetch_places(&self, held: &[Held], groups: &Groups) {
+        if groups.len() < groups.prefetch_min {
+            return;
+        }
+        for value in held {
+            groups[value.group].fetch_fields(offset_of!(Group, names), offset_of!(Group, records.has_unused_formats));
+        }
+        for value in held {
+            self.index.visit_place(groups[value.group].names.uid, value.slot.0, fetch);
+        }
+    }
+
+    /// Seals a frame, hands it to the disk and its Accepts to the peers, and enters its values into the index and the cache.
+    /// `alone`: nothing else waits for the shard's thread, so the write may block it.
+    pub(crate) fn submit_frame(&mut self, alone: bool, cx: &Context, groups: &mut Groups, peers: &mut Peers) {
+        let filling = self.frames.filling.pop_front().expect("a frame is open");
+        self.own_log.quiet_since = (cx.now_ns, filling.mark);
+        let frame = Rc::clone(&filling.frame);
+        let used = frame.with_bytes(<[u8]>::len) as u64;
+        let (sequence, generation, offset) = self.writer.append(Rc::clone(&frame), alone, &mut self.disk_ops);
+        self.prefetch_places(&filling.held, groups);
+        let counts = |held: &&Held| held.counts && held.slot > groups[held.group].records.counted;
+        let values = filling.held.iter().filter(counts).count();
+        let padding = padding(frame.sealed_bytes().len() as u64, used, values);
+        let mut cached: Vec<(GroupIdx, Slot)> = Vec::with_capacity(filling.held.len());
+        for Held { group, slot, ballot, span, counts } in &filling.held {
+            let place = IndexPlace {
+                generation,
+                offset: offset + u64::from(span.start),
+                bytes: span.end - span.start,
+                ballot: ballot.pack(),
+            };
+            let of = &mut groups[*group];
+            self.index.insert(of.names.uid, slot.0, place);
+            if *counts && *slot > of.records.counted {
+                (of.records.counted, of.records.written) =
+                    (*slot, of.records.written + u64::from(place.bytes) + padding);
+            }
+            // A removed or still arriving group has no values in memory.
+            if !groups[*group].is_gone() {
+                cached.push((*group, *slot));
+            }
+        }
+        self.cached.push_back(cached);
+        let now_us = cx.now_us();
+        for (peer, part) in filling.sends {
+            if !peers[peer as usize].push_bulk(part, now_us) {
+                // Rare: the peer is disconnected or its outbox is full. Pause replication until it reconnects.
+                for Held { group, .. } in &filling.held {
+                    let member = peers.address(&groups[*group], peer as usize);
+                    groups[*group].replica.disconnected(member);
+                }
+            }
+        }
+        self.note_places(&filling.tracked, (generation, offset), sequence, groups);
+        self.frames.flying.push_back(Flying {
+            id: filling.id,
+            sequence,
+            submitted_ns: cx.now_ns,
+            waits: filling.waits,
+        });
+    }
+
+    /// Sends a vote once the group's record `seq` is durable. There is no other way to send a vote.
+    pub(crate) fn send_vote_after(
+        &mut self,
+        at: GroupIdx,
+        seq: RecordSeq,
+        (peer, vote): (u16, Vote<Payload>),
+        cx: &Context,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) {
+        let group = &groups[at];
+        let early = match &vote {
+            Vote::Prepare { .. } => is(Bug::PrepareLeavesEarly),
+            Vote::Accepted { .. } => is(Bug::AcceptLeavesEarly),
+            Vote::Promise { .. } | Vote::Report { .. } => is(Bug::PromiseLeavesEarly),
+        };
+        if seq > group.records.durable
+            && !early
+            && let Some(waits) = self.frames.waits(group.records.last_frame)
+        {
+            waits.push_vote(peer, at, vote);
+        } else {
+            self.send_vote(group, peer, &vote, 0, cx, peers);
+        }
+    }
+
+    /// Removes the oldest frame in flight, if the WAL is durable up to it.
+    pub(crate) fn pop_durable(&mut self, through: u64) -> Option<Flying> {
+        assert!(through <= self.writer.durable_through(), "votes are released only by durable frames");
+        self.frames.flying.front().filter(|frame| frame.sequence <= through)?;
+        let frame = self.frames.flying.pop_front()?;
+        assert!(self.frames.flying.front().is_none_or(|next| next.id == frame.id + 1), "frames complete in id order");
+        Some(frame)
+    }
+
+    /// Appends a record of a group that migrates to this shard. Returns the id of its frame.
+    pub(crate) fn append_migrated(&mut self, at: GroupIdx, header: &RecordHeader, body: &[u8], groups: &Groups) -> u64 {
+        let written = groups[at].records.written;
+        let begin = base_of(header, body).filter(|_| header.kind == kind::BASE);
+        let (filling, span) = self.frames.push(header, &[body]);
+        if let Some((ApplyState { slot, next_index, .. }, _)) = begin {
+            filling.tracked.push((at, Tracked::State { slot, next_index, written }, span));
+        }
+        if matches!(header.kind, kind::ACCEPT | kind::LEARNED) {
+            let [slot, ballot, ..] = header.numbers;
+            let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+            let counts = is_of_users(header.flags, header.numbers[5]);
+            filling.held.push(Held { group: at, slot, ballot, span, counts });
+        }
+        filling.id
+    }
+
+    /// Writes an empty frame, to measure how long a sync takes.
+    pub(crate) fn probe_disk(&mut self) {
+        self.frames.push_mark();
+    }
+
+    /// Records a catalog's applied slot as chosen, and returns the WAL frame. The commands precede it in the WAL.
+    pub(crate) fn record_directory(&mut self, directory: &Group) -> u64 {
+        self.frames.push(&record_header(directory.names.uid, directory.apply.slot, &Record::Chosen), &[]).0.id
+    }
+
+    /// Records that a new incarnation of a replica begins, so that recovery ignores the records of earlier ones.
+    pub(crate) fn record_stay(&mut self, uid: u128, stay: u64) {
+        self.frames.push(&stay_header(uid, stay), &[]);
+    }
+}
+
+impl Group {
+    /// The anchor for a summary written now.
+    pub(crate) fn anchor(&self) -> Tracked {
+        let (slot, next_index) = (self.apply.settled_slot(), self.apply.next_index);
+        Tracked::State { slot, next_index, written: self.records.written }
+    }
+}

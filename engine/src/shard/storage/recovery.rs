@@ -1,0 +1,755 @@
+//! Rebuilds a shard's groups by replaying its WAL.
+//!
+//! Records arrive in WAL order. A group's promise is the highest ballot in any record. Its commit index is the highest
+//! that a record reports, limited to the values present. Its apply state starts from a summary and replays the headers
+//! of later chosen values.
+//!
+//! Invariants:
+//! - Only values above the apply state are held in memory.
+//! - A malformed record is reported in [`Recoverer::malformed`], and replay continues.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use synod_core::planted::{Bug, is};
+use synod_core::{Ballot, Body, Record, Recovered, Slot, Value};
+use synod_wal::PAGE_BYTES;
+use synod_wal::frame::FRAME_HEADER_BYTES;
+use synod_wal::index::{Index, Place as IndexPlace};
+use synod_wal::ops::RecordPlace;
+use synod_wal::record::RecordHeader;
+
+use crate::api::batch::Batch;
+use crate::api::groups::name_of;
+use crate::codec::persist::{Summary, base_of, readable_runs, record_header};
+use crate::codec::wire::{RECORD_VERSION, kind, value_with};
+use crate::config::Config;
+use crate::state::anchors::{Anchor, Anchors, WRITTEN_AT_START, padding};
+use crate::state::apply::{ApplyState, Effect};
+use crate::state::indexes::Indexes;
+use crate::state::kept::{Beginning, Kept, KeptValue};
+use crate::state::large::PartOf;
+use crate::state::payload::{BATCH, PART, Payload, Place};
+use crate::state::sessions::command::is_of_users;
+
+/// One group's state, as recovered from the WAL.
+#[derive(Default)]
+pub(crate) struct RecoveredGroup {
+    promised: Ballot,
+    chosen: Slot,
+    pub(crate) apply: ApplyState,
+    /// Values above the apply state, each with the ballot at which it was accepted.
+    values: BTreeMap<Slot, (Ballot, Value<Payload>)>,
+    pub(crate) indexes: Indexes,
+    /// Slots up to this one may be missing from the WAL.
+    pub(crate) gone: Slot,
+    /// The number of the migration that brought the group into this WAL; 0 if it never migrated.
+    pub(crate) arrival: u64,
+    /// The replica incarnation that the records belong to.
+    pub(crate) stay: u64,
+    /// The migration's `ARRIVAL` record was replayed, so all `READABLE` records after it are present too.
+    arrived: bool,
+    /// The next summary is the migration's: chosen values that it already covers follow it.
+    arriving: bool,
+    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
+    pub(crate) anchors: Anchors,
+    pub(crate) bases: Anchors,
+    /// WAL bytes used by the group's values up to slot `counted`.
+    written: u64,
+    pub(crate) counted: Slot,
+    /// Compaction copies.
+    kept: Kept,
+    /// All values up to this slot are compaction copies.
+    pub(crate) kept_to: Slot,
+}
+
+/// The values of one WAL frame, which are charged equal shares of its padding.
+#[derive(Default)]
+struct Padding {
+    sequence: u64,
+    /// The offset of the frame's first record.
+    start: u64,
+    end: u64,
+    uids: Vec<u128>,
+}
+
+/// Replays WAL records into per-group state.
+#[derive(Default)]
+pub(crate) struct Recoverer {
+    groups: HashMap<u128, RecoveredGroup>,
+    pub(crate) index: Index,
+    /// The location and group uid of the first malformed record.
+    pub(crate) malformed: Option<(RecordPlace, u128)>,
+    padding: Padding,
+}
+
+/// The WAL's records are intact, but a group's slots have a gap.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("the log of {} lacks slot {slot}, which was chosen: it cannot vote. Replace this replica", name_of(*.group))]
+pub(crate) struct MissingSlot {
+    group: u64,
+    slot: Slot,
+}
+
+impl Recoverer {
+    /// Replays the next record.
+    pub(crate) fn record(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+        self.record_in(0, place, header, body);
+    }
+
+    /// Like [`Recoverer::record`], with the sequence number of the record's WAL frame.
+    pub(crate) fn record_in(&mut self, sequence: u64, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+        if sequence != self.padding.sequence {
+            self.share_padding();
+            self.padding = Padding { sequence, start: place.offset, ..Padding::default() };
+        }
+        self.padding.end = place.offset + u64::from(place.bytes);
+        let gone = self.gone(header.uid);
+        self.note(place, header, body);
+        if header.kind == kind::ARRIVAL {
+            self.index.remove(header.uid);
+        }
+        if self.gone(header.uid) > gone {
+            // Values stored for these slots may never have been chosen, so they must not be served.
+            self.index.trim(header.uid, self.gone(header.uid).0);
+        }
+        if header.kind == kind::ACCEPT || header.kind == kind::LEARNED {
+            let RecordPlace { generation, offset, bytes } = place;
+            let place = IndexPlace { generation, offset, bytes, ballot: header.numbers[1] };
+            self.index.insert(header.uid, header.numbers[0], place);
+            let group = self.groups.get_mut(&header.uid).expect("it was noted");
+            if header.numbers[0] > group.counted.0 && is_of_users(header.flags, header.numbers[5]) {
+                group.counted = Slot(header.numbers[0]);
+                group.written += u64::from(bytes);
+                self.padding.uids.push(header.uid);
+            }
+        }
+    }
+
+    fn share_padding(&mut self) {
+        let Padding { start, end, uids, .. } = std::mem::take(&mut self.padding);
+        let begin = start.saturating_sub(FRAME_HEADER_BYTES as u64);
+        let used = end.saturating_sub(begin);
+        let each = padding(used.next_multiple_of(PAGE_BYTES as u64), used, uids.len());
+        for uid in uids {
+            if let Some(group) = self.groups.get_mut(&uid) {
+                group.written += each;
+            }
+        }
+    }
+
+    /// Like [`Recoverer::record`], without updating the WAL index.
+    pub(crate) fn note(&mut self, place: RecordPlace, header: &RecordHeader, body: &[u8]) {
+        let group = self.groups.entry(header.uid).or_default();
+        if group.take((self.padding.sequence, place), header, body).is_none() && self.malformed.is_none() {
+            self.malformed = Some((place, header.uid));
+        }
+    }
+
+    /// A group's state so far; `None` if it has no records.
+    pub(crate) fn group(&self, uid: u128) -> Option<&RecoveredGroup> {
+        self.groups.get(&uid)
+    }
+
+    /// Takes a group's recovered state. A group without records starts empty.
+    ///
+    /// # Errors
+    /// If the group's slots have a gap.
+    pub(crate) fn finish(
+        &mut self,
+        group: u64,
+        uid: u128,
+    ) -> Result<(Recovered<Payload>, RecoveredGroup), MissingSlot> {
+        let (recovered, found, hole) = self.finish_up_to_hole(uid);
+        match hole {
+            Some(slot) => Err(MissingSlot { group, slot }),
+            None => Ok((recovered, found)),
+        }
+    }
+
+    /// Like [`Recoverer::finish`], but on a gap returns the state before it and the first missing slot.
+    pub(crate) fn finish_up_to_hole(&mut self, uid: u128) -> (Recovered<Payload>, RecoveredGroup, Option<Slot>) {
+        self.share_padding();
+        let mut recovered = self.groups.remove(&uid).unwrap_or_default();
+        recovered.advance();
+        let kept = std::mem::take(&mut recovered.kept);
+        let RecoveredGroup { gone, indexes, anchors, bases, .. } = &mut recovered;
+        recovered.kept_to = kept.restore(uid, Beginning { gone, indexes, anchors, bases }, &mut self.index);
+        let floor = recovered.apply.slot;
+        debug_assert!(recovered.values.keys().all(|slot| *slot > floor), "only unapplied values are held");
+        let mut entries = Vec::new();
+        let mut next = floor.next();
+        let mut hole = None;
+        for (slot, (ballot, value)) in std::mem::take(&mut recovered.values) {
+            if slot != next {
+                hole = Some(next);
+                break;
+            }
+            next = next.next();
+            entries.push((ballot, value));
+        }
+        // The apply state now covers all chosen values. Chosen values lost in a crash are learned again from peers.
+        let promised = if is(Bug::PromisesAreForgotten) {
+            entries.iter().map(|(ballot, _)| *ballot).max().unwrap_or_default()
+        } else {
+            recovered.promised
+        };
+        let configuration = recovered.apply.configuration.clone();
+        (Recovered { promised, floor, configuration, chosen: floor, entries }, recovered, hole)
+    }
+
+    /// The last slot of a group that may be missing from the WAL, according to the records so far.
+    pub(crate) fn gone(&self, uid: u128) -> Slot {
+        self.groups.get(&uid).map_or(Slot::ZERO, |group| group.gone)
+    }
+}
+
+impl Recoverer {
+    /// The replica incarnation that a group's records belong to.
+    pub(crate) fn stay(&self, uid: u128) -> u64 {
+        self.groups.get(&uid).map_or(0, |group| group.stay)
+    }
+
+    /// The uids of placed groups without a replica on this node. Their remaining records are incomplete. Call this
+    /// before any group is finished.
+    pub(crate) fn absent(&self, config: &Config) -> HashSet<u128> {
+        let mut absent = HashSet::new();
+        for number in 0..config.first_shards() as u64 {
+            let Some(directory) = self.group(config.directory_uid(number)).map(|group| &group.apply.directory) else {
+                continue;
+            };
+            for (id, assignment) in directory.placements().into_iter().flat_map(|all| &all.groups) {
+                let uid = config.uid_of_group(*id, directory.find(*id).map_or(Slot::ZERO, |(slot, _)| slot));
+                if assignment.stay_of(config.node) != Some(self.stay(uid)) {
+                    absent.insert(uid);
+                }
+            }
+        }
+        absent
+    }
+
+    /// Discards the groups that were not finished: they have been dropped.
+    pub(crate) fn forget_others(&mut self) {
+        for (uid, _) in self.groups.drain() {
+            self.index.remove(uid);
+        }
+    }
+}
+
+/// A group's essential state, which must be equal before and after its WAL is copied.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Digest {
+    promised: Ballot,
+    told: Slot,
+    gone: Slot,
+    apply: ApplyState,
+    indexes: Indexes,
+    /// The values accepted above the apply state, as record headers.
+    accepted: Vec<RecordHeader>,
+    /// Compaction copies: their slots with their entries, and the slots of their bases.
+    kept: (Vec<(Slot, u64, u64)>, Vec<Slot>),
+}
+
+impl RecoveredGroup {
+    /// The group's essential state, for comparison.
+    pub(crate) fn digest(&self, uid: u128) -> Digest {
+        let record = |(slot, (ballot, value)): (&Slot, &(Ballot, Value<Payload>))| {
+            let record = Record::Accept { slot: *slot, ballot: *ballot, first: Slot::ZERO, value: value.clone() };
+            record_header(uid, Slot::ZERO, &record)
+        };
+        Digest {
+            promised: self.promised,
+            told: self.chosen,
+            gone: self.gone,
+            apply: self.apply.clone(),
+            indexes: self.indexes.clone(),
+            accepted: self.values.iter().map(record).collect(),
+            kept: self.kept.digest(),
+        }
+    }
+
+    /// WAL bytes used by the group's values, as [`Anchor::written`] counts them.
+    pub(crate) fn written(&self) -> u64 {
+        WRITTEN_AT_START + self.written
+    }
+
+    /// The first missing slot that is followed by a present one.
+    pub(crate) fn hole(&self) -> Option<Slot> {
+        let slots = std::iter::successors(Some(self.apply.slot.next()), |slot| Some(slot.next()));
+        self.values.keys().zip(slots).find(|(held, slot)| *held != slot).map(|(_, slot)| slot)
+    }
+
+    /// The group's summary: promise, commit index, apply state and unapplied slots.
+    pub(crate) fn summary(&self) -> Summary {
+        let accepted = self.values.iter().map(|(slot, (ballot, value))| (*slot, *ballot, value.origin));
+        Summary {
+            promised: self.promised,
+            chosen: self.chosen,
+            apply: self.apply.settled(),
+            arrival: self.arrival,
+            stay: self.stay,
+            accepted: accepted.collect(),
+        }
+    }
+
+    /// The highest commit index in the records. Values below it may be missing.
+    pub(crate) fn told(&self) -> Slot {
+        self.chosen
+    }
+
+    pub(crate) fn take(
+        &mut self,
+        (sequence, place): (u64, RecordPlace),
+        header: &RecordHeader,
+        body: &[u8],
+    ) -> Option<()> {
+        if header.version != RECORD_VERSION {
+            return None;
+        }
+        let [slot, ballot, _, _, chosen, _, _] = header.numbers;
+        let (slot, ballot) = (Slot(slot), Ballot::unpack(ballot));
+        match header.kind {
+            kind::PROMISE => self.promised = self.promised.max(ballot),
+            kind::CHOSEN => {}
+            kind::ACCEPT | kind::LEARNED => {
+                if header.flags == BATCH && Batch::decode(body).ok()?.len() != header.entries as usize {
+                    return None;
+                }
+                self.promised = self.promised.max(ballot);
+                if slot > self.apply.slot {
+                    self.values.insert(slot, (ballot, value_with(header, body, Place::Owned(body.into())).ok()?));
+                }
+            }
+            kind::SUMMARY => {
+                let summary = Summary::decode(header, body)?;
+                let (slot, next_index) = (summary.apply.slot, summary.apply.next_index);
+                let anchor = Anchor { slot, next_index, written: self.written(), place, sequence };
+                self.promised = self.promised.max(summary.promised);
+                self.advance_to(summary.apply.slot);
+                if summary.apply.slot > self.apply.slot
+                    || (summary.apply.slot == self.apply.slot && summary.apply != self.apply)
+                {
+                    // Either the slots in between were in reclaimed segments, or the replica installed a peer's state
+                    // and its own values for those slots were never chosen.
+                    self.apply = summary.apply;
+                    if !self.arriving {
+                        self.gone = self.apply.slot;
+                    }
+                    self.indexes.clear();
+                    self.anchors.clear();
+                    self.values = self.values.split_off(&self.apply.slot.next());
+                }
+                if !self.arriving {
+                    self.anchors.insert(anchor);
+                }
+                self.chosen = self.chosen.max(summary.chosen);
+                (self.arrival, self.stay, self.arriving) = (summary.arrival, summary.stay, false);
+            }
+            // All earlier records belong to a previous incarnation of the group in this WAL.
+            kind::ARRIVAL if header.numbers[5] > 0 => *self = Self { stay: header.numbers[5], ..Self::default() },
+            kind::ARRIVAL => {
+                *self = Self { arrival: header.numbers[0], arrived: true, arriving: true, ..Self::default() };
+            }
+            kind::BASE => {
+                let (apply, _) = base_of(header, body)?;
+                let (slot, next_index) = (apply.slot, apply.next_index);
+                self.kept.bases.insert(slot, Anchor { slot, next_index, written: self.written(), place, sequence });
+            }
+            kind::KEPT => {
+                self.promised = self.promised.max(ballot);
+                let slots = match header.flags {
+                    PART => u64::from(PartOf::unpack(header.entries, header.body_len)?.count),
+                    _ => 1,
+                };
+                let RecordPlace { generation, offset, bytes } = place;
+                let place = IndexPlace { generation, offset, bytes, ballot: header.numbers[1] };
+                let first_index = header.numbers[3];
+                self.kept.values.insert(slot, KeptValue { place, slots, first_index });
+                if slot > self.apply.slot {
+                    self.values.insert(slot, (ballot, value_with(header, body, Place::Owned(body.into())).ok()?));
+                    self.chosen = self.chosen.max(slot);
+                }
+            }
+            // The `ARRIVAL` record was in a reclaimed segment, so a later summary defines the readable range.
+            kind::READABLE if !self.arrived => {}
+            kind::READABLE => self.take_readable(Slot(header.numbers[0]), body)?,
+            _ => return None,
+        }
+        // Every record carries a commit index, and a learned value is itself chosen.
+        self.chosen = self.chosen.max(Slot(chosen));
+        if header.kind == kind::LEARNED {
+            self.chosen = self.chosen.max(slot);
+        }
+        self.advance();
+        Some(())
+    }
+
+    /// Replays a migrated group's readable slots after `gone`. Its summary has already been replayed.
+    fn take_readable(&mut self, gone: Slot, body: &[u8]) -> Option<()> {
+        for (first, slots, index) in readable_runs(body)? {
+            let last = first.0.checked_add(slots)?.checked_sub(1)?;
+            let behind = self.indexes.back().is_none_or(|(previous, before)| *previous < first && *before < index);
+            if slots == 0 || first <= gone || last > self.apply.slot.0 || index >= self.apply.next_index || !behind {
+                return None;
+            }
+            self.indexes.push(Slot(last), slots, index);
+        }
+        self.gone = gone;
+        Some(())
+    }
+
+    /// Applies the chosen values that are present.
+    fn advance(&mut self) {
+        self.advance_to(self.chosen);
+    }
+
+    fn advance_to(&mut self, up_to: Slot) {
+        while self.apply.slot < up_to
+            && let Some((_, value)) = self.values.remove(&self.apply.slot.next())
+        {
+            let slot = self.apply.slot.next();
+            let before = is(Bug::EndedSessionsComeBack).then(|| self.apply.sessions.clone());
+            if let (Effect::Entries { first_index }, Body::Batch(batch)) = (self.apply.apply(slot, &value), &value.body)
+            {
+                // A witness has no entries to read.
+                if !value.is_stub() {
+                    self.indexes.push(slot, batch.header().slots(), first_index);
+                }
+            } else if let Some(before) = before.filter(|before| before.len() > self.apply.sessions.len()) {
+                self.apply.sessions = before;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use synod_core::MemberId;
+    use synod_wal::record::body_crc;
+
+    use super::*;
+    use crate::api::batch::Entries;
+    use crate::state::large::PartOf;
+    use crate::state::payload::BatchHeader;
+    use crate::state::sessions::command::Command;
+
+    fn ballot(round: u64) -> Ballot {
+        Ballot { round, member: MemberId(1) }
+    }
+
+    fn batch(origin: Ballot, entry: &[u8]) -> Value<Payload> {
+        let entries = Entries::one(entry).unwrap();
+        let crc = body_crc(&entries.parts(&mut Vec::new()));
+        let header =
+            BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client: 0, sequence: 0, part: None };
+        Value { origin, body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+    }
+
+    fn feed(recoverer: &mut Recoverer, chosen: u64, record: &Record<Payload>) {
+        let header = record_header(7, Slot(chosen), record);
+        let body = match record {
+            Record::Accept { value: Value { body: Body::Batch(p), .. }, .. }
+            | Record::Learned { value: Value { body: Body::Batch(p), .. }, .. } => p.with_body(<[u8]>::to_vec),
+            _ => Vec::new(),
+        };
+        recoverer.record(RecordPlace { generation: 1, offset: 0, bytes: 96 }, &header, &body);
+    }
+
+    fn accept(slot: u64, round: u64, value: Value<Payload>) -> Record<Payload> {
+        Record::Accept { slot: Slot(slot), ballot: ballot(round), first: Slot(1), value }
+    }
+
+    fn epoch_start(round: u64) -> Value<Payload> {
+        Value { origin: ballot(round), body: Body::EpochStart }
+    }
+
+    fn feed_raw(recoverer: &mut Recoverer, (header, body): (RecordHeader, Vec<u8>)) {
+        recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
+    }
+
+    /// Replays a migration into this WAL: the summary is newer than the values that follow it.
+    fn arrive(recoverer: &mut Recoverer, number: u64) {
+        feed_raw(recoverer, (crate::codec::persist::arrival_header(7, number), Vec::new()));
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        for slot in 2..=4 {
+            apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
+        }
+        let accepted = vec![(Slot(5), ballot(1), ballot(1))];
+        let summary = Summary { promised: ballot(6), chosen: Slot(4), apply, arrival: number, stay: 0, accepted };
+        feed_raw(recoverer, summary.encode(7));
+        (3..=4).for_each(|slot| feed(recoverer, 0, &accept(slot, 1, batch(ballot(1), b"entry"))));
+        feed(recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
+        let runs = [(Slot(3), 1, 2), (Slot(4), 1, 3)];
+        feed_raw(recoverer, crate::codec::persist::readable_record(7, Slot(2), &runs));
+    }
+
+    #[test]
+    fn a_group_that_came_from_another_shard_is_what_it_was() {
+        let mut recoverer = Recoverer::default();
+        // From an earlier stay: it must not count.
+        feed(&mut recoverer, 0, &Record::Promise { ballot: ballot(9) });
+        feed(&mut recoverer, 1, &accept(1, 9, epoch_start(9)));
+        arrive(&mut recoverer, 3);
+        assert!((1..=2).all(|slot| recoverer.index.get(7, slot).is_none()));
+        assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
+        assert_eq!((group.arrival, group.gone, group.apply.next_index), (3, Slot(2), 4));
+        assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
+        assert_eq!(recoverer.malformed, None);
+    }
+
+    #[test]
+    fn an_arrival_may_be_gone_behind_a_later_summary() {
+        let mut whole = Recoverer::default();
+        arrive(&mut whole, 3);
+        let summary = whole.group(7).unwrap().summary();
+        // The segment with its beginning is gone; the rest makes no sense before the next summary.
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &accept(4, 1, batch(ballot(1), b"entry")));
+        feed(&mut recoverer, 0, &accept(5, 1, batch(ballot(1), b"not chosen")));
+        feed_raw(
+            &mut recoverer,
+            crate::codec::persist::readable_record(7, Slot(2), &[(Slot(3), 1, 2), (Slot(4), 1, 3)]),
+        );
+        feed_raw(&mut recoverer, summary.encode(7));
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((recovered.promised, recovered.chosen, recovered.entries.len()), (ballot(6), Slot(4), 1));
+        assert_eq!((group.arrival, group.gone), (3, Slot(4)));
+        assert!(recoverer.malformed.is_none() && group.indexes.is_empty());
+    }
+
+    /// Recovers a WAL whose oldest segment was compacted into copies of `slots`. A summary covers the chosen slots up
+    /// to 4.
+    fn copied(slots: &[u64]) -> (Recoverer, RecoveredGroup) {
+        let mut recoverer = Recoverer::default();
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        apply.apply(Slot(2), &batch(ballot(1), b"entry"));
+        feed_raw(&mut recoverer, crate::codec::persist::base_record(7, &apply, true));
+        for slot in slots {
+            let value = record_header(7, Slot(4), &accept(*slot, 1, batch(ballot(1), b"entry")));
+            feed_raw(&mut recoverer, (crate::codec::persist::kept_header(&value, slot - 1), Vec::new()));
+        }
+        for slot in 3..=4 {
+            apply.apply(Slot(slot), &batch(ballot(1), b"entry"));
+        }
+        let summary =
+            Summary { promised: ballot(1), chosen: Slot(4), apply, arrival: 0, stay: 0, accepted: Vec::new() };
+        feed_raw(&mut recoverer, summary.encode(7));
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((recovered.chosen, group.apply.next_index, recoverer.malformed), (Slot(4), 4, None));
+        (recoverer, group)
+    }
+
+    #[test]
+    fn what_was_written_again_is_the_beginning_of_the_log() {
+        let (recoverer, group) = copied(&[4, 3, 4]);
+        assert_eq!((group.gone, group.kept_to), (Slot(2), Slot(4)));
+        assert_eq!(*group.indexes, [(Slot(3), 2), (Slot(4), 3)]);
+        assert!((3..=4).all(|slot| recoverer.index.get(7, slot).is_some()));
+    }
+
+    #[test]
+    fn copies_with_a_gap_before_the_rest_of_the_log_do_not_count() {
+        for slots in [&[3][..], &[4], &[]] {
+            let (recoverer, group) = copied(slots);
+            assert_eq!(group.gone, Slot(4), "{slots:?}");
+            assert!(group.indexes.is_empty() && (1..=4).all(|slot| recoverer.index.get(7, slot).is_none()));
+        }
+    }
+
+    #[test]
+    fn what_can_be_read_of_a_group_must_make_sense() {
+        for runs in [vec![(Slot(2), 1, 2)], vec![(Slot(5), 1, 3)], vec![(Slot(3), 0, 2)], vec![(Slot(3), 1, 9)]] {
+            let mut recoverer = Recoverer::default();
+            arrive(&mut recoverer, 1);
+            feed_raw(&mut recoverer, crate::codec::persist::readable_record(7, Slot(2), &runs));
+            assert!(recoverer.malformed.is_some(), "{runs:?}");
+        }
+    }
+
+    #[test]
+    fn a_promise_made_only_by_an_accept_is_found() {
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &Record::Promise { ballot: ballot(2) });
+        feed(&mut recoverer, 0, &accept(1, 5, epoch_start(5)));
+        let (recovered, _) = recoverer.finish(1, 7).unwrap();
+        assert_eq!(recovered.promised, ballot(5));
+        assert_eq!(recovered.entries.len(), 1);
+    }
+
+    #[test]
+    fn the_last_vote_for_a_slot_counts_and_the_chosen_are_applied() {
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));
+        feed(&mut recoverer, 0, &accept(2, 1, batch(ballot(1), b"old")));
+        feed(&mut recoverer, 1, &accept(2, 2, epoch_start(2)));
+        feed(&mut recoverer, 2, &accept(3, 2, batch(ballot(2), b"new")));
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((recovered.floor, recovered.chosen), (Slot(2), Slot(2)));
+        assert_eq!(recovered.entries.len(), 1);
+        assert_eq!(group.apply.next_index, 1);
+        // A replica that lags asks for epoch starts too, though they have no entries.
+        assert!((1..=3).all(|slot| recoverer.index.get(7, slot).is_some()));
+    }
+
+    #[test]
+    fn a_chosen_prefix_beyond_the_values_is_learned_again() {
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));
+        feed(&mut recoverer, 9, &Record::Chosen);
+        let (recovered, _) = recoverer.finish(1, 7).unwrap();
+        assert_eq!(recovered.chosen, Slot(1));
+    }
+
+    #[test]
+    fn a_summary_replaces_what_was_trimmed() {
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        apply.apply(Slot(2), &batch(ballot(1), b"gone"));
+        let summary = Summary { promised: ballot(4), chosen: Slot(2), apply, arrival: 0, stay: 0, accepted: vec![] };
+        let mut recoverer = Recoverer::default();
+        let (header, body) = summary.encode(7);
+        recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
+        feed(&mut recoverer, 3, &accept(3, 4, batch(ballot(1), b"kept")));
+        feed(&mut recoverer, 3, &Record::Chosen);
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!(recovered.promised, ballot(4));
+        assert_eq!(*group.indexes, [(Slot(3), 2)]);
+    }
+
+    /// A batch of one entry in a session, or a command if `client` is a command's.
+    fn in_session(client: u64, sequence: u64) -> Value<Payload> {
+        let entries = Entries::one(b"").unwrap();
+        let crc = body_crc(&entries.parts(&mut Vec::new()));
+        let header = BatchHeader { entries: 1, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
+        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, Place::Closed(entries))) }
+    }
+
+    #[test]
+    fn sessions_survive_summary_and_restart_and_ended_ones_do_not_come_back() {
+        let (open, max) = Command::Open { sessions_max: 8 }.header();
+        let (close, third) = Command::Close { session: 3 }.header();
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        apply.apply(Slot(2), &in_session(open, max));
+        apply.apply(Slot(3), &in_session(open, max));
+        apply.apply(Slot(4), &in_session(2, 1));
+        let summary = Summary {
+            promised: ballot(1),
+            chosen: Slot(4),
+            apply: apply.clone(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
+        let mut recoverer = Recoverer::default();
+        let (header, body) = summary.encode(7);
+        recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
+        // After the summary: one more batch, and the end of the other session.
+        feed(&mut recoverer, 6, &accept(5, 1, in_session(2, 2)));
+        feed(&mut recoverer, 6, &accept(6, 1, in_session(close, third)));
+        feed(&mut recoverer, 6, &Record::Chosen);
+        let (_, mut group) = recoverer.finish(1, 7).unwrap();
+        apply.apply(Slot(5), &in_session(2, 2));
+        apply.apply(Slot(6), &in_session(close, third));
+        assert_eq!(group.apply, apply);
+        let again = [in_session(2, 1), in_session(2, 2), in_session(3, 1)];
+        let effects: Vec<Effect> =
+            (7..).zip(&again).map(|(slot, value)| group.apply.apply(Slot(slot), value)).collect();
+        assert_eq!(
+            effects,
+            [Effect::Duplicate(Some((Slot(4), 1))), Effect::Duplicate(Some((Slot(5), 2))), Effect::UnknownSession]
+        );
+    }
+
+    fn part(number: u16) -> Value<Payload> {
+        let (bytes, crc, part) = (2, body_crc(&[b"xy"]), Some(PartOf { number, count: 3 }));
+        let header = BatchHeader { entries: 1, bytes, crc, client: 0, sequence: 0, part };
+        Value { origin: ballot(1), body: Body::Batch(Payload::new(header, Place::Owned((*b"xy").into()))) }
+    }
+
+    /// The summary was written while an entry was unfinished: what is before it may be gone, but not the entry's parts.
+    #[test]
+    fn the_parts_behind_a_summary_are_read_again() {
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        apply.apply(Slot(2), &batch(ballot(1), b"gone"));
+        apply.apply(Slot(3), &part(0));
+        let summary = Summary {
+            promised: ballot(1),
+            chosen: Slot(3),
+            apply: apply.settled(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
+        let (header, body) = summary.encode(7);
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 2, &accept(3, 1, part(0)));
+        recoverer.record(RecordPlace { generation: 2, offset: 0, bytes: 96 }, &header, &body);
+        feed(&mut recoverer, 5, &accept(4, 1, part(1)));
+        feed(&mut recoverer, 5, &accept(5, 1, part(2)));
+        feed(&mut recoverer, 5, &Record::Chosen);
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!((recovered.floor, group.apply.next_index), (Slot(5), 3));
+        assert_eq!((&*group.indexes, group.indexes.slots(Slot(3))), (&[(Slot(3), 2)].into(), 3));
+        assert!((3..=5).all(|slot| recoverer.index.get(7, slot).is_some()));
+    }
+
+    /// A replica had accepted values that were never chosen, took over from others what was chosen, and restarted.
+    #[test]
+    fn what_was_taken_over_beats_the_values_that_were_held_there() {
+        let mut apply = ApplyState::default();
+        apply.apply(Slot(1), &epoch_start(1));
+        apply.apply(Slot(2), &batch(ballot(1), b"chosen"));
+        let installed = Summary {
+            promised: ballot(4),
+            chosen: Slot(2),
+            apply: apply.clone(),
+            arrival: 0,
+            stay: 0,
+            accepted: vec![],
+        };
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));
+        feed(&mut recoverer, 0, &accept(2, 2, batch(ballot(2), b"never chosen")));
+        feed(&mut recoverer, 0, &accept(3, 2, epoch_start(2)));
+        let (header, body) = installed.encode(7);
+        recoverer.record(RecordPlace { generation: 1, offset: 0, bytes: 96 }, &header, &body);
+        let (recovered, group) = recoverer.finish(1, 7).unwrap();
+        assert_eq!(group.apply, apply);
+        assert_eq!((recovered.floor, recovered.promised), (Slot(2), ballot(4)));
+        // What is accepted above stays; what was held below must not be given to a replica that lags.
+        assert_eq!(recovered.entries.len(), 1);
+        assert_eq!(
+            (1..=3).map(|slot| recoverer.index.get(7, slot).is_some()).collect::<Vec<_>>(),
+            [false, false, true]
+        );
+    }
+
+    #[test]
+    fn a_record_of_another_version_or_with_another_number_of_entries_is_told() {
+        let value = batch(ballot(1), b"one");
+        let Body::Batch(payload) = &value.body else { unreachable!("it is a batch") };
+        let body = payload.with_body(<[u8]>::to_vec);
+        let header = record_header(7, Slot(0), &accept(1, 1, value));
+        let malformed = |header: &RecordHeader| {
+            let mut recoverer = Recoverer::default();
+            recoverer.record(RecordPlace { generation: 1, offset: 64, bytes: 112 }, header, &body);
+            recoverer.malformed.is_some()
+        };
+        assert!(!malformed(&header));
+        assert!(malformed(&RecordHeader { version: RECORD_VERSION + 1, ..header }));
+        assert!(malformed(&RecordHeader { entries: 2, ..header }));
+    }
+
+    #[test]
+    fn a_hole_is_refused() {
+        let mut recoverer = Recoverer::default();
+        feed(&mut recoverer, 0, &accept(1, 1, epoch_start(1)));
+        feed(&mut recoverer, 0, &accept(3, 1, epoch_start(1)));
+        assert_eq!(recoverer.finish(1, 7).err(), Some(MissingSlot { group: 1, slot: Slot(2) }));
+    }
+}

@@ -1,0 +1,568 @@
+//! Retention: decides when the oldest WAL segment can be reclaimed, and what blocks it.
+//!
+//! Invariants:
+//! - A segment is reclaimed only when everything a restart needs from it is durable elsewhere: in a newer summary, and
+//!   in the state machine or a checkpoint.
+//! - Lagging replicas can still catch up: from a checkpoint or, without a state machine, from the apply state.
+//! - Pinned entries are never reclaimed. Unless space is short, neither are those a peer needs after its checkpoint.
+//! - The start of a group's log only advances.
+
+use synod_core::Slot;
+use synod_core::planted::{AnyBug, Bug, is, is_any};
+
+use super::Storage;
+use super::pins::Pins;
+use crate::api::keep::Keep;
+use crate::api::limits::MIB;
+use crate::api::outcome::GroupId;
+use crate::config::Config;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::context::events::Event;
+use crate::shard::group::{Group, GroupKind};
+use crate::shard::groups::Groups;
+use crate::state::anchors::Anchor;
+use crate::state::anchors::Anchors;
+use crate::state::group_idx::GroupIdx;
+use std::cell::Cell;
+
+/// The interval between reports of what blocks trimming a full WAL.
+const LOG_FULL_AGAIN_NS: u64 = 60_000_000_000;
+/// The minimum interval, per group, between reports of entries deleted unread.
+const UNREAD_AGAIN_NS: u64 = 3_600_000_000_000;
+/// Index memory per slot, in bytes.
+const SLOT_BYTES: u64 = 40;
+
+/// The minimum interval between retention scans, per group scanned. Without it, scanning thousands of groups would
+/// monopolize the shard.
+pub(super) const LOOK_NS: u64 = 10_000;
+/// Multiplies the scan interval if no relevant change is known, and again if nothing was written.
+pub(super) const LOOK_IDLE_TIMES: u64 = 10;
+
+/// Why a group blocks reclaiming the oldest segment.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Keeps {
+    /// A voter may still request the segment's values, and has no other way to catch up.
+    Voter,
+    /// The segment holds values that are accepted but not chosen.
+    Unchosen,
+    /// The state machine needs a newer checkpoint.
+    Machine,
+    /// A reader or a peer catching up from a checkpoint needs the segment, or trimming is paused.
+    Reader,
+    /// The group's retention policy covers entries in the segment.
+    Promise,
+    /// The group has no durable summary in a newer segment yet.
+    Summary,
+}
+
+impl Keeps {
+    /// The reason, for operators. `is_periodic`: the group takes periodic checkpoints. `keep`: its retention policy.
+    fn text(self, is_periodic: bool, keep: Option<Keep>) -> &'static str {
+        match self {
+            Self::Voter => "an unreachable voter still needs the oldest segment: restart or replace it",
+            Self::Unchosen => "the oldest segment holds uncommitted values: a quorum of voters must be up",
+            Self::Machine if is_periodic => "the state machine needs a newer checkpoint, but none has been taken",
+            Self::Machine => {
+                "the state machine exists only in the log: it must take checkpoints or report a durable index"
+            }
+            Self::Reader => "a reader has pinned it, or its trimming is paused",
+            Self::Promise if keep == Some(Keep::Window) => {
+                "the oldest segment is within the group's retention window: lower retain_mib, or raise wal_mib_max"
+            }
+            Self::Promise => "the group keeps its entries until they are trimmed: trim it, or raise wal_mib_max",
+            Self::Summary => "the group's summary is being rewritten",
+        }
+    }
+}
+
+/// How far a group's log was read, and which entries were deleted unread.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Unread {
+    /// All entries before this index were read on this node.
+    pub(super) next: u64,
+    /// The half-open range of indexes deleted unread since the last report; zeros for none.
+    lost: (u64, u64),
+    told_ns: u64,
+}
+
+/// Where a group's log begins in the WAL, and what keeps it from being trimmed.
+#[derive(Default)]
+pub(crate) struct GroupRetention {
+    /// Slots up to and including this one have been removed from the WAL.
+    pub(super) gone: Slot,
+    /// Where the group's log can begin: at summaries (`anchors`), and before compaction copies (`bases`).
+    pub(super) anchors: Anchors,
+    pub(super) bases: Anchors,
+    /// Compaction has copied all values up to this slot.
+    pub(super) kept_to: Slot,
+    /// Caches `Shard::last_old_copy`: (segment generation, last copied slot, result).
+    pub(super) old_copy: Cell<Option<(u64, Slot, Slot)>>,
+    /// Segments before this generation hold no records of the group.
+    begins: u64,
+    /// Entries before this index were trimmed on request and may be reclaimed.
+    pub(super) trimmed: u64,
+    /// Tracks entries that were reclaimed without being read.
+    unread: Unread,
+    /// Readers' pins, by name. Each retains the log from an index on.
+    pub(super) pins: Pins,
+    /// The oldest segment at the time when accepted but unchosen values were last rewritten.
+    pub(super) rewritten_for: u64,
+}
+
+impl GroupRetention {
+    pub(crate) fn new(gone: Slot) -> Self {
+        Self { gone, ..Self::default() }
+    }
+
+    pub(crate) fn gone(&self) -> Slot {
+        self.gone
+    }
+
+    pub(crate) fn anchors(&self) -> &Anchors {
+        &self.anchors
+    }
+
+    /// Takes over what recovery has found.
+    pub(crate) fn resume(&mut self, anchors: Anchors, bases: Anchors, kept_to: Slot) {
+        (self.anchors, self.bases, self.kept_to) = (anchors, bases, kept_to);
+    }
+
+    /// Declares that no segment before this generation holds a record of the group.
+    pub(crate) fn begin_in(&mut self, generation: u64) {
+        self.begins = generation;
+    }
+
+    /// Records that a reader has asked for this index.
+    pub(crate) fn note_read(&mut self, index: u64) {
+        self.unread.next = self.unread.next.max(index);
+    }
+
+    /// Takes the pins out, for a group that migrates to another shard.
+    pub(crate) fn take_pins(&mut self) -> Pins {
+        std::mem::take(&mut self.pins)
+    }
+}
+
+impl Group {
+    /// The last summary anchor and the last compaction base that satisfy a predicate.
+    pub(super) fn last_states(&self, predicate: impl Fn(&Anchor) -> bool) -> impl Iterator<Item = &Anchor> {
+        [self.retention.anchors.last_that(&predicate), self.retention.bases.last_that(&predicate)].into_iter().flatten()
+    }
+
+    /// The newest record of the group's state after a slot.
+    pub(crate) fn anchor_at(&self, slot: Slot) -> Option<&Anchor> {
+        self.retention
+            .bases
+            .at(slot)
+            .into_iter()
+            .chain(self.retention.anchors.at(slot))
+            .max_by_key(|anchor| anchor.sequence)
+    }
+
+    /// The last slot that neither readers nor peers catching up from a checkpoint need.
+    fn unpinned(&self, hold_entries: u64, served_from: Option<Slot>) -> Slot {
+        if self.retention.pins.trimming_paused {
+            return Slot::ZERO;
+        }
+        let covered = || if self.checkpoints.on_demand() { self.restored_index() } else { self.checkpoints.index() };
+        let held = (hold_entries > 0).then(|| (covered() + 1).saturating_sub(hold_entries));
+        let pinned = self.retention.pins.by_name.values().map(|pin| pin.index).chain(held).min();
+        let unpinned = match pinned {
+            Some(index) if !is(Bug::PinsAreIgnored) => self.last_slot_before(index),
+            _ => self.apply.slot,
+        };
+        served_from.map_or(unpinned, |slot| slot.min(unpinned))
+    }
+
+    /// Continues where the tombstone ended that stood for this group while its records were copied to this shard's WAL.
+    pub(crate) fn continue_migrated(&mut self, tombstone: &mut Self, generation: u64, pins: Pins) {
+        self.records.resume(tombstone.records.written, tombstone.records.counted);
+        self.retention.bases = std::mem::take(&mut tombstone.retention.anchors);
+        (self.retention.begins, self.retention.pins) = (generation, pins);
+    }
+}
+
+/// The minimum retention of a group with `Keep::Window`: its newest `bytes` or `slots`, whichever is less.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window {
+    pub(super) bytes: u64,
+    /// The number of slots that fit in the group's share of index memory.
+    slots: u64,
+}
+
+/// The last retention scan.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Looked {
+    pub(super) at_ns: u64,
+    /// The last durable WAL frame at the time of the scan.
+    pub(super) durable: u64,
+    /// The last WAL frame with a summary. Once it is durable, segments may become reclaimable, and their files
+    /// reusable.
+    pub(super) anchored: u64,
+}
+
+/// The WAL's retention budget.
+#[derive(Debug)]
+pub(crate) struct Retention {
+    /// The target WAL size, unless retention policies require more.
+    pub(super) bytes: u64,
+    pub(super) index_bytes_max: usize,
+    pub(super) looked: Looked,
+    /// Entries to retain in the log although a checkpoint covers them.
+    hold_entries: u64,
+    /// `hold_entries` applies only while the WAL is at most this large.
+    hold_bytes_max: u64,
+    /// When to log again why a full WAL cannot be trimmed.
+    log_full_again_ns: u64,
+}
+
+impl Retention {
+    pub(crate) fn within(bytes: u64, index_bytes_max: usize, config: &Config) -> Self {
+        Self {
+            bytes,
+            index_bytes_max,
+            looked: Looked::default(),
+            hold_entries: config.hold_entries,
+            hold_bytes_max: config.wal_mib_max * MIB / 2,
+            log_full_again_ns: 0,
+        }
+    }
+
+    /// How many checkpointed entries to retain, given the WAL's size.
+    pub(crate) fn hold(&self, log_bytes: u64) -> u64 {
+        if self.has_room(log_bytes) { self.hold_entries } else { 0 }
+    }
+
+    /// Whether the WAL is well below the size at which proposals are rejected.
+    pub(crate) fn has_room(&self, log_bytes: u64) -> bool {
+        log_bytes <= self.hold_bytes_max
+    }
+}
+
+impl Storage {
+    /// Schedules a retention scan for the next maintenance tick.
+    pub(crate) fn look_soon(&mut self) {
+        self.retention.looked.at_ns = 0;
+    }
+
+    /// Whether the WAL uses more disk space than it should.
+    pub(super) fn wants_disk_back(&self) -> bool {
+        self.writer.bytes_live() > self.retention.bytes || self.writer.starved().is_some() || self.is_shrinking()
+    }
+
+    /// Whether the WAL should reclaim segments: for disk space, index memory or a trim request.
+    pub(super) fn is_over_budget(&self, groups: &Groups) -> bool {
+        self.wants_disk_back()
+            || self.index_bytes() > self.retention.index_bytes_max
+            || self.writer.oldest().is_some_and(|oldest| self.trim_is_ordered(oldest.generation, groups))
+    }
+
+    /// Reclaims the oldest segments while the WAL is over budget and no group blocks them.
+    pub(super) fn reclaim_segments(&mut self, cx: &Context, groups: &mut Groups) {
+        while self.is_over_budget(groups)
+            && let Some(oldest) = self.writer.oldest()
+            && oldest.sealed
+            && self.may_release(oldest.generation, cx, groups)
+        {
+            mark(Mark::SegmentReleased);
+            let generation = oldest.generation;
+            for at in groups.indexes() {
+                if let Some(begin) =
+                    self.begin_without(&groups[at], generation).filter(|begin| *begin > groups[at].retention.gone)
+                {
+                    self.forget_entries(&mut groups[at], begin, cx);
+                }
+            }
+            let slots: Vec<(u128, u64)> = self.index.segment_slots(generation).collect();
+            for (uid, slot) in slots.into_iter().filter(|(uid, _)| groups.find_uid(*uid).is_none()) {
+                self.index.trim(uid, slot);
+            }
+            for group in groups.iter_mut() {
+                group.retention.anchors.forget(generation);
+                group.retention.bases.forget(generation);
+            }
+            self.index.forget(generation);
+            self.release_segment(oldest);
+        }
+    }
+
+    /// Advances the start of a group's log to the slot after `gone`.
+    fn forget_entries(&mut self, group: &mut Group, gone: Slot, cx: &Context) {
+        assert!(gone > group.retention.gone, "the start of a log only advances");
+        let first_before = group.first_index();
+        self.index.trim(group.names.uid, gone.0);
+        group.retention.gone = gone;
+        group.indexes.trim(gone);
+        group.retention.anchors.trim(gone);
+        group.retention.bases.trim(gone);
+        group.check_pins(first_before);
+        note_unread(group, first_before, cx);
+    }
+
+    /// Whether the oldest segment, `generation`, can be reclaimed.
+    fn may_release(&self, generation: u64, cx: &Context, groups: &Groups) -> bool {
+        let window = self.window(groups);
+        groups.indexes().all(|at| self.keeps(&groups[at], generation, window, cx).is_none())
+    }
+
+    /// The retention window of each group on this shard.
+    pub(super) fn window(&self, groups: &Groups) -> Window {
+        let count = groups.visible().count().max(1) as u64;
+        // The same estimate as in `index_bytes`.
+        let slots = self.retention.index_bytes_max as u64 / SLOT_BYTES;
+        // If the WAL cannot hold both the windows and the segments' unused tails, the windows shrink. The oldest and
+        // the open segment are only partly within the windows.
+        let fits = self.writer.segments_max().saturating_sub(2) * self.writer.segment_capacity();
+        Window { bytes: self.retention.bytes.min(fits) / count, slots: slots / count }
+    }
+
+    /// A group's last slot with a record in the oldest segment; zero if none. Unchosen slots do not count if they were
+    /// all durably re-appended to a later segment.
+    pub(super) fn last_in(&self, group: &Group, generation: u64) -> Slot {
+        let Some(highest) = self.index.highest_in(group.names.uid, generation) else { return Slot::ZERO };
+        let chosen = group.replica.log().chosen();
+        let moved = |slot| self.index.get(group.names.uid, slot).is_some_and(|place| place.generation > generation);
+        let durable = group.records.durable == group.records.appended;
+        let settled = highest <= chosen.0 || durable && (chosen.0 + 1..=highest).all(moved);
+        Slot(if settled || is(Bug::UnchosenIsTrimmed) { highest.min(chosen.0) } else { highest })
+    }
+
+    /// The slot after which a group's log would begin if the oldest segment were reclaimed without compaction: that of
+    /// the first newer, durable summary with no gap after it. `None` until such a summary exists.
+    pub(super) fn begin_uncopied(&self, group: &Group, generation: u64) -> Option<Slot> {
+        let last = group.retention.gone.max(self.last_in(group, generation));
+        group.retention.anchors.first_from(last, generation, self.writer.durable_through()).map(|anchor| anchor.slot)
+    }
+
+    /// The slot after which a group's log begins without the oldest segment, counting copies. `None` until that is
+    /// durable.
+    pub(super) fn begin_without(&self, group: &Group, generation: u64) -> Option<Slot> {
+        if group.kind == GroupKind::Gone || group.retention.begins > generation {
+            return Some(group.retention.gone);
+        }
+        let to = self.begin_uncopied(group, generation)?;
+        if to == group.retention.gone || to > group.retention.kept_to {
+            return Some(to);
+        }
+        let old = self.last_old_copy(group, generation, to);
+        let base =
+            group.retention.bases.first_from(old, generation, self.writer.durable_through()).map(|base| base.slot);
+        Some(base.map_or(to, |base| base.min(to)))
+    }
+
+    /// Among the copied slots up to `to`, the last whose copy is itself in the oldest segment; otherwise the last
+    /// removed slot.
+    fn last_old_copy(&self, group: &Group, generation: u64, to: Slot) -> Slot {
+        debug_assert!(group.retention.gone < to && to <= group.retention.kept_to);
+        if let Some(found) =
+            group.retention.old_copy.get().filter(|(cached, up_to, _)| (*cached, *up_to) == (generation, to))
+        {
+            return found.2;
+        }
+        let is_old =
+            |slot: &u64| self.index.get(group.names.uid, *slot).is_none_or(|place| place.generation <= generation);
+        let last = (group.retention.gone.0 + 1..=to.0).rev().find(is_old).map_or(group.retention.gone, Slot);
+        group.retention.old_copy.set(Some((generation, to, last)));
+        last
+    }
+
+    /// Why a group blocks reclaiming the oldest segment, if it does.
+    pub(super) fn keeps(&self, group: &Group, generation: u64, window: Window, cx: &Context) -> Option<Keeps> {
+        if group.kind == GroupKind::Gone || group.retention.begins > generation {
+            return None;
+        }
+        if self.last_in(group, generation) > group.replica.log().chosen() {
+            return Some(Keeps::Unchosen);
+        }
+        match self.begin_without(group, generation) {
+            None => Some(Keeps::Summary),
+            Some(begin) if begin == group.retention.gone => None,
+            Some(begin) => self.needs(group, group.anchor_at(begin).expect("the log begins at an anchor"), window, cx),
+        }
+    }
+
+    /// Why a group's log cannot be trimmed up to an anchor; `None` if it can.
+    pub(crate) fn needs(&self, group: &Group, up_to: &Anchor, window: Window, cx: &Context) -> Option<Keeps> {
+        let slot = up_to.slot;
+        let checkpoints = &group.checkpoints;
+        // A replica that needs trimmed entries gets the newest checkpoint. If the log began after that checkpoint, the
+        // replica would be stuck until the next one, which might never be taken while it is stuck. On-demand
+        // checkpoints are exempt: they are taken for that replica.
+        let uncovered = checkpoints.is_periodic() && slot > checkpoints.slot();
+        if (uncovered || slot > group.consumed()) && !is(Bug::MachinesAreForgotten) {
+            return Some(Keeps::Machine);
+        }
+        // Without checkpoints, a lagging state machine can catch up only from the log. Also, a voter may need a witness
+        // to learn that a value it holds is chosen, so a witness retains such slots while it has space.
+        let has_machine = group.has_machine();
+        let informs_voters = group.replica.is_witness() && !self.writer.bytes_over_limit();
+        let serves_voters = has_machine && !checkpoints.taken && !is(Bug::SegmentsGoUnasked) || informs_voters;
+        if serves_voters && slot > group.replica.low() {
+            return Some(Keeps::Voter);
+        }
+        let hold_entries = self.retention.hold(self.writer.bytes_live());
+        if slot > group.unpinned(hold_entries, self.served_from(group, cx)) {
+            return Some(Keeps::Reader);
+        }
+        self.is_promised(group, up_to, window, cx).then_some(Keeps::Promise)
+    }
+
+    /// Whether a group's retention policy covers any entry up to an anchor.
+    fn is_promised(&self, group: &Group, up_to: &Anchor, window: Window, cx: &Context) -> bool {
+        if up_to.next_index <= group.first_index().max(group.retention.trimmed)
+            || is_any(AnyBug::PromisesToKeepAreIgnored)
+        {
+            return false;
+        }
+        let (newer_bytes, newer_slots) = (group.records.written - up_to.written, group.apply.slot.0 - up_to.slot.0);
+        match keep_of(group, cx) {
+            None => false,
+            Some(Keep::UntilTrimmed) => true,
+            Some(Keep::Window) if is_any(AnyBug::WindowsCountNeighbours) => {
+                self.writer.bytes_live() <= self.retention.bytes
+            }
+            Some(Keep::Window) => newer_bytes < window.bytes && newer_slots < window.slots,
+        }
+    }
+
+    /// The slot after which peers catching up from a checkpoint need a group's log. Without this the log could be
+    /// trimmed past a large checkpoint during its transfer. Ignored when space is short, so that such peers never cause
+    /// rejections.
+    fn served_from(&self, group: &Group, cx: &Context) -> Option<Slot> {
+        let has_room = self.retention.has_room(self.writer.bytes_live())
+            && self.writer.starved().is_none()
+            && self.index_bytes() <= self.retention.index_bytes_max;
+        group.checkpoints.served_from(cx.now_ns).filter(|_| has_room)
+    }
+
+    /// Reports what blocks trimming a full WAL.
+    pub(super) fn tell_what_keeps(&mut self, keeps: &[(GroupIdx, Keeps)], cx: &Context, groups: &Groups) {
+        // Ignore missing summaries: they will be written soon.
+        let lasting = keeps.iter().find(|(_, keeps)| *keeps != Keeps::Summary);
+        let Some((at, keeps)) = lasting.filter(|_| self.writer.bytes_over_limit()) else { return };
+        if cx.now_ns < self.retention.log_full_again_ns {
+            return;
+        }
+        self.retention.log_full_again_ns = cx.now_ns + LOG_FULL_AGAIN_NS;
+        let group = &groups[*at];
+        let (group, why) = (group.names.id, keeps.text(group.checkpoints.is_periodic(), keep_of(group, cx)));
+        tracing::error!(group, why, "the WAL is at wal_mib_max and cannot be trimmed: rejecting proposals");
+        cx.tell_event(Event::LogFull { shard: cx.shard, group, why: why.into() });
+    }
+
+    /// Discards a group's log: an installed state replaces everything up to `slot`.
+    pub(crate) fn skip_to(&mut self, group: &mut Group, slot: Slot) {
+        group.retention.gone = slot;
+        group.indexes.clear();
+        group.retention.anchors.clear();
+        group.retention.bases.clear();
+        self.index.trim(group.names.uid, slot.0);
+    }
+
+    /// How much WAL the shard aims to keep: `retain_mib`.
+    pub(crate) fn retain_bytes(&self) -> u64 {
+        self.retention.bytes
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn index_bytes_max(&self) -> usize {
+        self.retention.index_bytes_max
+    }
+
+    /// Explains why a full WAL cannot reclaim its oldest segment, for the report of a failed simulation.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn why_kept(&self, cx: &Context, groups: &Groups) -> Option<String> {
+        if !self.writer.bytes_over_limit() && self.writer.starved().is_none() {
+            return None;
+        }
+        let oldest = self.writer.oldest()?;
+        let window = self.window(groups);
+        // Report one group per reason, since any of the reasons may be the stuck one.
+        let mut reasons = Vec::new();
+        let held = groups.iter().filter_map(|group| {
+            let why = self.keeps(group, oldest.generation, window, cx).filter(|why| !reasons.contains(why))?;
+            reasons.push(why);
+            let (slot, begin) = (self.last_in(group, oldest.generation).0, self.begin_without(group, oldest.generation));
+            let (low, consumed, covered) = (group.replica.low().0, group.consumed().0, group.checkpoints.slot().0);
+            let (id, gone, progress) = (group.names.id, group.retention.gone, group.replica.progress());
+            let (leader, last, timer) = (group.replica.leader(), group.replica.log().last(), group.replica.timer());
+            Some(format!(
+                "group {id} {why:?} checkpoint {covered} {progress:?} {leader:?} {last} {timer:?} beats {:?} slot {slot} low \
+                 {low} gone {gone} begin {begin:?} consumed {consumed}",
+                group.announcing.beats()
+            ))
+        });
+        let held = held.collect::<Vec<_>>().join(", ");
+        Some(format!(
+            "refuses; segment {} sealed {}, {} bytes, {:?}, cleaning {:?}: {held}",
+            oldest.generation,
+            oldest.sealed,
+            self.writer.bytes_live(),
+            self.space,
+            self.cleaning
+        ))
+    }
+}
+
+/// A group's retention policy; `None` if the replica need not retain entries.
+pub(crate) fn keep_of(group: &Group, cx: &Context) -> Option<Keep> {
+    let is_kept = group.kind.is_visible() && !group.replica.is_witness() && !group.checkpoints.taken;
+    is_kept.then(|| group.apply.keep.unwrap_or(cx.config.keep))
+}
+
+/// The group that uses the most WAL space, and its bytes.
+pub(super) fn largest(groups: &Groups) -> Option<(GroupId, u64)> {
+    groups.visible().map(|group| (group.names.id, group.kept_bytes())).max_by_key(|(_, bytes)| *bytes)
+}
+
+/// Reports trimmed entries, from index `first_before` on, that were never read. At most once an hour per group.
+fn note_unread(group: &mut Group, first_before: u64, cx: &Context) {
+    let now_ns = cx.now_ns;
+    let has_reader = group.has_machine();
+    let is_window = keep_of(group, cx) == Some(Keep::Window);
+    let (first, end) =
+        (first_before.max(group.retention.unread.next).max(group.retention.trimmed), group.first_index());
+    if first < end && is_window && !has_reader {
+        let lost = &mut group.retention.unread.lost;
+        *lost = if lost.1 == 0 { (first, end) } else { (lost.0.min(first), end) };
+    }
+    let Unread { lost: (first, end), told_ns, .. } = group.retention.unread;
+    if end > 0 && (told_ns == 0 || now_ns >= told_ns + UNREAD_AGAIN_NS) {
+        (group.retention.unread.lost, group.retention.unread.told_ns) = ((0, 0), now_ns);
+        assert!(first < end, "the range of unread entries is not empty");
+        let (id, last): (GroupId, u64) = (group.names.id, end - 1);
+        tracing::warn!(
+            group = id,
+            first,
+            last,
+            "entries left the group's retention window without being read on this node: change the retention with \
+             `synod group keep`"
+        );
+        cx.tell_event(Event::EntriesUnread { group: id, first, last });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::started_with;
+
+    #[test]
+    fn the_more_groups_there_are_the_less_often_they_are_asked_what_they_need() {
+        for groups in [1, 1000] {
+            let mut shard = started_with(groups);
+            let all = shard.groups.len() as u64;
+            let mut look_at = |ns: u64| {
+                shard.cx.now_ns = ns;
+                shard.look_through_log();
+                shard.storage.retention.looked.at_ns
+            };
+            let begin = 1 << 60;
+            let rest = LOOK_NS * LOOK_IDLE_TIMES * LOOK_IDLE_TIMES * all;
+            assert_eq!(look_at(begin), begin);
+            assert_eq!(look_at(begin + rest - 1), begin, "{groups} groups are asked too soon");
+            assert_eq!(look_at(begin + rest), begin + rest);
+        }
+    }
+}

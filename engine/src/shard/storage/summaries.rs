@@ -1,0 +1,118 @@
+//! Schedules summaries: WAL records with a group's promise, commit index and apply state.
+//!
+//! A segment can be reclaimed only once every group has a summary in a newer one. Together the summaries may exceed a
+//! segment or the shard's frame memory, so they are spaced in proportion to their size and written in chunks.
+//!
+//! Invariants:
+//! - Summaries alone never trigger more summaries: a shard without clients stops writing.
+//! - The queue is refilled only when empty, and at most one chunk is in flight.
+
+use std::collections::VecDeque;
+
+use synod_core::planted::{AnyBug, is_any};
+
+use super::Storage;
+use super::retention::Keeps;
+use crate::api::limits::{SUMMARY_BYTES, SUMMARY_SPACING};
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+
+/// Even a full WAL renews its summaries only if it is at least this many times their size.
+const SPACING_MIN: u64 = 2;
+/// The limit on summary bytes in flight. Encoding more in one turn would delay commits.
+const CHUNK_BYTES: usize = 256 << 10;
+
+/// The groups whose summaries are due.
+#[derive(Debug, Default)]
+pub(crate) struct SummaryQueue {
+    groups: VecDeque<GroupIdx>,
+    /// The WAL frame that holds the end of the last chunk.
+    frame: u64,
+}
+
+impl Group {
+    /// The size of the group's last summary.
+    fn summary_bytes(&self) -> u64 {
+        self.retention.anchors.last().map_or(SUMMARY_BYTES, |anchor| u64::from(anchor.place.bytes))
+    }
+}
+
+impl Storage {
+    /// Queues the groups whose last summary is far enough behind. Called when a segment is opened.
+    pub(super) fn schedule_summaries(&mut self, groups: &Groups) {
+        if !self.summaries.groups.is_empty() {
+            return;
+        }
+        let spacing = if is_any(AnyBug::SummariesFillTheLog) { 0 } else { SUMMARY_SPACING * summaries_bytes(groups) };
+        let mut written = 0;
+        let far_enough = self.writer.segments().rev().skip(1).find(|segment| {
+            written += segment.bytes_used;
+            written >= spacing
+        });
+        let generation = far_enough.map_or(0, |segment| segment.generation);
+        let is_due =
+            |at: &GroupIdx| groups[*at].retention.anchors.last().is_none_or(|last| last.place.generation <= generation);
+        self.summaries.groups = groups.present().filter(is_due).collect();
+        self.write_summaries(groups);
+    }
+
+    /// Queues the groups whose missing summaries block the oldest segment. Needed because an idle or full WAL opens no
+    /// segment.
+    pub(super) fn renew_summaries(&mut self, cx: &Context, groups: &Groups) {
+        let Some(oldest) = self.writer.oldest().filter(|oldest| oldest.sealed) else { return };
+        if !self.is_over_budget(groups) || self.writer.open_generation().is_none() || !self.summaries.groups.is_empty()
+        {
+            return;
+        }
+        let spacing = if self.is_short_of_space() { SPACING_MIN } else { SUMMARY_SPACING };
+        let used: u64 = self.writer.segments().map(|segment| segment.bytes_used).sum();
+        if used < spacing * summaries_bytes(groups) && !self.trim_is_ordered(oldest.generation, groups) {
+            return;
+        }
+        let (window, durable) = (self.window(groups), self.writer.durable_through());
+        let lacks = |at: &GroupIdx| {
+            let group = &groups[*at];
+            let is_in_flight = group.retention.anchors.last().is_some_and(|last| last.sequence > durable);
+            let helps = group.apply.settled_slot() >= self.last_in(group, oldest.generation);
+            !is_in_flight && helps && self.keeps(&groups[*at], oldest.generation, window, cx) == Some(Keeps::Summary)
+        };
+        self.summaries.groups = groups.present().filter(lacks).collect();
+        if !self.summaries.groups.is_empty() {
+            mark(Mark::SummariesRenewed);
+            self.write_summaries(groups);
+        }
+    }
+
+    /// Appends the next chunk of summaries once the previous chunk is durable.
+    pub(crate) fn write_summaries(&mut self, groups: &Groups) {
+        if self.summaries.groups.is_empty() || !self.is_durable(self.summaries.frame) {
+            return;
+        }
+        let end = self.frames.bytes_filling() + CHUNK_BYTES;
+        while self.frames.bytes_filling() < end
+            && let Some(at) = self.summaries.groups.pop_front()
+        {
+            if !groups[at].is_gone() {
+                self.summaries.frame = self.push_summary(at, groups);
+            }
+        }
+    }
+
+    /// Appends a group's summary after all the records it covers. Returns the id of its WAL frame.
+    pub(crate) fn push_summary(&mut self, at: GroupIdx, groups: &Groups) -> u64 {
+        let group = &groups[at];
+        let (header, body) = group.summary();
+        let state = group.anchor();
+        let (filling, span) = self.frames.push(&header, &[&body]);
+        filling.tracked.push((at, state, span));
+        filling.id
+    }
+}
+
+/// The total size of one summary per group.
+pub(super) fn summaries_bytes(groups: &Groups) -> u64 {
+    groups.present().map(|at| groups[at].summary_bytes()).sum()
+}

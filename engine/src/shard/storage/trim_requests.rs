@@ -1,0 +1,154 @@
+//! Trim requests: an operator or application declares a prefix of a group's log no longer needed.
+//!
+//! The shard's groups share one WAL, which is reclaimed a segment at a time, oldest first, so a request may free less
+//! than it names. Entries stay if they share a segment with newer ones, or are needed to recover newer ones. A request
+//! never frees what a restart, a lagging replica or a reader needs: it triggers checkpoints and waits for them until
+//! its deadline.
+
+use synod_core::Slot;
+
+use super::Storage;
+use super::retention::Keeps;
+use crate::api::outcome::GroupId;
+use crate::client::protocol::ReplyV1;
+use crate::shard::clients::Clients;
+use crate::shard::context::Context;
+use crate::shard::group::{Group, GroupKind};
+use crate::shard::groups::Groups;
+use crate::shard::request::ReplyTo;
+use crate::state::anchors::Anchor;
+use crate::state::group_idx::GroupIdx;
+
+/// The limit on concurrent trim requests per shard.
+pub(super) const ORDERS_MAX: usize = 64;
+
+/// A pending request to trim a group's log.
+pub(crate) struct TrimOrder {
+    pub(super) at: GroupIdx,
+    /// The first index to keep.
+    pub(super) before: u64,
+    pub(super) until_ns: u64,
+    pub(super) reply: ReplyTo<Result<u64, String>>,
+}
+
+impl Group {
+    /// The last slot whose entries all have indexes below `index`.
+    pub(super) fn last_slot_before(&self, index: u64) -> Slot {
+        if index >= self.apply.next_index {
+            return self.apply.slot;
+        }
+        let at = self.indexes.partition_point(|(_, first)| *first <= index);
+        at.checked_sub(1).map_or(Slot::ZERO, |at| self.indexes[at].0.prev())
+    }
+}
+
+impl Storage {
+    pub(super) fn check_trim(&self, id: GroupId, before: u64, groups: &Groups) -> Result<GroupIdx, String> {
+        let at = groups.find(id).ok_or_else(|| format!("there is no group {id} on this node"))?;
+        let group = &groups[at];
+        if before > group.apply.next_index {
+            return Err(format!(
+                "the log of group {id} ends before index {}: it cannot be trimmed up to {before}",
+                group.apply.next_index
+            ));
+        }
+        if let Some(reason) = groups[at].pinned_below(before) {
+            return Err(reason);
+        }
+        if self.trim_orders.len() == ORDERS_MAX {
+            return Err("too many trim requests are in progress: try again later".into());
+        }
+        Ok(at)
+    }
+
+    /// Whether a trim request wants this segment reclaimed: it holds nothing that the request's group must keep.
+    pub(super) fn trim_is_ordered(&self, generation: u64, groups: &Groups) -> bool {
+        self.trim_orders.iter().any(|order| self.is_ordered_by(order, generation, groups))
+    }
+
+    pub(super) fn has_trim_order(&self, at: GroupIdx) -> bool {
+        self.trim_orders.iter().any(|order| order.at == at)
+    }
+
+    fn is_ordered_by(&self, order: &TrimOrder, generation: u64, groups: &Groups) -> bool {
+        let group = &groups[order.at];
+        let last = self.last_in(group, generation);
+        let begin = self.begin_without(&groups[order.at], generation).unwrap_or(last);
+        let to = group.last_slot_before(order.before);
+        // After compaction, the log can begin at such an anchor.
+        let is_beginning = |anchor: &Anchor| group.retention.gone < anchor.slot && anchor.slot <= to;
+        group.first_index() < order.before && (begin <= to || group.last_states(is_beginning).next().is_some())
+    }
+
+    /// Completes finished and expired trim requests. Called on each maintenance tick, after segments are reclaimed.
+    pub(crate) fn step_trims(&mut self, cx: &mut Context, groups: &Groups, clients: &mut Clients) {
+        for order in std::mem::take(&mut self.trim_orders) {
+            match self.step_trim(&order, cx, groups) {
+                None => self.trim_orders.push(order),
+                Some(answer) => clients.answer(order.reply, answer, cx),
+            }
+        }
+    }
+
+    fn step_trim(&self, order: &TrimOrder, cx: &Context, groups: &Groups) -> Option<Result<u64, String>> {
+        let group = &groups[order.at];
+        assert!(group.kind != GroupKind::Gone, "trim requests end with their group");
+        let first_index = group.first_index();
+        let oldest = self.writer.oldest().filter(|oldest| oldest.sealed);
+        let Some(oldest) = oldest.filter(|oldest| self.is_ordered_by(order, oldest.generation, groups)) else {
+            return Some(Ok(first_index));
+        };
+        (order.until_ns <= cx.now_ns).then(|| {
+            let window = self.window(groups);
+            let keeps = groups
+                .indexes()
+                .find_map(|at| Some((groups[at].names.id, self.keeps(&groups[at], oldest.generation, window, cx)?)));
+            let reason = match keeps {
+                Some((id, keeps)) => format!("group {id} keeps the oldest part of the log, since {}", keeps.reason()),
+                None => "trimming the rest timed out".into(),
+            };
+            Err(format!("the log now begins at index {first_index}; {reason}"))
+        })
+    }
+
+    /// Fails the trim requests of a group that has left this shard.
+    pub(crate) fn forget_trims(&mut self, at: GroupIdx, cx: &mut Context, clients: &mut Clients) {
+        let (gone, rest): (Vec<_>, Vec<_>) = self.trim_orders.drain(..).partition(|order| order.at == at);
+        self.trim_orders = rest;
+        for order in gone {
+            clients.answer(order.reply, Err("the group is no longer on this shard".into()), cx);
+        }
+    }
+
+    /// Fails all trim requests at shutdown.
+    pub(crate) fn fail_trims(&mut self, cx: &mut Context, clients: &mut Clients) {
+        for order in std::mem::take(&mut self.trim_orders) {
+            clients.answer(order.reply, Err("the node is stopping".into()), cx);
+        }
+    }
+}
+
+impl From<Result<u64, String>> for ReplyV1 {
+    fn from(answer: Result<u64, String>) -> Self {
+        match answer {
+            Ok(first_index) => Self::Trimmed { first_index },
+            Err(text) => Self::Failed { text },
+        }
+    }
+}
+
+impl Keeps {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Voter => "another replica may need that part and has no checkpoint to catch up from",
+            Self::Unchosen => "that part holds uncommitted proposals",
+            Self::Machine => "its state machine needs a newer checkpoint, or has not persisted the applied entries",
+            Self::Reader => {
+                "a reader has pinned it, another replica is catching up from an older checkpoint, trimming is paused, or \
+                 `hold_entries` covers it"
+            }
+            Self::Promise => "its retention policy covers that part",
+            Self::Summary => "its summary in a newer segment is not durable yet",
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Detects that this shard's WAL has lost votes, by comparing its end with what peers have seen.
+//!
+//! Invariants:
+//! - After startup no vote is sent until every peer has connected or [`VOTE_WAIT_NS`] has passed.
+//! - The WAL is durable at least up to `recovered_end`.
+
+use std::collections::BTreeMap;
+
+use synod_core::Message;
+use synod_core::planted::{AnyBug, Bug, is, is_any};
+
+use super::Storage;
+use crate::shard::context::Context;
+use crate::shard::peers::Peers;
+use crate::state::payload::Payload;
+
+/// How long votes are withheld after startup, unless all peers connect sooner.
+pub(crate) const VOTE_WAIT_NS: u64 = 1_000_000_000;
+/// A marker frame is appended after the WAL has been idle this long.
+const QUIET_NS: u64 = 100_000_000;
+
+#[derive(Debug)]
+pub(crate) struct OwnLog {
+    /// The WAL has lost votes: its replicas must never vote again under their current ids.
+    pub(crate) suspect: bool,
+    /// The sequence number of the WAL's last frame at startup.
+    pub(super) recovered_end: u64,
+    /// Votes are withheld until this time, or until all peers have connected.
+    pub(super) votes_from_ns: Option<u64>,
+    /// When the last frame was submitted, and whether it was a marker.
+    pub(super) quiet_since: (u64, bool),
+    /// Each group's last commit announcement received while votes were withheld, by uid, with its connection.
+    pub(super) deferred: BTreeMap<u128, (u64, Message<Payload>)>,
+}
+
+impl OwnLog {
+    pub(super) fn ending_at(recovered_end: u64) -> Self {
+        Self { suspect: false, recovered_end, votes_from_ns: None, quiet_since: (0, true), deferred: BTreeMap::new() }
+    }
+}
+
+impl Storage {
+    /// Whether votes may be sent. After startup they are withheld briefly, because a peer may know that this WAL lost
+    /// votes.
+    pub(crate) fn may_vote(&mut self, cx: &Context, peers: &Peers) -> bool {
+        let Some(from) = self.own_log.votes_from_ns else { return true };
+        if cx.now_ns >= from || peers.iter().all(|peer| peer.met || peer.shard.is_none()) {
+            self.own_log.votes_from_ns = None;
+        }
+        self.own_log.votes_from_ns.is_none()
+    }
+
+    /// Saves a commit announcement received while votes are withheld. An idle leader announces itself only once per
+    /// connection. Other voters would discover it by campaigning, but a witness never campaigns.
+    pub(crate) fn defer_announcement(
+        &mut self,
+        uid: u128,
+        peer: usize,
+        message: Message<Payload>,
+        cx: &Context,
+        peers: &Peers,
+    ) {
+        let is_needed = cx.is_witness() && !is_any(AnyBug::WitnessesMissTheirLeader);
+        if let (true, Message::Commit { .. }, Some(connection)) = (is_needed, &message, peers[peer].connection) {
+            self.own_log.deferred.insert(uid, (connection, message));
+        }
+    }
+
+    pub(crate) fn wait_before_voting(&mut self, cx: &Context) {
+        self.own_log.votes_from_ns = Some(cx.now_ns + VOTE_WAIT_NS);
+    }
+
+    /// Stops the shard if a peer has seen votes that depend on WAL frame `seen` and the WAL ends earlier. On `first`
+    /// contact the peer reports on earlier processes, so frames written since startup do not count.
+    pub(crate) fn check_own_log(&mut self, node: u64, seen: u64, first: bool, cx: &mut Context) {
+        let end = if first { self.own_log.recovered_end } else { self.writer.durable_through() };
+        if seen > end && !is(Bug::LogEndIsNotChecked) {
+            self.own_log.suspect = true;
+            cx.fail(format!(
+                "this WAL ends with frame {end}, but node {node} has seen votes that depend on frame {seen}: the tail \
+                 of the WAL is damaged, or the data directory is an older copy. These replicas must not vote again. \
+                 After a restart they rejoin as new replicas, and become voters once they have caught up"
+            ));
+        }
+    }
+
+    /// Stops the shard if a peer has seen votes from before a resharding that were not copied into this WAL.
+    pub(crate) fn check_past_log(&mut self, node: u64, lost: Option<(u64, u64)>, cx: &mut Context) {
+        if let Some((end, seen)) = lost {
+            self.own_log.suspect = true;
+            cx.fail(format!(
+                "this log was copied from one that ended with frame {end}, but node {node} has seen votes that depend \
+                 on frame {seen}: the tail of that WAL was damaged, or the data directory was an older copy. These \
+                 replicas must not vote again. After a restart they rejoin as new replicas, and become voters once \
+                 they have caught up"
+            ));
+        }
+    }
+
+    /// Appends a marker frame once the shard is idle. The marker proves that the previous frame was durable, so
+    /// recovery can distinguish corruption of that frame from a torn write.
+    pub(crate) fn mark_quiet_log(&mut self, cx: &Context) {
+        let due = self.quiet_mark_ns().is_some_and(|due| cx.now_ns >= due);
+        if due && self.frames.is_idle() {
+            self.frames.push_mark();
+        }
+    }
+
+    /// When the marker frame is due, unless another frame is written first.
+    pub(crate) fn quiet_mark_ns(&self) -> Option<u64> {
+        let (since, marked) = self.own_log.quiet_since;
+        (!marked).then_some(since + QUIET_NS + 1)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn set_recovered_end(&mut self, end: u64) {
+        self.own_log.recovered_end = end;
+    }
+}

@@ -1,0 +1,125 @@
+//! The write path: admission control, batching, forwarding to the leader, sessions, and the outcomes of proposals.
+
+pub(crate) mod admission;
+pub(crate) mod callers;
+pub(crate) mod deferred;
+pub(crate) mod forwarding;
+pub(crate) mod large;
+pub(crate) mod outcomes;
+pub(crate) mod proposals;
+pub(crate) mod refill;
+pub(crate) mod rewrite;
+pub(crate) mod rounds;
+pub(crate) mod sessions;
+pub(crate) mod steps;
+
+use super::context::Context;
+use crate::metrics::RecordWeighted;
+use crate::state::group_idx::GroupIdx;
+use crate::state::large::Cutting;
+use crate::state::large::LargeBudget;
+use admission::Admission;
+use deferred::Deferred;
+use forwarding::Forwarding;
+use large::Large;
+use proposals::Proposals;
+use refill::Refill;
+use sessions::Expiry;
+
+pub(crate) struct Writes {
+    proposals: Proposals,
+    deferred: Deferred,
+    forwarding: Forwarding,
+    large: Large,
+    admission: Admission,
+    /// Tracks when each group's idle sessions expire.
+    expiry: Expiry,
+}
+
+impl Writes {
+    pub(crate) fn new(admission: Admission, cutting: Cutting, expiry: Expiry) -> Self {
+        Self {
+            admission,
+            large: Large::new(cutting),
+            expiry,
+            proposals: Proposals::default(),
+            deferred: Deferred::default(),
+            forwarding: Forwarding::default(),
+        }
+    }
+
+    pub(crate) fn forwarding(&mut self) -> &mut Forwarding {
+        &mut self.forwarding
+    }
+
+    /// The timers of sessions and request ids.
+    pub(crate) fn expiry(&mut self) -> &mut Expiry {
+        &mut self.expiry
+    }
+
+    /// The memory for large entries, which all shards of the node share.
+    pub(crate) fn large_budget(&self) -> &LargeBudget {
+        &self.large.budget
+    }
+
+    pub(crate) fn share_large_budget(&mut self, budget: LargeBudget) {
+        self.large.budget = budget;
+    }
+
+    /// The groups that have an open batch.
+    pub(crate) fn queued_groups(&self) -> impl Iterator<Item = GroupIdx> {
+        self.proposals.dirty.iter().copied()
+    }
+
+    /// How many outcomes wait to be delivered.
+    pub(crate) fn completions(&self) -> usize {
+        self.proposals.completions.len()
+    }
+
+    /// Whether this turn has committed a proposal of this shard.
+    pub(crate) fn has_completed(&self) -> bool {
+        self.proposals.completed > 0
+    }
+
+    /// Records how long it took, from the start of the turn to `now_ns`, to deliver this turn's outcomes.
+    pub(crate) fn record_completed(&mut self, now_ns: u64, cx: &mut Context) {
+        let completed = std::mem::take(&mut self.proposals.completed);
+        if completed > 0 {
+            cx.phases.complete.record_weighted(now_ns.saturating_sub(cx.now_ns), completed);
+        }
+    }
+
+    /// The wait for callers that have just got their outcomes, and will probably propose again.
+    pub(crate) fn refill(&mut self) -> &mut Refill {
+        &mut self.proposals.refill
+    }
+
+    /// Whether submissions are ready to be sent.
+    pub(crate) fn wants_turn(&self, now_ns: u64) -> bool {
+        self.forwarding.wants_turn() && self.proposals.refill.wait(now_ns).is_none()
+    }
+
+    /// Whether work is in progress that needs the shard's clock.
+    pub(crate) fn is_busy(&self) -> bool {
+        let Proposals { dirty, slots, holding, .. } = &self.proposals;
+        !dirty.is_empty()
+            || *slots > 0
+            || !holding.is_empty()
+            || self.large.waiting() > 0
+            || self.deferred.is_any()
+            || self.forwarding.is_busy()
+    }
+
+    pub(crate) fn abandon(&mut self) {
+        self.proposals.completions.clear();
+        self.proposals.holding.clear();
+        self.deferred = Deferred::default();
+        self.forwarding.fail_all();
+    }
+
+    /// For the census: bytes in submissions, queued large entries, closed handles.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn sizes(&self) -> [usize; 3] {
+        [self.forwarding.bytes(), self.large.waiting(), self.proposals.closed_handles.len()]
+    }
+}

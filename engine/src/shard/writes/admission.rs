@@ -1,0 +1,181 @@
+//! Admission control: limits the bytes and the queueing time of proposals, and computes the retry hint for rejections.
+//!
+//! Invariants:
+//! - A rejected entry was never proposed.
+//! - Rejecting a proposal from a `Proposer` closes that `Proposer`, so its entries never commit with a gap.
+
+use super::Writes;
+use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
+use crate::api::outcome::{Overload, ProposeError, Rejection};
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::{Group, GroupKind, OpenBatch};
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::storage::Storage;
+use crate::state::directory::Order;
+use crate::state::group_idx::GroupIdx;
+use crate::state::sessions::command::Command;
+
+/// Upper bound on the retry-after hint.
+const RETRY_MS_MAX: u64 = 1000;
+
+/// Admission limits, and the current commit latency.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Admission {
+    /// A proposal that is still queued after this long is rejected.
+    queue_ns_max: u64,
+    /// Proposals are merged into one batch only up to this many entries.
+    pub(super) batch_entries_max: usize,
+    /// Moving average of the time from proposing a slot to applying it.
+    slot_ns: u64,
+}
+
+impl Admission {
+    pub(crate) fn new(queue_ns_max: u64, batch_entries_max: usize) -> Self {
+        Self { queue_ns_max, batch_entries_max, slot_ns: 0 }
+    }
+
+    pub(super) fn note_slot(&mut self, took_ns: u64) {
+        self.slot_ns = self.slot_ns - self.slot_ns / 8 + took_ns / 8;
+    }
+
+    pub(super) fn is_late(&self, since_ns: u64, now_ns: u64) -> bool {
+        now_ns.saturating_sub(since_ns) > self.queue_ns_max
+    }
+}
+
+/// Whether a batch with this session and sequence is a command that may free space in a full WAL.
+pub(super) fn frees_space((session, sequence): (u64, u64)) -> bool {
+    matches!(Order::of(session, sequence), Some(Order::End { .. } | Order::Forget { .. } | Order::Piece(_)))
+        || Command::of(session, sequence).is_some_and(|command| !matches!(command, Command::Open { .. }))
+}
+
+impl Writes {
+    /// Checks whether a proposal of `bytes`, submitted at `submitted_ns`, may join the group's queue.
+    pub(crate) fn admit(
+        &self,
+        group: &Group,
+        bytes: usize,
+        submitted_ns: u64,
+        cx: &Context,
+        peers: &Peers,
+        storage: &Storage,
+    ) -> Result<(), Rejection> {
+        if cx.stopping {
+            Err(Rejection::Stopping)
+        } else if group.ending {
+            Err(Rejection::GroupDropped)
+        } else if group.replica.epoch().is_none() {
+            Err(Rejection::NotLeader { leader: group.leader_of() })
+        } else {
+            self.overload(group, bytes, submitted_ns, cx, peers, storage)
+                .map_or(Ok(()), |what| Err(self.overloaded(what)))
+        }
+    }
+
+    /// Like [`Shard::admit`], for a [command that may free space](frees_space). A full disk admits only catalog
+    /// commands.
+    pub(crate) fn admit_command(
+        &self,
+        group: &Group,
+        cx: &Context,
+        peers: &Peers,
+        storage: &Storage,
+    ) -> Result<(), Rejection> {
+        let is_directory = group.kind == GroupKind::Directory;
+        match self.admit(group, 0, cx.now_ns, cx, peers, storage) {
+            Err(Rejection::Overloaded { what: Overload::Log | Overload::Index, .. }) => Ok(()),
+            Err(Rejection::Overloaded { what: Overload::Disk, .. }) if is_directory => Ok(()),
+            admitted => admitted,
+        }
+    }
+
+    fn overload(
+        &self,
+        group: &Group,
+        bytes: usize,
+        submitted_ns: u64,
+        cx: &Context,
+        peers: &Peers,
+        storage: &Storage,
+    ) -> Option<Overload> {
+        if self.admission.is_late(submitted_ns, cx.now_ns) {
+            Some(Overload::Wait)
+        } else if group.proposals.open_bytes + bytes > GROUP_QUEUE_BYTES_MAX {
+            Some(Overload::Group)
+        } else if self.proposals.dirty_bytes + bytes > SHARD_QUEUE_BYTES_MAX || storage.memory_full() {
+            Some(Overload::Memory)
+        } else if group.delivery.queue().is_some_and(|queue| queue.is_backlogged()) {
+            Some(Overload::Machine)
+        } else {
+            storage
+                .overload_for(group, self.queued_bytes(), cx)
+                .or_else(|| storage.voters_are_full(group, peers).then_some(Overload::Disk))
+        }
+    }
+
+    /// An overload rejection. Its retry hint is the current commit latency for a full queue, and otherwise the interval
+    /// at which the shard checks for space.
+    pub(super) fn overloaded(&self, what: Overload) -> Rejection {
+        let retry_after_ms = match what {
+            Overload::Group | Overload::Memory | Overload::Wait | Overload::Machine => {
+                self.admission.slot_ns.div_ceil(1_000_000).clamp(1, RETRY_MS_MAX) as u32
+            }
+            other => other.retry_after_ms(),
+        };
+        Rejection::Overloaded { what, retry_after_ms }
+    }
+
+    /// Rejects batches that have been queued for too long, and all later batches of the same group.
+    pub(crate) fn expire_queues(&mut self, cx: &Context, groups: &mut Groups) {
+        let late = |at: &GroupIdx| {
+            // A large entry does not time out once its first part is proposed.
+            let mut open = groups[*at].proposals.open.iter();
+            open.find(|batch| !batch.has_begun())
+                .is_some_and(|batch| self.admission.is_late(batch.opened_ns, cx.now_ns))
+        };
+        let late: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(late).collect();
+        for at in late {
+            mark(Mark::QueueExpired);
+            let rejection = self.overloaded(Overload::Wait);
+            let begun = groups[at].proposals.open.front().is_some_and(OpenBatch::has_begun);
+            self.reject_from(at, usize::from(begun), rejection, groups);
+        }
+    }
+
+    /// Rejects all queued batches of a group. A partly proposed large entry fails too: it never takes effect without
+    /// its last part.
+    pub(crate) fn reject_open(&mut self, at: GroupIdx, rejection: Rejection, groups: &mut Groups) {
+        self.reject_from(at, 0, rejection, groups);
+    }
+
+    fn reject_from(&mut self, at: GroupIdx, from: usize, rejection: Rejection, groups: &mut Groups) {
+        let group = &mut groups[at];
+        debug_assert!(
+            !group.proposals.open.iter().skip(1).any(OpenBatch::has_begun),
+            "only the first batch can be partly proposed"
+        );
+        let refused: Vec<OpenBatch> = group.proposals.open.drain(from..).collect();
+        let weight: usize = refused.iter().map(OpenBatch::weight).sum();
+        group.proposals.open_bytes -= weight;
+        self.proposals.dirty_bytes -= weight;
+        debug_assert_eq!(group.proposals.open_bytes, group.proposals.open.iter().map(OpenBatch::weight).sum::<usize>());
+        assert!(group.proposals.open_bytes <= self.proposals.dirty_bytes);
+        for batch in refused {
+            let error = if batch.has_begun() {
+                mark(Mark::LargeCutShort);
+                ProposeError::Superseded
+            } else {
+                mark(Mark::OpenRejected);
+                ProposeError::Rejected(rejection)
+            };
+            for run in batch.runs {
+                if let Some(handle) = run.handle {
+                    self.close_handle(handle);
+                }
+                self.note_failure(at, run, error, groups);
+            }
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! Defers proposals while the state machine whose `before_propose` hook must see them is on an apply thread.
+//!
+//! Invariants:
+//! - A group's requests keep their order, and none waits longer than `queue_ms_max`.
+//! - Deferred bytes stay within the queue limits of the group and of the shard. No group has an empty queue.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::api::outcome::GroupId;
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::request::ShardRequest;
+use crate::state::group_idx::GroupIdx;
+
+#[derive(Default)]
+pub(crate) struct Deferred {
+    /// Each group's deferred requests, and their total bytes.
+    pub(super) groups: BTreeMap<GroupId, (VecDeque<ShardRequest>, usize)>,
+    pub(super) bytes: usize,
+}
+
+/// The submission time and memory use of a request that writes to the log. Large entries have a separate budget.
+pub(super) fn age_and_bytes(request: &ShardRequest) -> Option<(u64, usize)> {
+    match request {
+        ShardRequest::Propose { submitted_ns, entries, permit: None, .. } => {
+            Some((*submitted_ns, size_of::<ShardRequest>() + entries.body_bytes()))
+        }
+        ShardRequest::Propose { submitted_ns, .. } | ShardRequest::Session { submitted_ns, .. } => {
+            Some((*submitted_ns, size_of::<ShardRequest>()))
+        }
+        _ => None,
+    }
+}
+
+impl Deferred {
+    pub(crate) fn is_any(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    pub(crate) fn of(&self, group: GroupId) -> impl Iterator<Item = &ShardRequest> {
+        self.groups.get(&group).into_iter().flat_map(|(requests, _)| requests)
+    }
+
+    /// Takes the group's oldest request if `is_ready` accepts its submission time.
+    pub(crate) fn pop(&mut self, group: GroupId, is_ready: impl Fn(u64) -> bool) -> Option<ShardRequest> {
+        let (requests, group_bytes) = self.groups.get_mut(&group)?;
+        let (_, bytes) = age_and_bytes(requests.front()?).filter(|(submitted_ns, _)| is_ready(*submitted_ns))?;
+        let request = requests.pop_front();
+        (*group_bytes, self.bytes) = (*group_bytes - bytes, self.bytes - bytes);
+        if requests.is_empty() {
+            assert_eq!(*group_bytes, 0);
+            self.groups.remove(&group);
+        }
+        assert!(!self.groups.is_empty() || self.bytes == 0);
+        request
+    }
+}
+
+/// Whether this node leads the group, and its `before_propose` hook is unavailable because of an apply job.
+pub(super) fn awaits_preparation(group: GroupId, cx: &Context, groups: &Groups) -> bool {
+    let awaits = |at: GroupIdx| {
+        let group = &groups[at];
+        group.proposals.prepares && group.is_machine_lent() && group.replica.epoch().is_some()
+    };
+    !cx.stopping && groups.find(group).is_some_and(awaits)
+}

@@ -1,0 +1,271 @@
+//! Forwards entries submitted at any node to the leader: `docs/internals/forwarding.md`.
+//!
+//! Each group has a [`submitter`] that sends batches to the leader, deduplicated by its own session or by [request
+//! ids](identified). Each transmission of a batch is an *attempt*, and the leader's reply is its *verdict*. The state
+//! machine's responses come from the local replica or, without one, from replicas that watch the session ([`serving`]).
+//! This file finds the leader and sends and receives the messages.
+//!
+//! Invariants:
+//! - Any message may be lost. A loss delays a submission or loses its response, but never applies it twice.
+//! - `Forwarding::bytes` is the sum over all submitters.
+
+pub(crate) mod identified;
+pub(crate) mod serving;
+pub(crate) mod steps;
+pub(crate) mod submission;
+pub(crate) mod submitter;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use synod_transport::frame::append_frame_with;
+use synod_transport::outbox::Chunk;
+
+use super::Writes;
+use crate::api::batch::Entries;
+use crate::api::limits::{GROUP_QUEUE_BYTES_MAX, SHARD_QUEUE_BYTES_MAX};
+use crate::api::outcome::{GroupId, Overload, Rejection};
+use crate::api::submit::SubmitError;
+use crate::codec::wire::forwarding::{FORWARDING, ForwardMessage, Position, Verdict};
+use crate::shard::context::Context;
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use submission::Submission;
+use submitter::{Route, Submitter};
+
+/// Timeout for a verdict, after which the attempt is retried, and for state machine responses from other nodes.
+const RESPONSE_NS: u64 = 1_000_000_000;
+/// Interval between leader lookups on a node that follows no leader.
+const LOCATE_NS: u64 = 20_000_000;
+
+/// The node that a submitter runs on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Origin {
+    Here,
+    /// The peer on this connection. Not a node id, because a restarted peer reuses attempt numbers.
+    Peer(u64),
+}
+
+/// A group and a submitter number. Submitter 0 takes new submissions. The others migrated from another shard, and are
+/// dropped once drained.
+type Key = (GroupId, u64);
+
+#[derive(Default)]
+pub(crate) struct Forwarding {
+    submitters: BTreeMap<Key, Submitter>,
+    /// The submitters that have submissions, and the submitters to step in this turn.
+    active: BTreeSet<Key>,
+    due: BTreeSet<Key>,
+    bytes: usize,
+    /// The last number assigned to an attempt or a submitter.
+    number: u64,
+    /// Verdicts on this shard's own attempts.
+    verdicts: Vec<(GroupId, u64, Verdict)>,
+    /// The number of callers completed in this turn, and the creation time of the last completed batch.
+    answered: (u32, u64),
+    /// The session that a peer watches, by group and connection.
+    watches: BTreeMap<(GroupId, u64), u64>,
+}
+
+impl Forwarding {
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.active.is_empty()
+    }
+
+    pub(crate) fn wants_turn(&self) -> bool {
+        !self.due.is_empty() || !self.verdicts.is_empty()
+    }
+
+    /// Memory used by submissions.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The groups with outstanding submissions.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.active.iter().map(|(group, _)| *group)
+    }
+
+    pub(super) fn take_answered(&mut self) -> (u32, u64) {
+        std::mem::take(&mut self.answered)
+    }
+
+    /// Schedules all active submitters, to check for timeouts and leader changes.
+    pub(crate) fn tick(&mut self) {
+        debug_assert_eq!(self.bytes, self.submitters.values().map(Submitter::bytes).sum::<usize>());
+        self.due.extend(&self.active);
+    }
+
+    pub(crate) fn forget_connection(&mut self, connection: u64) {
+        self.watches.retain(|(_, of), _| *of != connection);
+    }
+
+    /// Passes an event to all of a group's submitters, and schedules them.
+    fn notify(&mut self, group: GroupId, mut event: impl FnMut(&mut Submitter)) {
+        for (key, submitter) in self.submitters.range_mut((group, 0)..=(group, u64::MAX)) {
+            self.bytes -= submitter.bytes();
+            event(submitter);
+            self.bytes += submitter.bytes();
+            self.due.insert(*key);
+        }
+    }
+
+    fn on_answers(&mut self, group: GroupId, batch: (u64, u64), position: Position, mut answers: Vec<Option<Vec<u8>>>) {
+        let mut answered = self.answered;
+        self.notify(group, |submitter| {
+            if let Some((callers, made_ns)) = submitter.on_answers(batch, position, &mut answers) {
+                answered = (answered.0 + callers, made_ns);
+            }
+        });
+        self.answered = answered;
+    }
+
+    /// The submitter, if any, that awaits the responses to a batch applied here.
+    fn watcher_of(&mut self, group: GroupId, session: u64, sequence: u64, position: Position) -> Option<Origin> {
+        let keys = (group, 0)..=(group, u64::MAX);
+        if self.submitters.range_mut(keys.clone()).any(|(_, of)| of.on_chosen(session, sequence, position)) {
+            return Some(Origin::Here);
+        }
+        self.watches.range(keys).find(|(_, of)| **of == session).map(|((_, connection), _)| Origin::Peer(*connection))
+    }
+
+    /// Takes over the submitter of a group that migrated from another shard.
+    pub(crate) fn adopt(&mut self, group: GroupId, mut submitter: Submitter) {
+        self.number += 1;
+        submitter.note_moved();
+        self.bytes += submitter.bytes();
+        assert!(!self.submitters.contains_key(&(group, self.number)));
+        self.submitters.insert((group, self.number), submitter);
+        self.active.insert((group, self.number));
+    }
+
+    /// Fails all submissions because the node is stopping.
+    pub(crate) fn fail_all(&mut self) {
+        self.submitters.values_mut().for_each(|submitter| submitter.fail_all(Rejection::Stopping.into()));
+        *self = Self { number: self.number, ..Self::default() };
+    }
+}
+
+impl Writes {
+    pub(crate) fn submit_entries(&mut self, group: GroupId, mut submission: Submission, cx: &Context) {
+        let config = &cx.config;
+        let idle_ns = config.session_idle_seconds.saturating_mul(1_000_000_000);
+        if submission.id.is_some() {
+            // A retry must not arrive after the group has expired the request id.
+            let last_ns = cx.now_ns.saturating_add(config.request_id_seconds.saturating_mul(500_000_000));
+            submission.deadline_ns = submission.deadline_ns.min(last_ns);
+        }
+        let Forwarding { submitters, active, due, bytes, .. } = &mut self.forwarding;
+        let submitter = submitters.entry((group, 0)).or_default();
+        if submitter.is_idle() {
+            active.insert((group, 0));
+        }
+        due.insert((group, 0));
+        if cx.stopping {
+            submission.fail(Rejection::Stopping.into());
+        } else if submitter.bytes() + submission.bytes() > GROUP_QUEUE_BYTES_MAX {
+            submission.fail(Overload::Group.rejection().into());
+        } else if *bytes + submission.bytes() > SHARD_QUEUE_BYTES_MAX {
+            submission.fail(Overload::Memory.rejection().into());
+        } else {
+            *bytes += submission.bytes();
+            submitter.push(submission, cx.now_ns, idle_ns);
+        }
+    }
+}
+
+/// The peers that have a replica of a group, whether this node has one or not.
+fn replicas_of(group: GroupId, groups: &Groups, peers: &Peers) -> Vec<usize> {
+    match (groups.find(group), groups.directory_of(group)) {
+        (Some(at), _) => peers.sharers(&groups[at]),
+        (None, Some((place, _))) => {
+            groups.holders_of(group).filter_map(|node| peers.peer_on(&groups[place], node)).collect()
+        }
+        (None, None) => Vec::new(),
+    }
+}
+
+/// Asks the connected replicas to report the responses for a submitter's session.
+fn have_watched(group: GroupId, submitter: &mut Submitter, cx: &Context, groups: &Groups, peers: &mut Peers) {
+    let Some(session) = submitter.session() else { return };
+    let connection = |peer: usize| {
+        let of = &peers[peer];
+        Some((peer, of.connection.filter(|_| of.fitness.takes_forwarding())?))
+    };
+    let connected: Vec<(usize, u64)> = replicas_of(group, groups, peers).into_iter().filter_map(connection).collect();
+    for (peer, _) in connected.iter().filter(|(_, connection)| !submitter.watching.contains(connection)) {
+        send_forwarding(*peer, group, &ForwardMessage::Watch { session }, cx, peers);
+    }
+    submitter.watching = connected.into_iter().map(|(_, connection)| connection).collect();
+}
+
+/// The route to the group's leader, if known. A voter knows its leader; any other node asks the replicas.
+fn route(
+    group: GroupId,
+    submitter: &mut Submitter,
+    cx: &Context,
+    groups: &Groups,
+    peers: &mut Peers,
+) -> Option<Result<Route, SubmitError>> {
+    if let Some(epoch) = groups.leads_at(group) {
+        return Some(Ok(Route { peer: None, epoch }));
+    }
+    let (peer, epoch) = match groups.find(group).filter(|at| groups[*at].replica.votes()) {
+        Some(at) => {
+            let ballot = groups[at].replica.leader()?;
+            (peers.peer_of(&groups[at], ballot.member)?, ballot.pack())
+        }
+        None => locate(group, submitter, cx, groups, peers)?,
+    };
+    let of = &peers[peer];
+    let connection = of.connection.filter(|_| of.is_up())?;
+    let route = Route { peer: Some((peer, connection)), epoch };
+    peers.is_upgraded(peer).map(|is| if is { Ok(route) } else { Err(SubmitError::NeedsUpgrade(of.node)) })
+}
+
+fn locate(
+    group: GroupId,
+    submitter: &mut Submitter,
+    cx: &Context,
+    groups: &Groups,
+    peers: &mut Peers,
+) -> Option<(usize, u64)> {
+    let replicas = replicas_of(group, groups, peers);
+    let is_on = |peer: &&usize, node| peers[**peer].node == node && peers[**peer].is_up();
+    if let Some((node, epoch)) = submitter.located
+        && let Some(peer) = replicas.iter().find(|peer| is_on(peer, node))
+    {
+        return Some((*peer, epoch));
+    }
+    if cx.now_ns >= submitter.locate_ns {
+        (submitter.located, submitter.locate_ns) = (None, cx.now_ns + LOCATE_NS);
+        for peer in replicas {
+            peers.need(peers[peer].place, true, cx);
+            send_forwarding(peer, group, &ForwardMessage::Locate, cx, peers);
+        }
+    }
+    None
+}
+
+/// Sends a message without payload, if the peer supports forwarding.
+pub(crate) fn send_forwarding(peer: usize, group: GroupId, message: &ForwardMessage, cx: &Context, peers: &mut Peers) {
+    if peers[peer].fitness.takes_forwarding() {
+        let mut body = Vec::new();
+        message.append(group, &Entries::new(), &mut body);
+        peers.push_frame(peer, FORWARDING, &body, cx);
+    }
+}
+
+/// Queues a message with entries or responses as bulk data. Drops the message if the outbox is full.
+fn send_forwarding_with(
+    peer: usize,
+    group: GroupId,
+    message: &ForwardMessage,
+    tail: &Entries,
+    cx: &Context,
+    peers: &mut Peers,
+) {
+    let (mut frame, now_us) = (Vec::with_capacity(tail.body_bytes() + 128), cx.now_us());
+    append_frame_with(&mut frame, FORWARDING, 0, |out| message.append(group, tail, out));
+    let _ = peers[peer].outbox.push_bulk([Chunk::Owned(frame)], now_us);
+}

@@ -1,0 +1,205 @@
+//! One node's submissions with request ids, for one group. The group deduplicates by id, so each submission is its own
+//! batch and may be retried at any time, in any order.
+//!
+//! Invariants:
+//! - A submission is rejected only if none of its attempts can take effect.
+//! - Every submission completes exactly once.
+//! - `bytes` is the sum over all requests.
+
+use std::collections::VecDeque;
+
+use super::submission::Submission;
+use super::submitter::{RETRY_NS, Route};
+use crate::api::batch::Entries;
+use crate::api::outcome::{Committed, Overload, Rejection};
+use crate::api::submit::SubmitError;
+use crate::codec::wire::forwarding::{Attempt, Position, Verdict};
+use crate::state::requests::RequestKey;
+
+/// Further requests wait in the queue.
+const IN_FLIGHT_MAX: usize = 64;
+
+type Answers = Vec<Option<Vec<u8>>>;
+
+struct Request {
+    key: RequestKey,
+    submission: Submission,
+    /// The number and epoch of the latest attempt; zeros once its verdict has arrived.
+    attempt: (u64, u64),
+    highest_epoch: u64,
+    /// Attempts that may have taken effect, or still may.
+    open_attempts: u32,
+    due_ns: u64,
+    /// Set once the request is committed. The responses may still be missing.
+    outcome: Option<(Committed, Option<Answers>)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Identified {
+    /// The first `IN_FLIGHT_MAX` are in flight.
+    requests: VecDeque<Request>,
+    bytes: usize,
+    route: Option<Route>,
+    /// The error to report if a request times out without having taken effect.
+    obstacle: Option<SubmitError>,
+    /// A lower bound on all deadlines.
+    deadline_ns: u64,
+}
+
+impl Identified {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    pub(crate) fn push(&mut self, key: RequestKey, submission: Submission) {
+        debug_assert!(submission.reply.is_some());
+        self.obstacle.take_if(|_| self.requests.is_empty());
+        self.bytes += submission.bytes();
+        self.deadline_ns = self.deadline_ns.min(submission.deadline_ns);
+        let (attempt, outcome) = ((0, 0), None);
+        let request = Request { key, submission, attempt, highest_epoch: 0, open_attempts: 0, due_ns: 0, outcome };
+        self.requests.push_back(request);
+    }
+
+    fn in_flight(&mut self) -> impl Iterator<Item = &mut Request> {
+        self.requests.iter_mut().take(IN_FLIGHT_MAX)
+    }
+
+    pub(super) fn has(&mut self, key: RequestKey) -> bool {
+        self.in_flight().any(|request| request.key == key)
+    }
+
+    /// Called after a migration. Attempts from the old shard may still arrive, even after attempts from this shard.
+    pub(super) fn note_moved(&mut self) {
+        self.route = None;
+        for request in self.in_flight().filter(|request| request.open_attempts > 0) {
+            (request.attempt, request.highest_epoch) = ((0, 0), request.highest_epoch + 1);
+        }
+    }
+
+    pub(super) fn note_no_route(&mut self) {
+        self.obstacle = Some(Rejection::NotLeader { leader: None }.into());
+    }
+
+    /// Like [`Submitter::next_attempt`](super::submitter::Submitter::next_attempt).
+    pub(super) fn next_attempt(
+        &mut self,
+        route: Route,
+        number: u64,
+        now_ns: u64,
+        timeout_ns: u64,
+    ) -> Option<(Attempt, Entries)> {
+        if self.route.replace(route) != Some(route) {
+            self.obstacle = None;
+            self.in_flight().for_each(|request| request.due_ns = 0);
+        }
+        let request = self.in_flight().find(|request| request.outcome.is_none() && request.due_ns <= now_ns)?;
+        (request.attempt, request.highest_epoch) = ((number, route.epoch), request.highest_epoch.max(route.epoch));
+        (request.open_attempts, request.due_ns) = (request.open_attempts + 1, now_ns + timeout_ns);
+        let (session, sequence) = request.key.header();
+        Some((Attempt { number, epoch: route.epoch, session, sequence }, request.submission.entries.clone()))
+    }
+
+    /// Handles a verdict. Returns whether `attempt` is the latest attempt of one of these requests.
+    pub(super) fn on_verdict(&mut self, attempt: u64, verdict: &Verdict, now_ns: u64) -> bool {
+        let is_meant = |request: &mut Request| request.attempt.0 == attempt && request.outcome.is_none();
+        let Some(at) = self.in_flight().position(is_meant) else { return false };
+        let request = &mut self.requests[at];
+        debug_assert!(request.open_attempts > 0 && request.attempt.1 <= request.highest_epoch);
+        let is_latest_epoch = std::mem::take(&mut request.attempt).1 == request.highest_epoch;
+        request.due_ns = now_ns + RETRY_NS;
+        match verdict {
+            Verdict::IdReused => self.remove(at).submission.fail(SubmitError::IdReused),
+            Verdict::IdOutdated => self.remove(at).submission.fail(SubmitError::IdOutdated),
+            Verdict::Rejected(obstacle) if is_latest_epoch => match obstacle.meaning() {
+                (error, None) => self.remove(at).submission.fail(error),
+                (error, Some(pause_ns)) => {
+                    (request.open_attempts, request.due_ns) = (0, now_ns + pause_ns.max(RETRY_NS));
+                    self.obstacle = Some(error);
+                }
+            },
+            Verdict::Rejected(_) | Verdict::NotLeader => request.open_attempts -= 1,
+            Verdict::Retry | Verdict::Committed(_) | Verdict::SessionExpired => {}
+        }
+        true
+    }
+
+    fn remove(&mut self, at: usize) -> Request {
+        let request = self.requests.remove(at).expect("the position is valid");
+        self.bytes -= request.submission.bytes();
+        debug_assert!(!self.requests.is_empty() || self.bytes == 0);
+        request
+    }
+
+    /// Records that a replica has applied a request. `answers` is empty if that replica no longer has the responses.
+    pub(super) fn on_answers(&mut self, key: RequestKey, (slot, first_index): Position, answers: &Answers) {
+        self.obstacle = None;
+        for request in self.in_flight().filter(|request| request.key == key) {
+            let count = request.submission.entries.len();
+            let (_, known) =
+                request.outcome.get_or_insert((Committed { slot, first_index, count: count as u32 }, None));
+            if known.is_none() && answers.len() == count {
+                *known = Some(answers.clone());
+            }
+        }
+    }
+
+    /// Completes committed requests once they are applied locally. `recall` looks up the locally cached responses.
+    pub(crate) fn finish(
+        &mut self,
+        is_applied: impl Fn(Committed) -> bool,
+        recall: impl Fn(Committed) -> Option<Answers>,
+    ) {
+        let is_done =
+            |request: &mut Request| request.outcome.as_ref().is_some_and(|(committed, _)| is_applied(*committed));
+        loop {
+            let Some(at) = self.in_flight().position(is_done) else { return };
+            let Request { mut submission, outcome, .. } = self.remove(at);
+            let (committed, answers) = outcome.expect("the request is committed");
+            match answers.or_else(|| recall(committed)) {
+                Some(answers) => {
+                    submission.reply.expect("a submission completes once").succeed(committed, answers.into_iter())
+                }
+                None => submission.fail(SubmitError::AnswerLost(Some(committed))),
+            }
+        }
+    }
+
+    pub(crate) fn expire(&mut self, now_ns: u64) {
+        if now_ns >= self.deadline_ns {
+            self.give_up(|submission| submission.deadline_ns <= now_ns);
+            self.deadline_ns = self.requests.iter().map(|of| of.submission.deadline_ns).min().unwrap_or(u64::MAX);
+        }
+    }
+
+    /// Fails the submissions that `ended` selects, each with the most specific error known.
+    pub(crate) fn give_up(&mut self, ended: impl Fn(&Submission) -> bool) {
+        let obstacle = self.obstacle.unwrap_or(Overload::Wait.rejection().into());
+        self.fail_where(|request| {
+            ended(&request.submission).then_some(match request.outcome {
+                Some((committed, _)) => SubmitError::AnswerLost(Some(committed)),
+                None if request.open_attempts > 0 => SubmitError::Unknown,
+                None => obstacle,
+            })
+        });
+    }
+
+    /// Rejects the requests that have no attempt that could take effect.
+    pub(super) fn fail_unsent(&mut self, error: SubmitError) {
+        self.fail_where(|request| (request.open_attempts == 0 && request.outcome.is_none()).then_some(error));
+    }
+
+    fn fail_where(&mut self, error_of: impl Fn(&Request) -> Option<SubmitError>) {
+        self.requests.retain_mut(|request| {
+            let Some(error) = error_of(request) else { return true };
+            self.bytes -= request.submission.bytes();
+            request.submission.fail(error);
+            false
+        });
+        debug_assert_eq!(self.bytes, self.requests.iter().map(|request| request.submission.bytes()).sum::<usize>());
+    }
+}

@@ -1,0 +1,248 @@
+//! The replica side of forwarding: the leader proposes a submitter's attempts, and each replica that watches the
+//! submitter's session reports the state machine's responses.
+
+use synod_core::{Body, Slot};
+
+use super::{Origin, send_forwarding, send_forwarding_with};
+use crate::api::limits::{REQUEST_BYTES, REQUEST_CLIENTS_MAX};
+use crate::api::outcome::{Committed, GroupId, Outcome, Overload, ProposeError, Rejection};
+use crate::codec::wire::forwarding::{Attempt, ForwardMessage, Obstacle, Verdict, pack_answers, position};
+use crate::marks::{Mark, mark};
+use crate::shard::apply::Applier;
+use crate::shard::context::Context;
+use crate::shard::group::{Group, Reply, Run};
+use crate::shard::groups::Groups;
+use crate::shard::peers::Peers;
+use crate::shard::request::ShardRequest;
+use crate::shard::storage::Storage;
+use crate::shard::writes::Writes;
+use crate::state::group_idx::GroupIdx;
+use crate::state::payload::BatchHeader;
+use crate::state::requests::Standing;
+use crate::state::sessions::command::is_session;
+
+/// An attempt that this node has accepted as leader.
+pub(crate) struct Forwarded {
+    pub(super) origin: Origin,
+    pub(super) group: GroupId,
+    pub(super) attempt: Attempt,
+    /// The positions of the entries that `before_propose` rejected.
+    pub(in crate::shard) refused: Vec<u32>,
+}
+
+/// A batch whose responses a submitter awaits.
+#[derive(Clone, Copy)]
+pub(crate) struct Watched {
+    origin: Origin,
+    session: u64,
+    sequence: u64,
+}
+
+impl Group {
+    /// Whether the state machine skipped these entries, for example by restoring a checkpoint, and so has no responses.
+    fn has_skipped(&self, committed: Committed) -> bool {
+        let is_behind = self.has_machine() && self.applied_next() <= committed.first_index;
+        is_behind || self.is_gone() || committed.first_index < self.delivery.fed_from()
+    }
+}
+
+impl Writes {
+    /// The verdict on an attempt that is not proposed: a rejection only if no other attempt can take effect.
+    pub(crate) fn rejection(&self, group: GroupId, attempt: Attempt, obstacle: Obstacle, groups: &Groups) -> Verdict {
+        if self.may_take_effect(group, attempt, groups) { Verdict::Retry } else { Verdict::Rejected(obstacle) }
+    }
+
+    /// Reports the outcome of an attempt to its submitter.
+    pub(crate) fn judge_attempt(
+        &mut self,
+        forwarded: Forwarded,
+        outcome: Outcome,
+        cx: &Context,
+        groups: &Groups,
+        peers: &mut Peers,
+    ) {
+        let Forwarded { origin, group, attempt, refused } = forwarded;
+        if let (Ok(committed), Some(_)) = (outcome, attempt.request()) {
+            let answers = groups.find(group).and_then(|at| recall_answers(&groups[at], committed, cx));
+            let watched = Watched { origin, session: attempt.session, sequence: attempt.sequence };
+            return self.send_answers(group, &watched, committed, answers.unwrap_or_default(), cx, peers);
+        }
+        let rejected = |obstacle| self.rejection(group, attempt, obstacle, groups);
+        let verdict = match outcome {
+            Ok(committed) => Verdict::Committed(Some(position(committed))),
+            Err(ProposeError::Duplicate) => Verdict::Committed(None),
+            Err(ProposeError::SessionExpired) => Verdict::SessionExpired,
+            Err(ProposeError::Superseded | ProposeError::OutOfSession | ProposeError::Unknown) => Verdict::Retry,
+            Err(ProposeError::Rejected(rejection)) => match rejection {
+                Rejection::Overloaded { what, retry_after_ms } => {
+                    rejected(Obstacle::Overloaded(what as u8, retry_after_ms))
+                }
+                Rejection::Refused => rejected(Obstacle::Refused(refused)),
+                Rejection::TooLarge => rejected(Obstacle::TooLarge),
+                Rejection::GroupDropped => rejected(Obstacle::GroupDropped),
+                Rejection::NotLeader { .. }
+                | Rejection::UnknownGroup
+                | Rejection::HandleClosed
+                | Rejection::Stopping => Verdict::NotLeader,
+            },
+        };
+        let verdict = if verdict == Verdict::Retry && has_expired(group, attempt, groups) {
+            Verdict::SessionExpired
+        } else {
+            verdict
+        };
+        self.send_verdict(origin, group, attempt.number, verdict, cx, peers);
+    }
+
+    /// Whether another attempt of the same batch has taken effect, or still may. A leader with an open epoch has
+    /// applied everything chosen under earlier leaders, and their remaining proposals are void.
+    fn may_take_effect(&self, id: GroupId, attempt: Attempt, groups: &Groups) -> bool {
+        let Some(at) = groups.find(id).filter(|_| groups.leads_at(id) == Some(attempt.epoch)) else { return true };
+        let group = &groups[at];
+        let (log, sessions) = (group.replica.log(), &group.apply.sessions);
+        let (session, sequence) =
+            groups[at].session_here(Some((attempt.session, attempt.sequence))).expect("a session was passed");
+        let is_settled = match attempt.request() {
+            Some(key) => !matches!(group.apply.standing(key), Standing::First | Standing::Follows(_)),
+            None => !sessions.contains(session) || sessions.has_committed(session, sequence, 1),
+        };
+        let is_proposed = |slot| {
+            let body = log.get(Slot(slot)).map(|entry| &entry.value.body);
+            matches!(body, Some(Body::Batch(of)) if (of.header().client, of.header().sequence) == (session, sequence))
+        };
+        let is_deferred = |request: &ShardRequest| match request {
+            ShardRequest::Propose { session, .. } => *session == Some((attempt.session, sequence)),
+            _ => false,
+        };
+        attempt.session > 0
+            && (is_settled
+                || (group.apply.slot.0 + 1..=log.last().0).any(is_proposed)
+                || group.proposals.open.iter().any(|batch| batch.session == Some((session, sequence)))
+                || self.deferred.of(id).any(is_deferred))
+    }
+
+    pub(super) fn send_verdict(
+        &mut self,
+        origin: Origin,
+        group: GroupId,
+        attempt: u64,
+        verdict: Verdict,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        match origin {
+            Origin::Here => self.forwarding.verdicts.push((group, attempt, verdict)),
+            Origin::Peer(connection) => {
+                if let Some(peer) = peers.peer_with(connection) {
+                    send_forwarding(peer, group, &ForwardMessage::Outcome { attempt, verdict }, cx, peers);
+                }
+            }
+        }
+    }
+
+    /// Called when a batch with a session or request id takes effect. If a submitter awaits the responses from this
+    /// replica, returns a run that will report them.
+    pub(crate) fn watch_batch(
+        &mut self,
+        group: &Group,
+        header: BatchHeader,
+        committed: Committed,
+        cx: &Context,
+    ) -> Option<Run> {
+        let (id, (session, sequence)) = (group.names.id, group.session_here(Some((header.client, header.sequence)))?);
+        let origin = self.forwarding.watcher_of(id, session, sequence, position(committed))?;
+        mark(Mark::SubmissionWatched);
+        (0..u64::from(committed.count)).for_each(|next| group.delivery.answers().expect(committed.first_index + next));
+        let reply = Reply::Watched(Box::new(Watched { origin, session, sequence }));
+        Some(Run { reply, tag: 0, count: committed.count, submitted_ns: cx.now_ns, handle: None })
+    }
+
+    /// Reports the responses to a watched batch, once the state machine has applied it.
+    pub(crate) fn report_answers(
+        &mut self,
+        group: &Group,
+        watched: &Watched,
+        committed: Committed,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let mut answers = group.delivery.answers().take_all(committed);
+        if group.has_skipped(committed) {
+            answers.clear();
+        }
+        self.send_answers(group.names.id, watched, committed, answers, cx, peers);
+    }
+
+    fn send_answers(
+        &mut self,
+        id: GroupId,
+        to: &Watched,
+        committed: Committed,
+        answers: Vec<Option<Vec<u8>>>,
+        cx: &Context,
+        peers: &mut Peers,
+    ) {
+        let (Watched { origin, session, sequence }, position) = (*to, position(committed));
+        match origin {
+            Origin::Here => self.forwarding.on_answers(id, (session, sequence), position, answers),
+            Origin::Peer(connection) => {
+                if let Some(peer) = peers.peer_with(connection) {
+                    let message = ForwardMessage::Applied { session, sequence, position };
+                    send_forwarding_with(peer, id, &message, &pack_answers(&answers), cx, peers);
+                }
+            }
+        }
+    }
+}
+
+/// Why the group cannot accept a new request id, if it cannot. A replica on an older release would skip the
+/// entries.
+pub(super) fn obstacle_to_request(
+    at: GroupIdx,
+    standing: Standing,
+    cx: &Context,
+    groups: &Groups,
+    peers: &Peers,
+    storage: &mut Storage,
+) -> Option<Obstacle> {
+    let apply = &groups[at].apply;
+    debug_assert!(matches!(standing, Standing::First | Standing::Follows(_)));
+    let (is_first, is_full) = (apply.requests.is_none(), apply.request_clients() >= REQUEST_CLIENTS_MAX);
+    let replicas = peers.sharers(&groups[at]);
+    let node_that_is = |upgraded| {
+        replicas.iter().filter(|peer| peers.is_upgraded(**peer) == upgraded).map(|peer| peers[*peer].node).max()
+    };
+    if let Some(node) = node_that_is(Some(false)) {
+        return Some(Obstacle::OldReplica(node));
+    } else if let Some(node) = node_that_is(None).filter(|_| is_first) {
+        return Some(Obstacle::UnseenReplica(node));
+    }
+    let has_room = standing != Standing::First || !is_full && storage.admit_to_summary(REQUEST_BYTES, cx, groups);
+    let what = if is_full { Overload::Group } else { Overload::Log };
+    (!has_room).then_some(Obstacle::Overloaded(what as u8, 1000))
+}
+
+/// Whether this leader knows that the attempt's session has ended.
+fn has_expired(group: GroupId, attempt: Attempt, groups: &Groups) -> bool {
+    let at =
+        groups.find(group).filter(|_| is_session(attempt.session) && groups.leads_at(group) == Some(attempt.epoch));
+    at.is_some_and(|at| {
+        let group = &groups[at];
+        !group.apply.sessions.contains(attempt.session ^ group.kind.session_mark())
+    })
+}
+
+/// Whether both the replica and its state machine have applied these entries.
+pub(super) fn has_applied(group: &Group, committed: Committed, applier: &Applier) -> bool {
+    let last_index = committed.first_index.saturating_add(u64::from(committed.count) - 1);
+    group.apply.next_index > last_index && !applier.awaits_machine(group, last_index) && !group.checkpoints.lacks
+}
+
+/// The cached responses to a request that this replica has applied.
+pub(super) fn recall_answers(group: &Group, committed: Committed, cx: &Context) -> Option<Vec<Option<Vec<u8>>>> {
+    if !group.has_machine() {
+        return (!cx.is_witness()).then(|| vec![None; committed.count as usize]);
+    }
+    let answers = group.delivery.answers().recall(committed.first_index).filter(|_| !group.has_skipped(committed));
+    answers.filter(|answers| answers.len() == committed.count as usize)
+}

@@ -1,0 +1,105 @@
+//! Large entries: split into parts when proposed, and reassembled for state machines and readers.
+//!
+//! An entry's parts occupy consecutive slots, so the group's later proposals wait until all parts are proposed. Other
+//! groups do not wait: a group has only a few parts in flight, and parts get only a small share of each WAL frame.
+//! Parts are evicted from memory like any value. Reassembly reads them from memory or from the WAL, a few parts per
+//! turn and a few entries at a time.
+//!
+//! Invariants:
+//! - If the last part of an entry is never proposed, the entry never takes effect, and its proposer gets an error.
+//! - All parts of an entry are proposed in order, at one ballot.
+//! - A state machine receives an entry complete and in log order, or not at all.
+//! - A group's deferred outcomes are delivered in the order in which they were deferred.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use synod_core::Ballot;
+
+use super::Writes;
+use crate::api::limits::PARTS_IN_FLIGHT_MAX;
+use crate::api::outcome::Overload;
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+use crate::state::large::{Cutting, LargeBudget, LargePermit};
+
+/// A large entry that waits in a group's queue until all its parts are proposed.
+#[derive(Debug)]
+pub(crate) struct LargeEntry {
+    pub(super) bytes: Rc<Vec<u8>>,
+    pub(super) part_bytes: usize,
+    /// The number of the next part.
+    pub(super) next: u16,
+    /// The ballot at which the earlier parts were proposed.
+    pub(super) origin: Option<Ballot>,
+    pub(super) _permit: Option<LargePermit>,
+    /// The reference count tracks the number of queued large entries in the shard.
+    pub(super) _counted: Rc<()>,
+}
+
+impl LargeEntry {
+    /// The bytes charged to the queue: the size of one part.
+    pub(crate) fn weight(&self) -> usize {
+        self.part_bytes.min(self.bytes.len())
+    }
+
+    /// Whether any part was proposed.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.origin.is_some()
+    }
+
+    pub(crate) fn count(&self) -> u16 {
+        self.bytes.len().div_ceil(self.part_bytes) as u16
+    }
+
+    /// The byte range of the next part.
+    pub(crate) fn range(&self) -> Range<usize> {
+        let start = usize::from(self.next) * self.part_bytes;
+        start..(start + self.part_bytes).min(self.bytes.len())
+    }
+}
+
+/// The large entries of a shard.
+#[derive(Debug, Default)]
+pub(crate) struct Large {
+    pub(crate) cutting: Cutting,
+    /// Shared by all shards of the node.
+    pub(crate) budget: LargeBudget,
+    pub(super) counted: Rc<()>,
+}
+
+impl Large {
+    pub(crate) fn new(cutting: Cutting) -> Self {
+        Self { cutting, ..Self::default() }
+    }
+
+    /// The number of large entries that are not fully proposed yet.
+    pub(crate) fn waiting(&self) -> usize {
+        Rc::strong_count(&self.counted) - 1
+    }
+}
+
+impl Group {
+    fn is_cut_short(&self) -> bool {
+        let large = self.proposals.open.front().and_then(|batch| batch.large.as_ref());
+        large.is_some_and(|large| large.origin.is_some_and(|origin| self.replica.epoch() != Some(origin)))
+    }
+
+    /// Whether the next part of a group's large entry has to wait.
+    pub(super) fn part_waits(&self) -> bool {
+        self.proposals.pending.len() >= PARTS_IN_FLIGHT_MAX || self.is_cut_short()
+    }
+}
+
+impl Writes {
+    /// Aborts large entries that were started in an earlier epoch, and so can never take effect. Also rejects all
+    /// batches queued behind them.
+    pub(crate) fn cut_short(&mut self, groups: &mut Groups) {
+        let cut: Vec<GroupIdx> = self.proposals.dirty.iter().copied().filter(|at| groups[*at].is_cut_short()).collect();
+        for at in cut {
+            let rejection = self.overloaded(Overload::Group);
+            self.reject_open(at, rejection, groups);
+        }
+    }
+}

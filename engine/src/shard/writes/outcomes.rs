@@ -1,0 +1,127 @@
+//! Applies chosen slots, then delivers the outcomes to their proposers.
+//!
+//! Invariants:
+//! - Slots are applied one at a time, in order, and only once chosen.
+//! - A proposal succeeds only if the value chosen in its slot has the ballot at which it was proposed.
+
+use synod_core::{Ballot, Slot};
+
+use super::Writes;
+use super::proposals::rewind;
+use crate::api::outcome::{Committed, Outcome, ProposeError};
+use crate::marks::{Mark, mark};
+use crate::shard::apply::Applier;
+use crate::shard::context::Context;
+use crate::shard::group::Run;
+use crate::shard::groups::Groups;
+use crate::state::apply::Effect;
+use crate::state::group_idx::GroupIdx;
+
+impl Writes {
+    /// Gives the proposals up to an applied slot their outcomes. `origin` is the ballot that first proposed the slot's value.
+    pub(crate) fn resolve_slot(
+        &mut self,
+        at: GroupIdx,
+        (slot, origin): (Slot, Ballot),
+        effect: Effect,
+        cx: &mut Context,
+        groups: &mut Groups,
+        applier: &mut Applier,
+    ) {
+        let now_ns = cx.now_ns;
+        let session_mark = groups[at].kind.session_mark();
+        while let Some(pending) = groups[at].proposals.pending.front()
+            && pending.slot <= slot
+        {
+            let queue = &mut groups[at].proposals.pending;
+            let pending = queue.pop_front().expect("the queue is not empty");
+            rewind(queue);
+            applier.note_unanswered(at, &pending, groups);
+            self.proposals.slots -= 1;
+            self.proposals.slot_bytes -= pending.bytes;
+            debug_assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
+            pending.times.record(&mut cx.phases, now_ns, u64::from(pending.entries));
+            self.proposals.rounds.end(&pending.times);
+            self.admission.note_slot(now_ns.saturating_sub(pending.times.closed));
+            let ours = origin == pending.origin && pending.slot == slot;
+            let mut first = match effect {
+                Effect::Entries { first_index } => first_index,
+                _ => 0,
+            };
+            for run in pending.runs {
+                let count = run.count;
+                let outcome = match effect {
+                    _ if !ours => Err(ProposeError::Superseded),
+                    Effect::Entries { .. } => Ok(Committed { slot: slot.0, first_index: first, count }),
+                    Effect::Duplicate(Some((slot, first_index))) => Ok(Committed { slot: slot.0, first_index, count }),
+                    Effect::Duplicate(None) => Err(ProposeError::Duplicate),
+                    Effect::OutOfSession => Err(ProposeError::OutOfSession),
+                    Effect::UnknownSession => Err(ProposeError::SessionExpired),
+                    // A session's id is derived from the slot that opened it.
+                    Effect::Sessions => Ok(Committed { slot: slot.0 ^ session_mark, first_index: 0, count: 0 }),
+                    Effect::Void | Effect::Part | Effect::Nothing => Err(ProposeError::Superseded),
+                };
+                first += u64::from(count);
+                self.note_outcome(at, run, outcome, groups, applier);
+            }
+        }
+    }
+
+    /// Queues a run's outcome for delivery in this turn, or defers it until the state machine has caught up.
+    pub(crate) fn note_outcome(
+        &mut self,
+        at: GroupIdx,
+        run: Run,
+        outcome: Outcome,
+        groups: &mut Groups,
+        applier: &Applier,
+    ) {
+        let index = groups[at].apply.next_index - 1;
+        let awaits = applier.awaits_machine(&groups[at], index);
+        let group = &mut groups[at];
+        if group.proposals.held.is_empty() && !awaits {
+            self.proposals.completions.push((run, at, outcome));
+            return;
+        }
+        mark(Mark::OutcomeHeld);
+        if group.proposals.held.is_empty() {
+            self.proposals.holding.push(at);
+        }
+        group.proposals.held.push_back((index, run, outcome));
+    }
+
+    /// Queues a run's failure behind the group's deferred outcomes.
+    pub(super) fn note_failure(&mut self, at: GroupIdx, run: Run, error: ProposeError, groups: &mut Groups) {
+        let group = &mut groups[at];
+        match group.proposals.held.back() {
+            Some((index, ..)) => {
+                let index = *index;
+                group.proposals.held.push_back((index, run, Err(error)));
+            }
+            None => self.proposals.completions.push((run, at, Err(error))),
+        }
+    }
+
+    /// Releases the deferred outcomes of state machines that have caught up.
+    pub(crate) fn release_held(&mut self, groups: &mut Groups, applier: &Applier) {
+        let mut holding = std::mem::take(&mut self.proposals.holding);
+        holding.retain(|at| {
+            let held = &groups[*at].proposals.held;
+            let count = held.partition_point(|(index, ..)| !applier.awaits_machine(&groups[*at], *index));
+            let held = &mut groups[*at].proposals.held;
+            self.proposals.completions.extend(held.drain(..count).map(|(_, run, outcome)| (run, *at, outcome)));
+            !held.is_empty()
+        });
+        holding.append(&mut self.proposals.holding);
+        self.proposals.holding = holding;
+    }
+
+    /// Completes the deferred outcomes of a group that is removed, and takes the group off the list of open batches.
+    pub(crate) fn forget_proposals(&mut self, at: GroupIdx, groups: &mut Groups) {
+        self.proposals.dirty.retain(|other| *other != at);
+        self.expiry.forget(at);
+        self.proposals.holding.retain(|of| *of != at);
+        let held = std::mem::take(&mut groups[at].proposals.held);
+        self.proposals.completions.extend(held.into_iter().map(|(_, run, outcome)| (run, at, outcome)));
+    }
+}

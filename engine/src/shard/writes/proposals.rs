@@ -1,0 +1,294 @@
+//! The write path: proposals collect in a group's open batches, batches are closed into slots, and slots fill WAL
+//! frames.
+//!
+//! Invariants:
+//! - A group with open batches is in `dirty`, and `dirty_bytes` is the sum of all groups' `open_bytes`.
+//! - `slots` and `slot_bytes` count exactly the slots in all groups' `pending` queues.
+//! - A batch with a session has a single proposer.
+
+use std::collections::VecDeque;
+
+use synod_core::planted::{Bug, is};
+
+use super::Writes;
+use super::refill::Refill;
+use super::rounds::Rounds;
+use crate::api::batch::Entries;
+use crate::api::machine::StateMachine;
+use crate::api::outcome::{Epoch, Outcome, ProposeError, Rejection};
+use crate::codec::wire::Ack;
+use crate::marks::{Mark, mark};
+use crate::shard::context::Context;
+use crate::shard::group::Pending;
+use crate::shard::group::Reply;
+use crate::shard::group::{Group, OpenBatch, Run};
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+use synod_core::Ballot;
+use synod_core::Slot;
+
+/// Bounds a WAL frame, so that with thousands of busy groups followers process one frame while the leader fills the
+/// next.
+pub(super) const SLOTS_PER_FRAME_MAX: usize = 1024;
+/// Limit on one group's slots per WAL frame, when sessions prevent merging its batches.
+pub(super) const SESSION_SLOTS_PER_FRAME_MAX: usize = 8;
+/// How many closed `Proposer`s a shard remembers.
+pub(crate) const CLOSED_HANDLES_MAX: usize = 4096;
+
+/// A shard's proposals, from admission until their outcome is delivered.
+#[derive(Default)]
+pub(crate) struct Proposals {
+    /// Groups with open batches, and the total bytes of those batches.
+    pub(super) dirty: Vec<GroupIdx>,
+    pub(super) dirty_bytes: usize,
+    /// Recycled buffers.
+    pub(super) spare_entries: Vec<Entries>,
+    /// Slots that this node has proposed and not yet applied, and their bytes.
+    pub(super) slots: usize,
+    pub(super) slot_bytes: usize,
+    pub(super) rounds: Rounds,
+    pub(super) refill: Refill,
+    /// Outcomes awaiting delivery.
+    pub(super) completions: Vec<(Run, GroupIdx, Outcome)>,
+    /// Entries reported as committed in this turn.
+    pub(super) completed: u64,
+    /// `Proposer`s closed by a rejection, oldest first. The rejection notifies the owner, so the list only has to cover
+    /// proposals already in the mailbox.
+    pub(super) closed_handles: VecDeque<u64>,
+    /// Groups with outcomes deferred until the state machine catches up. May include groups that have none left.
+    pub(super) holding: Vec<GroupIdx>,
+}
+
+/// A group's proposals, from the open batch to the outcome. Every event reads the last field, so it comes last.
+#[derive(Default)]
+#[repr(C)]
+pub(crate) struct GroupProposals {
+    /// Outcomes deferred until the state machine has applied their indexes.
+    pub(super) held: VecDeque<(u64, Run, Outcome)>,
+    pub(super) open: VecDeque<OpenBatch>,
+    pub(super) open_bytes: usize,
+    /// In the shard's list of groups with open batches.
+    pub(super) dirty: bool,
+    /// The state machine may rewrite or reject entries before they are proposed.
+    pub(super) prepares: bool,
+    pub(super) pending: VecDeque<Pending>,
+}
+
+impl GroupProposals {
+    pub(crate) fn new(machine: Option<&dyn StateMachine>) -> Self {
+        Self { prepares: machine.is_some_and(StateMachine::prepares_proposals), ..Self::default() }
+    }
+
+    /// Whether no proposer waits for an outcome.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.pending.is_empty() && self.held.is_empty()
+    }
+
+    pub(crate) fn open(&self) -> &VecDeque<OpenBatch> {
+        &self.open
+    }
+
+    pub(crate) fn pending(&self) -> &VecDeque<Pending> {
+        &self.pending
+    }
+
+    pub(crate) fn dirty(&self) -> bool {
+        self.dirty
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn open_bytes(&self) -> usize {
+        self.open_bytes
+    }
+
+    /// Records, for the latency phases, when the `needed` followers have acknowledged a batch.
+    pub(crate) fn time_ack(&mut self, ack: &Ack, needed: usize, now_ns: u64) {
+        let run = self.pending.iter_mut().filter(|p| p.times.acknowledged == 0);
+        for pending in run.take_while(|p| p.slot <= ack.up_to && p.origin == ack.ballot) {
+            pending.acks += 1;
+            if pending.acks >= needed {
+                pending.times.acknowledged = now_ns;
+                pending.times.remote_wal = u64::from(ack.wal_us) * 1000;
+            }
+        }
+    }
+
+    /// Records, for the latency phases, that the batches closed by `submitted_ns` are durable here.
+    pub(crate) fn time_durable(&mut self, submitted_ns: u64, now_ns: u64) {
+        for pending in &mut self.pending {
+            if pending.times.durable == 0 && pending.times.closed <= submitted_ns {
+                pending.times.durable = now_ns;
+            }
+        }
+    }
+
+    /// Records, for the latency phases, when batches were chosen.
+    pub(crate) fn time_chosen(&mut self, up_to: Slot, now_ns: u64) {
+        for pending in self.pending.iter_mut().take_while(|p| p.slot <= up_to) {
+            if pending.times.chosen == 0 {
+                pending.times.chosen = now_ns;
+            }
+        }
+    }
+}
+
+impl Group {
+    /// Whether these entries are already committed in their session. A retry must learn their position, even if
+    /// `before_propose` would now reject them.
+    pub(super) fn is_repeated(&self, session: Option<(u64, u64)>, entries: usize) -> bool {
+        let sessions = &self.apply.sessions;
+        self.session_here(session).is_some_and(|(id, sequence)| sessions.has_committed(id, sequence, entries))
+    }
+
+    /// Registers the entries of a slot whose proposers wait for state machine responses. `first` is the slot's first
+    /// index.
+    pub(crate) fn expect_answers(&mut self, slot: Slot, origin: Ballot, first: u64) {
+        let Some(pending) =
+            self.proposals.pending.front().filter(|pending| (pending.slot, pending.origin) == (slot, origin))
+        else {
+            return;
+        };
+        let mut index = first;
+        for run in &pending.runs {
+            if matches!(run.reply, Reply::Executed(_) | Reply::ExecutedBatch(_)) {
+                (0..u64::from(run.count)).for_each(|next| self.delivery.answers().expect(index + next));
+            }
+            index += u64::from(run.count);
+        }
+    }
+
+    /// An open batch with room for `entries` more entries totalling `bytes`. Opens a new batch if the last one is full
+    /// or cannot be shared.
+    pub(super) fn batch_for(
+        &mut self,
+        (entries, bytes): (usize, usize),
+        entries_max: usize,
+        session: Option<(u64, u64)>,
+        now_ns: u64,
+    ) -> &mut OpenBatch {
+        let fits = |batch: &OpenBatch| {
+            let shared = session.is_none() && batch.session.is_none() && batch.large.is_none();
+            shared && batch.entries.has_room(entries, bytes, entries_max)
+        };
+        if !self.proposals.open.back().is_some_and(fits) {
+            rewind(&mut self.proposals.open);
+            self.proposals.open.push_back(OpenBatch { session, opened_ns: now_ns, ..OpenBatch::default() });
+        }
+        let batch = self.proposals.open.back_mut().expect("a batch is open");
+        debug_assert!(batch.session == session && batch.large.is_none());
+        batch
+    }
+}
+
+impl Writes {
+    /// The open batch to append to, given the number of new entries and their bytes.
+    pub(super) fn batch_for<'a>(
+        &mut self,
+        group: &'a mut Group,
+        size: (usize, usize),
+        session: Option<(u64, u64)>,
+        cx: &Context,
+    ) -> &'a mut OpenBatch {
+        let entries_max = self.admission.batch_entries_max;
+        let batch = group.batch_for(size, entries_max, session, cx.now_ns);
+        if batch.entries.is_empty()
+            && let Some(spare) = self.proposals.spare_entries.pop()
+        {
+            batch.entries = spare;
+        }
+        batch
+    }
+
+    pub(super) fn note_dirty(&mut self, at: GroupIdx, bytes: usize, groups: &mut Groups) {
+        let group = &mut groups[at];
+        debug_assert!(!group.proposals.open.is_empty());
+        group.proposals.open_bytes += bytes;
+        self.proposals.dirty_bytes += bytes;
+        if !group.proposals.dirty {
+            group.proposals.dirty = true;
+            self.proposals.dirty.push(at);
+        }
+    }
+
+    /// Whether a `Proposer` may still propose: its epoch is current, and it has had no rejection. Closes it otherwise.
+    pub(crate) fn handle_is_open(&mut self, handle: u64, at: GroupIdx, epoch: Epoch, groups: &Groups) -> bool {
+        let open = groups[at].epoch_of() == Some(epoch) && !self.proposals.closed_handles.contains(&handle)
+            || is(Bug::HandlesStayOpen);
+        if !open {
+            mark(Mark::HandleRefused);
+            self.close_handle(handle);
+        }
+        open
+    }
+
+    /// Closes a `Proposer` after a rejection, so that its later proposals are rejected too.
+    pub(crate) fn close_handle(&mut self, handle: u64) {
+        if self.proposals.closed_handles.len() == CLOSED_HANDLES_MAX {
+            self.proposals.closed_handles.pop_front();
+        }
+        if !self.proposals.closed_handles.contains(&handle) {
+            self.proposals.closed_handles.push_back(handle);
+            assert!(self.proposals.closed_handles.len() <= CLOSED_HANDLES_MAX);
+        }
+    }
+
+    /// Whether no proposal is in flight.
+    pub(crate) fn is_idle(&self, groups: &Groups) -> bool {
+        !self.forwarding.is_busy() && !groups.iter().any(|group| group.under_way().proposals)
+    }
+
+    /// Whether proposals are waiting for a WAL frame, or submissions are waiting to be sent.
+    pub(crate) fn has_open_batches(&self) -> bool {
+        !self.proposals.dirty.is_empty() || self.forwarding.wants_turn()
+    }
+
+    /// The time until which new proposals are delayed for batching, unless an event ends the delay first.
+    pub(crate) fn delays_proposals(&self, now_ns: u64) -> Option<u64> {
+        let refill = self.proposals.refill.wait(now_ns).map(|(until_ns, _)| until_ns);
+        refill.or_else(|| self.proposals.rounds.delay(self.proposals.dirty_bytes, now_ns))
+    }
+
+    /// How many more proposals and submissions would end the batching delay; 0 if no number would.
+    pub(crate) fn awaited_proposals(&self, now_ns: u64) -> u32 {
+        self.proposals.refill.wait(now_ns).map_or(0, |(_, missing)| missing)
+    }
+
+    /// Fails a group's proposals when this node stops leading it. Proposed slots have an unknown outcome; queued
+    /// batches are rejected.
+    pub(crate) fn fail_in_flight(&mut self, at: GroupIdx, groups: &mut Groups) {
+        self.proposals.rounds.give_up();
+        for pending in std::mem::take(&mut groups[at].proposals.pending) {
+            self.proposals.slots -= 1;
+            self.proposals.slot_bytes -= pending.bytes;
+            mark(Mark::FlightUnknown);
+            let error = if is(Bug::UnknownIsToldRefused) {
+                ProposeError::Rejected(Rejection::Stopping)
+            } else {
+                ProposeError::Unknown
+            };
+            pending.runs.into_iter().for_each(|run| self.note_failure(at, run, error, groups));
+        }
+        assert!(self.proposals.slots > 0 || self.proposals.slot_bytes == 0);
+        let ending = groups[at].ending;
+        let leader = groups[at].leader_of();
+        self.reject_open(at, if ending { Rejection::GroupDropped } else { Rejection::NotLeader { leader } }, groups);
+    }
+
+    /// The bytes in all open batches.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.proposals.dirty_bytes
+    }
+
+    /// Keeps a buffer for the next open batch.
+    pub(crate) fn recycle(&mut self, mut spare: Entries) {
+        spare.clear();
+        self.proposals.spare_entries.push(spare);
+    }
+}
+
+/// Resets an empty queue to the start of its buffer, so that it keeps using the same cache lines.
+pub(super) fn rewind<T>(queue: &mut VecDeque<T>) {
+    if queue.is_empty() {
+        queue.clear();
+    }
+}

@@ -1,0 +1,89 @@
+//! Briefly delays the next batch so that callers who just got a response can join it.
+//!
+//! Closed-loop callers on other threads propose again one by one. If the first one started a round, the rest would wait
+//! for the next, and from then on each round would carry only half of them. So the shard waits for them, for at most
+//! half the latency of their last proposals. Waits that time out back off exponentially.
+//!
+//! Invariant: a wait is bounded by [`WAIT_NS_MAX`] and [`CALLERS_MAX`], and a lone caller never starts one.
+
+/// This many callers are enough to amortize a WAL frame.
+const CALLERS_MAX: u32 = 512;
+const WAIT_NS_MAX: u64 = 1_000_000;
+/// The most waits skipped after a timeout.
+const BACKOFF_MAX: u32 = 255;
+
+#[derive(Default, Debug)]
+pub(crate) struct Refill {
+    /// The number of callers that have not proposed again, and the deadline for them.
+    missing: u32,
+    until_ns: u64,
+    /// The number of waits to skip after the next timeout, and the number still to skip.
+    backoff: u32,
+    skips: u32,
+}
+
+impl Refill {
+    /// Records that `callers` got responses in this turn, the last with a latency of `took_ns`.
+    pub(crate) fn note_answered(&mut self, callers: u32, took_ns: u64, now_ns: u64) {
+        if self.missing > 0 {
+            self.missing = (self.missing + callers).min(CALLERS_MAX);
+        } else if callers > 1 && self.skips > 0 {
+            self.skips -= 1;
+        } else if callers > 1 {
+            (self.missing, self.until_ns) = (callers.min(CALLERS_MAX), now_ns + (took_ns / 2).min(WAIT_NS_MAX));
+        }
+    }
+
+    pub(crate) fn note_proposal(&mut self) {
+        if self.missing == 1 {
+            self.backoff /= 2;
+        }
+        self.missing = self.missing.saturating_sub(1);
+    }
+
+    /// Ends a wait that has timed out. Called after the turn's proposals.
+    pub(crate) fn expire(&mut self, now_ns: u64) {
+        debug_assert!(self.missing <= CALLERS_MAX && self.skips <= BACKOFF_MAX);
+        if self.missing > 0 && now_ns >= self.until_ns {
+            (self.missing, self.skips) = (0, self.backoff);
+            self.backoff = (2 * self.backoff + 1).min(BACKOFF_MAX);
+        }
+    }
+
+    /// The deadline of the current wait, and the number of proposals awaited.
+    pub(super) fn wait(&self, now_ns: u64) -> Option<(u64, u32)> {
+        (self.missing > 0 && now_ns < self.until_ns).then_some((self.until_ns, self.missing))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The number of rounds, out of 1,000, in which the batch waits if `returning` of 8 callers propose again in time.
+    fn waits(returning: u32) -> usize {
+        let mut refill = Refill::default();
+        let round = |now_ns: &u64| {
+            refill.note_answered(8, 400, *now_ns);
+            let wait = refill.wait(*now_ns);
+            assert!(wait.is_none_or(|wait| wait == (now_ns + 200, 8)));
+            (0..returning).for_each(|_| refill.note_proposal());
+            assert_eq!(refill.wait(now_ns + 199).is_some(), wait.is_some() && returning < 8);
+            refill.expire(now_ns + 200);
+            wait.is_some()
+        };
+        (1..=1000).map(|round| round * 1000).filter(round).count()
+    }
+
+    #[test]
+    fn callers_are_waited_for_only_while_they_come_back() {
+        assert_eq!([waits(8), waits(7)], [1000, 11]);
+    }
+
+    #[test]
+    fn a_lone_caller_is_never_waited_for() {
+        let mut refill = Refill::default();
+        refill.note_answered(1, 400, 1000);
+        assert_eq!(refill.wait(1000), None);
+    }
+}

@@ -1,0 +1,60 @@
+//! Runs the state machine's `before_propose` hook, which may rewrite or reject entries.
+
+use std::borrow::Cow;
+
+use crate::api::batch::Entries;
+use crate::api::outcome::{Overload, Rejection};
+use crate::marks::{Mark, mark};
+use crate::shard::group::Group;
+use crate::shard::groups::Groups;
+use crate::state::group_idx::GroupIdx;
+
+impl Group {
+    /// Returns the entry to propose; see [`StateMachine::before_propose`](crate::StateMachine::before_propose).
+    pub(super) fn prepare_one<'a>(&mut self, entry: &'a [u8]) -> Result<Cow<'a, [u8]>, Rejection> {
+        if !self.proposals.prepares {
+            return Ok(Cow::Borrowed(entry));
+        }
+        let Some(machine) = self.delivery.machine_mut() else {
+            // The state machine is restoring a checkpoint, or is on an apply thread.
+            return Err(Overload::Machine.rejection());
+        };
+        match machine.before_propose(entry) {
+            Ok(None) => Ok(Cow::Borrowed(entry)),
+            Ok(Some(prepared)) => {
+                mark(Mark::EntryPrepared);
+                Ok(Cow::Owned(prepared))
+            }
+            Err(reason) => {
+                mark(Mark::EntryRefused);
+                tracing::debug!(group = self.names.id, %reason, "before_propose rejected an entry");
+                Err(Rejection::Refused)
+            }
+        }
+    }
+
+    /// Runs the hook on entries that are proposed atomically. Returns `None` if no entry was rewritten.
+    pub(super) fn prepare(&mut self, entries: &Entries) -> Result<Option<Entries>, Rejection> {
+        let mut prepared: Option<Entries> = None;
+        for (position, entry) in entries.iter().enumerate() {
+            let entry = self.prepare_one(entry)?;
+            if prepared.is_none() && matches!(entry, Cow::Owned(_)) {
+                let mut before = Entries::new();
+                entries.iter().take(position).for_each(|entry| before.append_one(entry));
+                prepared = Some(before);
+            }
+            if let Some(prepared) = &mut prepared {
+                prepared.push(&entry).map_err(|_| Rejection::TooLarge)?;
+            }
+        }
+        Ok(prepared)
+    }
+}
+
+/// The positions of the entries that the hook rejects. A forwarded batch merges many callers, and only these fail.
+pub(super) fn refused_positions(at: GroupIdx, entries: &Entries, groups: &mut Groups) -> Vec<u32> {
+    if entries.len() == 1 {
+        return vec![0];
+    }
+    (0..).zip(entries.iter()).filter(|(_, entry)| groups[at].prepare_one(entry).is_err()).map(|(at, _)| at).collect()
+}

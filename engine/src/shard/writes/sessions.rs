@@ -1,0 +1,172 @@
+//! Proposes session commands for clients, and expires idle sessions and old request ids.
+//!
+//! Once per idle timeout, the leader records its applied slot. A session whose last use is no later than the slot
+//! recorded one timeout ago has been idle throughout; a single log entry expires all such sessions. A group gets at
+//! most one such entry per timeout, and none if nothing is due, so idle groups stay quiescent. Request ids expire in
+//! the same way, with their own timeout.
+//!
+//! Invariants:
+//! - Only log entries end sessions. The clock decides only when such an entry is proposed.
+//! - A group has at most one expiry timer of each kind, and that timer is in both `timers` and `due`.
+
+use std::collections::{BTreeSet, HashMap};
+
+use synod_core::Slot;
+
+use crate::api::keep::Keep;
+use crate::config::Config;
+use crate::state::group_idx::GroupIdx;
+
+/// A session or retention command from a client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Ask {
+    Open,
+    Close(u64),
+    /// Sets the log's retention.
+    Keep(Keep),
+}
+
+/// The applied slot when a group's timer started, and when the timer fires.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Noted {
+    slot: Slot,
+    due_ns: u64,
+}
+
+/// Expiry timers for sessions and request ids.
+#[derive(Debug)]
+pub(crate) struct Expiry {
+    pub(super) sessions_max: u64,
+    pub(super) sessions: Periods,
+    /// Uses the clock in `running`.
+    pub(super) requests: Periods,
+    pub(super) running: RunningTime,
+}
+
+/// A clock that advances only while the shard is running. A request whose id expires early may be applied twice, so
+/// neither a clock jump nor a process pause (with retries waiting in the sockets) may count.
+#[derive(Debug, Default)]
+pub(crate) struct RunningTime {
+    ns: u64,
+    last_tick_ns: u64,
+}
+
+impl RunningTime {
+    /// Far longer than the tick interval.
+    const STEP_NS_MAX: u64 = 500_000_000;
+
+    pub(crate) fn tick(&mut self, now_ns: u64) -> u64 {
+        self.ns += now_ns.saturating_sub(self.last_tick_ns).min(Self::STEP_NS_MAX);
+        self.last_tick_ns = now_ns;
+        self.ns
+    }
+}
+
+impl Expiry {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            sessions_max: config.sessions_max as u64,
+            sessions: Periods::new(config.session_idle_seconds),
+            requests: Periods::new(config.request_id_seconds),
+            running: RunningTime::default(),
+        }
+    }
+
+    /// Called when a group applies a session command in `slot`.
+    pub(crate) fn note_session(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
+        self.sessions.note(at, slot, now_ns);
+    }
+
+    /// Called when a group applies a request with an id in `slot`.
+    pub(crate) fn note_request(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
+        self.requests.note(at, slot, self.running.tick(now_ns));
+    }
+
+    /// Restarts a group's timers when this node becomes its leader.
+    pub(crate) fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
+        self.sessions.begin(at, slot, now_ns);
+        self.requests.begin(at, slot, self.running.tick(now_ns));
+    }
+
+    pub(crate) fn forget(&mut self, at: GroupIdx) {
+        self.sessions.forget(at);
+        self.requests.forget(at);
+    }
+}
+
+/// One expiry timer per group.
+#[derive(Debug)]
+pub(crate) struct Periods {
+    idle_ns: u64,
+    noted: HashMap<GroupIdx, Noted>,
+    /// The groups in `timers`, ordered by deadline.
+    due: BTreeSet<(u64, GroupIdx)>,
+}
+
+impl Periods {
+    pub(crate) fn new(idle_seconds: u64) -> Self {
+        Self { idle_ns: idle_seconds.saturating_mul(1_000_000_000), noted: HashMap::new(), due: BTreeSet::new() }
+    }
+
+    /// Starts the group's timer, unless it is running.
+    pub(crate) fn note(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
+        if !self.noted.contains_key(&at) {
+            self.begin(at, slot, now_ns);
+        }
+    }
+
+    /// Starts or restarts the group's timer.
+    pub(crate) fn begin(&mut self, at: GroupIdx, slot: Slot, now_ns: u64) {
+        self.set(at, Noted { slot, due_ns: now_ns.saturating_add(self.idle_ns) });
+    }
+
+    pub(crate) fn set(&mut self, at: GroupIdx, noted: Noted) {
+        self.forget(at);
+        self.noted.insert(at, noted);
+        self.due.insert((noted.due_ns, at));
+        assert_eq!(self.noted.len(), self.due.len());
+    }
+
+    pub(crate) fn forget(&mut self, at: GroupIdx) {
+        if let Some(noted) = self.noted.remove(&at) {
+            debug_assert!(self.due.contains(&(noted.due_ns, at)));
+            self.due.remove(&(noted.due_ns, at));
+        }
+    }
+
+    /// The first group whose timer has fired, and its applied slot when that timer started.
+    pub(super) fn first_due(&self, now_ns: u64) -> Option<(GroupIdx, Slot)> {
+        let (_, at) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
+        Some((*at, self.noted[at].slot))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_due_once_in_an_idle_time() {
+        let mut expiry = Periods::new(1);
+        expiry.note(GroupIdx::new(3), Slot(5), 100);
+        expiry.note(GroupIdx::new(3), Slot(6), 200);
+        assert_eq!(expiry.first_due(1_000_000_099), None);
+        assert_eq!(expiry.first_due(1_000_000_100), Some((GroupIdx::new(3), Slot(5))));
+        expiry.begin(GroupIdx::new(3), Slot(9), 1_000_000_100);
+        assert_eq!(expiry.first_due(2_000_000_099), None);
+        assert_eq!(expiry.first_due(2_000_000_100), Some((GroupIdx::new(3), Slot(9))));
+        expiry.forget(GroupIdx::new(3));
+        assert_eq!(expiry.first_due(u64::MAX), None);
+        assert!(expiry.due.is_empty());
+    }
+
+    #[test]
+    fn a_change_of_leader_counts_anew() {
+        let mut expiry = Periods::new(1);
+        expiry.note(GroupIdx::new(3), Slot(5), 100);
+        expiry.begin(GroupIdx::new(3), Slot(7), 900_000_000);
+        assert_eq!(expiry.first_due(1_100_000_000), None);
+        assert_eq!(expiry.first_due(1_900_000_000), Some((GroupIdx::new(3), Slot(7))));
+        assert_eq!(expiry.due.len(), 1);
+    }
+}

@@ -1,0 +1,534 @@
+//! Steps that drive a replica or span many parts: from a proposal to its slot, and back to its caller.
+
+use std::rc::Rc;
+
+use synod_core::planted::{Bug, is};
+use synod_wal::record::body_crc;
+
+use super::admission::frees_space;
+use super::callers::Callers;
+use super::deferred::{age_and_bytes, awaits_preparation};
+use super::large::LargeEntry;
+use super::proposals::{SESSION_SLOTS_PER_FRAME_MAX, SLOTS_PER_FRAME_MAX};
+use super::rewrite::refused_positions;
+use super::sessions::Ask;
+use crate::api::batch::Entries;
+use crate::api::limits::{
+    GROUP_QUEUE_BYTES_MAX, LARGE_ENTRIES_MAX, PARTS_IN_FLIGHT_MAX, PARTS_MAX, PARTS_PER_FRAME_MAX, SESSION_BYTES,
+    SHARD_QUEUE_BYTES_MAX,
+};
+use crate::api::outcome::{Executed, ExecutedBatch, GroupId, Overload, Rejection};
+use crate::marks::{Mark, mark};
+use crate::metrics::{RecordWeighted, SlotTimes};
+use crate::shard::Shard;
+use crate::shard::group::{OpenBatch, Pending, Reply, Run};
+use crate::shard::groups::prefetch::Work;
+use crate::shard::leadership::transfer::Transfer;
+use crate::shard::request::ShardRequest;
+use crate::state::group_idx::GroupIdx;
+use crate::state::large::{Cutting, LargePermit, PartOf};
+use crate::state::payload::{BatchHeader, Payload, Place};
+use crate::state::sessions::command::{Command, is_command};
+
+impl Shard {
+    /// Delivers outcomes to proposers, then wakes this shard's producers so that they can propose again in this turn.
+    pub(crate) fn deliver_completions(&mut self) {
+        let (mut callers, mut took_ns) = (0, 0);
+        while !self.writes.proposals.completions.is_empty() {
+            let mut completions = std::mem::take(&mut self.writes.proposals.completions);
+            if is(Bug::AnswersAreDropped) {
+                completions.truncate(64);
+            }
+            let (mut completions, mut tasks) = (completions.into_iter(), Callers::default());
+            while let Some((run, at, outcome)) = completions.next() {
+                Callers::prefetch(completions.as_slice());
+                self.writes.proposals.completed += outcome.map_or(0, |_| u64::from(run.count));
+                // Forwarded entries are counted by the leader, not by watching replicas.
+                let is_counted = !matches!(run.reply, Reply::Watched(_));
+                if is_counted {
+                    self.cx.measures.count(run.count, outcome.err());
+                }
+                if is_counted && outcome.is_ok() {
+                    let total = self.cx.now_ns.saturating_sub(run.submitted_ns);
+                    self.cx.phases.total.record_weighted(total, u64::from(run.count));
+                }
+                if outcome.is_ok() && matches!(run.reply, Reply::Awaited(_) | Reply::Callback(_) | Reply::Executed(_)) {
+                    (callers, took_ns) = (callers + 1, self.cx.now_ns.saturating_sub(run.submitted_ns));
+                }
+                match run.reply {
+                    Reply::Local(producer) => self.complete_producer(producer, at, run.tag, run.count, outcome),
+                    Reply::Client(connection, request) => {
+                        self.clients.reply_append(connection, request, outcome, &mut self.cx)
+                    }
+                    Reply::Awaited(caller) => tasks.complete(caller, outcome),
+                    Reply::Callback(reply) => reply(outcome),
+                    Reply::Executed(reply) => reply(outcome.map(|committed| {
+                        let answer = self.groups[at].delivery.answers().take(committed.first_index);
+                        Executed { committed, answer }
+                    })),
+                    Reply::ExecutedBatch(reply) => reply(outcome.map(|committed| ExecutedBatch {
+                        committed,
+                        answers: self.groups[at].delivery.answers().take_all(committed),
+                    })),
+                    Reply::Forwarded(forwarded) => {
+                        self.writes.judge_attempt(*forwarded, outcome, &self.cx, &self.groups, &mut self.peers)
+                    }
+                    Reply::Watched(watched) => outcome.into_iter().for_each(|of| {
+                        self.writes.report_answers(&self.groups[at], &watched, of, &self.cx, &mut self.peers)
+                    }),
+                }
+            }
+        }
+        let (submitters, submitted_ns) = self.writes.forwarding.take_answered();
+        let took_ns = if submitters > 0 { self.cx.now_ns.saturating_sub(submitted_ns) } else { took_ns };
+        self.writes.proposals.refill.note_answered(callers + submitters, took_ns, self.cx.now_ns);
+        self.wake_producers();
+    }
+
+    /// Queues the request if it must wait; otherwise returns it.
+    pub(crate) fn defer(&mut self, group: GroupId, request: ShardRequest) -> Option<ShardRequest> {
+        let Some((_, bytes)) = age_and_bytes(&request) else { return Some(request) };
+        if !awaits_preparation(group, &self.cx, &self.groups) {
+            self.resume_group(group);
+            debug_assert!(self.writes.deferred.of(group).next().is_none(), "no request overtakes a deferred one");
+            return Some(request);
+        }
+        let group_bytes = self.writes.deferred.groups.get(&group).map_or(0, |(_, bytes)| *bytes);
+        if group_bytes + bytes > GROUP_QUEUE_BYTES_MAX || self.writes.deferred.bytes + bytes > SHARD_QUEUE_BYTES_MAX {
+            // The hook is unavailable, so the group will reject the proposal as overloaded.
+            return Some(request);
+        }
+        mark(Mark::ProposalDeferred);
+        let (requests, group_bytes) = self.writes.deferred.groups.entry(group).or_default();
+        requests.push_back(request);
+        (*group_bytes, self.writes.deferred.bytes) = (*group_bytes + bytes, self.writes.deferred.bytes + bytes);
+        None
+    }
+
+    /// Dispatches deferred requests whose state machine is back, or that have timed out.
+    pub(crate) fn resume_deferred(&mut self) {
+        debug_assert_eq!(
+            self.writes.deferred.bytes,
+            self.writes.deferred.groups.values().map(|(_, bytes)| bytes).sum::<usize>()
+        );
+        for group in Vec::from_iter(self.writes.deferred.groups.keys().copied()) {
+            self.resume_group(group);
+        }
+    }
+
+    fn resume_group(&mut self, group: GroupId) {
+        let (awaits, admission, now_ns) =
+            (awaits_preparation(group, &self.cx, &self.groups), self.writes.admission, self.cx.now_ns);
+        while let Some(request) =
+            self.writes.deferred.pop(group, |since_ns| !awaits || admission.is_late(since_ns, now_ns))
+        {
+            self.carry_out(group, request);
+        }
+    }
+
+    /// Like [`Shard::propose`], for user entries: runs the `before_propose` hook, and splits a large entry.
+    pub(crate) fn propose_any(
+        &mut self,
+        at: GroupIdx,
+        mut entries: Entries,
+        session: Option<(u64, u64)>,
+        mut run: Run,
+        permit: Option<LargePermit>,
+    ) -> Result<(), (Run, Rejection)> {
+        if self.groups[at].proposals.prepares && !self.groups[at].is_repeated(session, entries.len()) {
+            if let Err(rejection) =
+                self.writes.admit(&self.groups[at], 0, run.submitted_ns, &self.cx, &self.peers, &self.storage)
+            {
+                return Err((run, rejection));
+            }
+            match self.groups[at].prepare(&entries) {
+                Ok(Some(prepared)) => entries = prepared,
+                Ok(None) => {}
+                Err(rejection) => {
+                    if let (Reply::Forwarded(forwarded), Rejection::Refused) = (&mut run.reply, rejection) {
+                        forwarded.refused = refused_positions(at, &entries, &mut self.groups);
+                    }
+                    return Err((run, rejection));
+                }
+            }
+        }
+        if self.writes.large.cutting.cuts(&entries) {
+            self.propose_large(at, entries, session, run, permit)
+        } else {
+            self.propose(at, &entries, session, run)
+        }
+    }
+
+    /// Queues an entry that must be split.
+    fn propose_large(
+        &mut self,
+        at: GroupIdx,
+        entries: Entries,
+        session: Option<(u64, u64)>,
+        run: Run,
+        permit: Option<LargePermit>,
+    ) -> Result<(), (Run, Rejection)> {
+        assert_eq!(entries.len(), 1, "a large entry has a batch to itself");
+        let Cutting { part_bytes, .. } = self.writes.large.cutting;
+        let refused = match self.writes.admit(
+            &self.groups[at],
+            part_bytes,
+            run.submitted_ns,
+            &self.cx,
+            &self.peers,
+            &self.storage,
+        ) {
+            Err(rejection) => Some(rejection),
+            Ok(()) if entries.bytes.len().div_ceil(part_bytes) > PARTS_MAX => Some(Rejection::TooLarge),
+            Ok(()) if self.writes.large.waiting() >= LARGE_ENTRIES_MAX => Some(self.writes.overloaded(Overload::Large)),
+            Ok(()) => None,
+        };
+        if let Some(rejection) = refused {
+            return Err((run, rejection));
+        }
+        mark(Mark::LargeEntry);
+        self.cx.phases.queue.record_weighted(self.cx.now_ns.saturating_sub(run.submitted_ns), 1);
+        let large = LargeEntry {
+            bytes: Rc::new(entries.bytes),
+            part_bytes,
+            next: 0,
+            origin: None,
+            _permit: permit,
+            _counted: Rc::clone(&self.writes.large.counted),
+        };
+        let weight = large.weight();
+        let session = self.groups[at].session_here(session);
+        let batch = OpenBatch {
+            runs: [run].into(),
+            session,
+            opened_ns: self.cx.now_ns,
+            large: Some(Box::new(large)),
+            ..Default::default()
+        };
+        self.groups[at].proposals.open.push_back(batch);
+        self.writes.note_dirty(at, weight, &mut self.groups);
+        Ok(())
+    }
+
+    /// Proposes the next part of the large entry at the head of a group's queue.
+    fn close_part(&mut self, at: GroupIdx) {
+        let now_ns = self.cx.now_ns;
+        let group = &mut self.groups[at];
+        let origin = group.replica.epoch().expect("only a leader proposes");
+        let batch = group.proposals.open.front_mut().expect("a large entry is first in the queue");
+        let large = batch.large.as_mut().expect("a large entry is first in the queue");
+        let (part, range) = (PartOf { number: large.next, count: large.count() }, large.range());
+        assert!(part.number < part.count && !range.is_empty());
+        assert_eq!(large.origin, (part.number > 0).then_some(origin), "all parts have one ballot");
+        assert!(group.proposals.pending.len() < PARTS_IN_FLIGHT_MAX);
+        large.next += 1;
+        large.origin = Some(origin);
+        let (client, sequence) = batch.session.unwrap_or((0, 0));
+        let header = BatchHeader {
+            entries: 1,
+            bytes: range.len() as u32,
+            crc: body_crc(&[&large.bytes[range.clone()]]),
+            client,
+            sequence,
+            part: Some(part),
+        };
+        let bytes = range.len();
+        let payload = Payload::new(header, Place::Part(Rc::clone(&large.bytes), range));
+        let (opened, mut runs) = (batch.opened_ns, Default::default());
+        if part.is_last() {
+            runs = std::mem::take(&mut batch.runs);
+            let weight = large.weight();
+            group.proposals.open.pop_front();
+            group.proposals.open_bytes -= weight;
+            self.writes.proposals.dirty_bytes -= weight;
+        }
+        let slot = group.replica.log().last().next();
+        let times = SlotTimes { opened, closed: now_ns, ..SlotTimes::default() };
+        self.writes.proposals.slots += 1;
+        self.writes.proposals.slot_bytes += bytes;
+        self.writes.proposals.rounds.add(now_ns);
+        let entries = u32::from(part.is_last());
+        group.proposals.pending.push_back(Pending { slot, origin, runs, entries, bytes, acks: 0, times });
+        self.act(at, &[], |r, out| {
+            r.propose(payload, out);
+        });
+    }
+
+    /// Adds one proposer's entries to the group's open batch. No entry may be large enough to need splitting.
+    pub(crate) fn propose(
+        &mut self,
+        at: GroupIdx,
+        entries: &Entries,
+        session: Option<(u64, u64)>,
+        run: Run,
+    ) -> Result<(), (Run, Rejection)> {
+        let uses_reserve = session.is_some_and(frees_space);
+        let admitted = if uses_reserve {
+            self.writes.admit_command(&self.groups[at], &self.cx, &self.peers, &self.storage)
+        } else {
+            self.writes.admit(
+                &self.groups[at],
+                entries.body_bytes(),
+                run.submitted_ns,
+                &self.cx,
+                &self.peers,
+                &self.storage,
+            )
+        };
+        if let Err(rejection) = admitted {
+            return Err((run, rejection));
+        }
+        let session = self.groups[at].session_here(session);
+        let (now_ns, bytes) = (self.cx.now_ns, entries.body_bytes() - 4);
+        self.cx.phases.queue.record_weighted(now_ns.saturating_sub(run.submitted_ns), u64::from(run.count));
+        let size = (entries.ends.len(), entries.bytes.len());
+        let batch = self.writes.batch_for(&mut self.groups[at], size, session, &self.cx);
+        debug_assert!(batch.large.is_none() && (session.is_none() || batch.runs.is_empty()));
+        batch.entries.append(entries);
+        batch.runs.push(run);
+        self.writes.note_dirty(at, bytes, &mut self.groups);
+        Ok(())
+    }
+
+    /// Proposes one entry from a producer on this shard.
+    pub(crate) fn propose_one(&mut self, at: GroupIdx, entry: &[u8], producer: u32, tag: u64) -> Result<(), Rejection> {
+        let now_ns = self.cx.now_ns;
+        let Cutting { entry_bytes_max, part_bytes } = self.writes.large.cutting;
+        self.writes.admit(
+            &self.groups[at],
+            if entry.len() > entry_bytes_max { part_bytes } else { entry.len() + 4 },
+            now_ns,
+            &self.cx,
+            &self.peers,
+            &self.storage,
+        )?;
+        let entry = &*self.groups[at].prepare_one(entry)?;
+        if entry.len() > entry_bytes_max {
+            let entries = Entries::one(entry).map_err(|_| Rejection::TooLarge)?;
+            let permit = self.writes.large.budget.admit(&entries)?;
+            let run = Run { reply: Reply::Local(producer), tag, count: 1, submitted_ns: now_ns, handle: None };
+            return self.propose_large(at, entries, None, run, permit).map_err(|(_, rejection)| rejection);
+        }
+        let batch = self.writes.batch_for(&mut self.groups[at], (1, entry.len()), None, &self.cx);
+        batch.entries.append_one(entry);
+        match batch.runs.last_mut() {
+            Some(Run { reply: Reply::Local(of), tag: first, count, submitted_ns, handle: None })
+                if *of == producer && *first + u64::from(*count) == tag && *submitted_ns == now_ns =>
+            {
+                *count += 1;
+            }
+            _ => batch.runs.push(Run {
+                reply: Reply::Local(producer),
+                tag,
+                count: 1,
+                submitted_ns: now_ns,
+                handle: None,
+            }),
+        }
+        self.writes.note_dirty(at, entry.len() + 4, &mut self.groups);
+        Ok(())
+    }
+
+    /// Closes open batches into slots and starts WAL frames, as far as the WAL allows. The WAL thus paces batching: one
+    /// slot per group and frame, with no delay timer.
+    pub(crate) fn start_frames(&mut self) {
+        loop {
+            let pending = self.storage.frames().bytes_filling() + self.writes.proposals.dirty_bytes;
+            if (pending == 0 && self.storage.frames().open() == 0) || !self.storage.writer().may_start_frame(pending) {
+                return;
+            }
+            let delays = self.writes.delays_proposals(self.cx.now_ns).is_some();
+            if delays && self.storage.frames().open() == 0 {
+                mark(Mark::RoundAwaited);
+                return;
+            }
+            let is_first = self.writes.proposals.slots == 0;
+            if self.storage.frames().open() < 2 && !delays {
+                self.close_batches();
+            }
+            if self.storage.format_failed() {
+                return;
+            }
+            if self.storage.frames().open() == 0 {
+                return;
+            }
+            // No earlier slots await votes, so blocking the thread on this write delays nothing.
+            let alone = (is_first || self.writes.proposals.slots <= 1) && self.storage.frames().open() == 1;
+            self.storage.submit_frame(alone, &self.cx, &mut self.groups, &mut self.peers);
+        }
+    }
+
+    fn close_batches(&mut self) {
+        let dirty = std::mem::take(&mut self.writes.proposals.dirty);
+        let mut again = Vec::new();
+        let mut parts = 0;
+        let has_reserve = self.storage.writer().has_reserve();
+        let slots_max = self.writes.proposals.slots + SLOTS_PER_FRAME_MAX;
+        let waits = |&(step, at): &(usize, &GroupIdx)| {
+            if self.writes.proposals.slots >= slots_max {
+                return true;
+            }
+            self.groups.prefetch(Work::Close, step, |step| dirty.get(step).copied());
+            let part_waits = parts >= PARTS_PER_FRAME_MAX || self.groups[*at].part_waits();
+            let quorum_is_leaving = self.leadership.quorum_is_leaving(&self.groups[*at], &self.cx, &self.peers);
+            let group = &mut self.groups[*at];
+            let Some(batch) = group.proposals.open.front() else {
+                debug_assert_eq!(group.proposals.open_bytes, 0);
+                group.proposals.dirty = false;
+                return false;
+            };
+            if !has_reserve && group.kind.is_visible() {
+                mark(Mark::ReserveKept);
+                return true;
+            }
+            let (bytes, is_large) = (batch.next_bytes(), batch.large.is_some());
+            if group.transfer.as_ref().is_some_and(Transfer::holds) && !batch.has_begun() || quorum_is_leaving {
+                return true;
+            }
+            if !group.replica.can_propose() || !self.storage.frames().fits(bytes) {
+                if group.replica.can_propose() {
+                    mark(Mark::FrameFull);
+                }
+                return true;
+            }
+            if self.writes.proposals.slot_bytes + bytes > self.storage.memory().window_bytes
+                && self.writes.proposals.slots > 0
+            {
+                mark(Mark::ShardWindowFull);
+                return true;
+            }
+            if is_large {
+                if part_waits {
+                    mark(Mark::PartWaits);
+                    return true;
+                }
+                parts += 1;
+                self.close_part(*at);
+            } else {
+                let batch = group.proposals.open.pop_front().expect("the queue is not empty");
+                let session = batch.session;
+                self.close_batch(*at, batch);
+                self.close_neighbours(*at, session);
+            }
+            let group = &mut self.groups[*at];
+            group.proposals.dirty = !group.proposals.open.is_empty();
+            if group.proposals.dirty {
+                // Round-robin: requeue behind the groups that got no slot.
+                again.push(*at);
+            }
+            false
+        };
+        let mut dirty: Vec<GroupIdx> = dirty.iter().enumerate().filter(waits).map(|(_, at)| *at).collect();
+        dirty.append(&mut again);
+        dirty.append(&mut self.writes.proposals.dirty);
+        self.writes.proposals.dirty = dirty;
+        debug_assert!(!self.writes.proposals.dirty.is_empty() || self.writes.proposals.dirty_bytes == 0);
+    }
+
+    /// A session's batch needs a slot of its own. Closes the adjacent batches into the same WAL frame, so that a
+    /// group's sessions do not cost a frame each.
+    fn close_neighbours(&mut self, at: GroupIdx, mut previous: Option<(u64, u64)>) {
+        let is_users = |session: Option<(u64, u64)>| session.is_some_and(|(id, _)| !is_command(id));
+        for _ in 1..SESSION_SLOTS_PER_FRAME_MAX {
+            let group = &mut self.groups[at];
+            let Some(next) = group.proposals.open.front().filter(|next| is_users(previous) || is_users(next.session))
+            else {
+                return;
+            };
+            let bytes = next.next_bytes();
+            let fits = self.storage.frames().fits(bytes)
+                && self.writes.proposals.slot_bytes + bytes <= self.storage.memory().window_bytes;
+            if next.large.is_some() || !fits || !group.replica.can_propose() {
+                return;
+            }
+            let batch = group.proposals.open.pop_front().expect("the queue is not empty");
+            previous = batch.session;
+            self.close_batch(at, batch);
+        }
+    }
+
+    fn close_batch(&mut self, at: GroupIdx, batch: OpenBatch) {
+        debug_assert!(batch.large.is_none() && !batch.runs.is_empty());
+        let OpenBatch { entries, runs, session, opened_ns, large: _ } = batch;
+        let group = &mut self.groups[at];
+        group.proposals.open_bytes -= entries.body_bytes() - 4;
+        self.writes.proposals.dirty_bytes -= entries.body_bytes() - 4;
+        let (client, sequence) = session.unwrap_or((0, 0));
+        let crc = entries.with_parts(body_crc);
+        let count = entries.len() as u32;
+        let header =
+            BatchHeader { entries: count, bytes: entries.body_bytes() as u32, crc, client, sequence, part: None };
+        let local: u64 = runs.iter().filter(|r| matches!(r.reply, Reply::Local(_))).map(|r| u64::from(r.count)).sum();
+        if local > 0 {
+            // Local producers append directly to the batch, so their queueing time is 0.
+            self.cx.phases.queue.record_weighted(0, local);
+        }
+        let origin = group.replica.epoch().expect("only a leader proposes");
+        let slot = group.replica.log().last().next();
+        let times = SlotTimes { opened: opened_ns, closed: self.cx.now_ns, ..SlotTimes::default() };
+        let bytes = entries.body_bytes();
+        self.writes.proposals.slots += 1;
+        self.writes.proposals.slot_bytes += bytes;
+        self.writes.proposals.rounds.add(self.cx.now_ns);
+        group.proposals.pending.push_back(Pending { slot, origin, runs, entries: count, bytes, acks: 0, times });
+        let payload = Payload::new(header, Place::Closed(entries));
+        self.act(at, &[], |r, out| {
+            r.propose(payload, out);
+        });
+    }
+
+    /// Proposes a session or retention command for a client.
+    pub(crate) fn ask(&mut self, at: GroupIdx, ask: Ask, run: Run) -> Result<(), (Run, Rejection)> {
+        let group = &self.groups[at];
+        // At `sessions_max` a new session replaces another.
+        let adds = ask == Ask::Open && (group.apply.sessions.len() as u64) < self.writes.expiry.sessions_max;
+        if adds
+            && group.replica.epoch().is_some()
+            && !self.storage.admit_to_summary(SESSION_BYTES, &self.cx, &self.groups)
+        {
+            return Err((run, Overload::Log.rejection()));
+        }
+        let command = match ask {
+            Ask::Open => Command::Open { sessions_max: self.writes.expiry.sessions_max },
+            Ask::Close(session) => Command::Close { session: session ^ self.groups[at].kind.session_mark() },
+            Ask::Keep(keep) => Command::Keep(keep),
+        };
+        self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run)
+    }
+
+    /// Proposes the expiry of idle sessions and old request ids, in the groups that this node leads.
+    pub(crate) fn expire_sessions(&mut self) {
+        while let Some((at, unused_since)) = self.writes.expiry.sessions.first_due(self.cx.now_ns) {
+            let apply = &self.groups[at].apply;
+            match apply.sessions.len() {
+                0 => self.writes.expiry.sessions.forget(at),
+                _ => self.writes.expiry.sessions.begin(at, apply.slot, self.cx.now_ns),
+            }
+            if apply.sessions.any_idle_since(unused_since) {
+                self.propose_expiry(at, Command::Expire { unused_since });
+            }
+        }
+        let running_ns = self.writes.expiry.running.tick(self.cx.now_ns);
+        while let Some((at, through)) = self.writes.expiry.requests.first_due(running_ns) {
+            let apply = &self.groups[at].apply;
+            let oldest = apply.requests.as_ref().and_then(|requests| requests.oldest());
+            match oldest {
+                None => self.writes.expiry.requests.forget(at),
+                Some(_) => self.writes.expiry.requests.begin(at, apply.slot, running_ns),
+            }
+            if oldest.is_some_and(|(slot, _)| slot <= through) {
+                self.propose_expiry(at, Command::ForgetRequests { through });
+            }
+        }
+    }
+
+    /// If the command is rejected, or lost in a leader change, it is retried one timeout later.
+    fn propose_expiry(&mut self, at: GroupIdx, command: Command) {
+        if self.groups[at].epoch_of().is_some() {
+            let reply = Reply::Callback(Box::new(|_| ()));
+            let run = Run { reply, tag: 0, count: 0, submitted_ns: self.cx.now_ns, handle: None };
+            let _ =
+                self.propose(at, &Entries::one(b"").expect("an empty entry always fits"), Some(command.header()), run);
+        }
+    }
+}
