@@ -1,15 +1,15 @@
-//! Checkers of what clients, replicas and acceptors saw. They know the promises of the product and none of its code.
+//! Black-box checkers for what clients, replicas and acceptors observe. They share no code with the product.
 //!
-//! | checker | fed with | promises |
+//! | checker | input | checks |
 //! |---|---|---|
-//! | [`log::check`] | a [`history::History`] of clients and the agreed log | linearizable, in order per handle, nothing lost, duplicated or made up; O(n log n), for all operations |
-//! | [`wgl::check`] | the same | linearizable: a second opinion by another's search, over windows |
-//! | [`stream::Streams`] | what each replica hands to its state machine | no gap, the same on all replicas, once per session and sequence |
-//! | [`oracle::Oracle`] | durable votes and promises | one value per slot and per ballot, votes never go back |
-//! | [`porcupine`] | the same as [`log::check`] | none of its own: a text that the Porcupine checker reads |
+//! | [`log::check`] | a client [`history::History`] and the agreed log | linearizability, order per handle, no lost, duplicate or phantom entry; O(n log n) |
+//! | [`wgl::check`] | the same | linearizability, by an independent search over windows of the history |
+//! | [`stream::Streams`] | the entries that each replica applies | no gap, equal on all replicas, at most once per session and sequence |
+//! | [`oracle::Oracle`] | durable votes and promises | one value per slot and per ballot; votes never regress |
+//! | [`porcupine`] | the same as [`log::check`] | nothing itself: exports the history for the Porcupine checker |
 //!
-//! A violation is a typed error that names the operations involved. [`sample`] makes valid histories at random, to test the
-//! checkers themselves.
+//! A violation is a typed error that names the operations involved. [`sample`] generates random valid histories, to
+//! test the checkers themselves.
 
 pub mod history;
 pub mod log;

@@ -1,16 +1,16 @@
-//! Tests across crates, and what they are made of.
+//! Cross-crate tests and their harnesses.
 //!
-//! - [`sim`]: whole clusters on a simulated network, disk and clock, driven by a seed; [`disk`] is its disk.
-//! - [`chaos`]: real processes under real faults: kills, pauses, partitions, disks that fail.
-//! - [`check`]: checkers of histories, streams and votes.
-//! - [`fuzz`]: every decoder under arbitrary bytes.
-//! - [`model`]: the real core under a model checker.
-//! - [`schedules`]: what takes exact timing, on a few [`shards`] driven by hand.
-//! - [`placed`]: larger clusters of such shards, whose groups move between nodes.
-//! - [`orders`]: an operator's orders to real nodes.
-//! - [`relay`]: TCP that stalls; [`small_disk`]: a disk that fills up.
-//! - [`Cluster`]: a cluster in this process, over real disks and sockets. It waits with a generous limit and reports what
-//!   it waited for; no test asserts a duration.
+//! - [`sim`]: deterministic simulation of whole clusters (network, disks, clocks) from a seed; [`disk`] is its disk.
+//! - [`chaos`]: real processes under real faults: kills, pauses, partitions, disk errors.
+//! - [`check`]: checkers for client histories, applied entries and Paxos votes.
+//! - [`fuzz`]: fuzz targets for every decoder.
+//! - [`model`]: model checking of the production Paxos core.
+//! - [`schedules`]: scripted scenarios that need exact timing, on the [`shards`] driver.
+//! - [`placed`]: placement tests: larger simulated clusters whose replicas move between nodes.
+//! - [`orders`]: admin commands to real nodes.
+//! - [`relay`]: a TCP proxy that can stall; [`small_disk`]: a file system that fills up.
+//! - [`Cluster`]: an in-process cluster on real disks and sockets. Waits have a generous timeout; no test asserts a
+//!   duration.
 
 pub mod chaos;
 pub mod check;
@@ -33,7 +33,7 @@ pub mod sim;
 pub mod small_disk;
 pub mod sums;
 
-/// The programs on these pages compile.
+/// Compiles the examples in these pages as doc tests.
 #[cfg(doctest)]
 mod pages {
     #[doc = include_str!("../../docs/client.md")]
@@ -55,16 +55,16 @@ use std::time::{Duration, Instant};
 use synod::{Config, Entries, Event, Handle, Member, Node, Options, ProposeError, new_cluster_id};
 use synod_transport::hello::{Hello, Role};
 
-/// How long anything may take before a test gives up.
+/// The timeout of every wait in a test.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Segment size of the tests' logs, in MiB. Small, because segments are zeroed before use and many nodes start.
 pub const SEGMENT_MIB: u64 = 8;
 
-/// Waits until something holds.
+/// Polls until `holds` returns true.
 ///
 /// # Panics
-/// With `what`, when it does not in time.
+/// With the message `what`, on timeout.
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !holds() {
@@ -73,7 +73,7 @@ pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Asks for a page. Returns the status and the whole answer; `None` if there is none.
+/// Sends an HTTP GET. Returns the status code and the raw response, or `None` if the request fails.
 pub fn http_get(address: SocketAddr, path: &str, accept: &str) -> Option<(u16, String)> {
     use std::io::{Read, Write};
     let (mut stream, mut answer) = (std::net::TcpStream::connect(address).ok()?, String::new());
@@ -83,29 +83,29 @@ pub fn http_get(address: SocketAddr, path: &str, accept: &str) -> Option<(u16, S
     Some((answer.split(' ').nth(1)?.parse().ok()?, answer))
 }
 
-/// The first words of a stranger that dials shard 0 of node 1; a test changes the field that it is about.
+/// A valid hello for shard 0 of node 1. A test overrides the field under test.
 pub fn hello(role: Role, cluster: u128, node: u64) -> Hello {
     Hello { node, incarnation: 1, boot: 1, shard_count: 1, first_shards: 1, groups: 1, ..Hello::bare(role, cluster, 1) }
 }
 
-/// A cluster in this process. Its directory is removed with it.
+/// An in-process cluster. Dropping it deletes the data directories.
 pub struct Cluster {
-    /// The nodes' configurations, by node number less one.
+    /// The node configs, indexed by node id - 1.
     pub configs: Vec<Config>,
-    /// The running nodes, by node number less one; a stopped one is `None`.
+    /// The nodes, indexed by node id - 1; `None` while stopped.
     pub nodes: Vec<Option<Node>>,
-    /// Sessions by group and by the number that a test gives them.
+    /// Session ids by group and client number.
     sessions: Mutex<HashMap<(u64, u64), u64>>,
     dir: tempfile::TempDir,
 }
 
-/// The first port of this process's addresses: below those that the system uses for outgoing connections.
+/// The first port that `free_addresses` hands out.
 const FIRST_PORT: u16 = 10_000;
-/// The lowest port at which the system may begin with those.
+/// The kernel's ephemeral port range starts at or above this port.
 const LAST_PORT: u16 = 32_000;
 
-/// Loopback addresses that nobody else takes, not even while their node is down: the host part is derived from this
-/// process's id, and outgoing connections use neither these hosts nor these ports.
+/// Loopback addresses that stay free even while their node is down: the IP address derives from the process id, and
+/// outgoing connections use neither that address nor these ports.
 ///
 /// # Panics
 /// When this process has used all of its ports.
@@ -122,12 +122,12 @@ pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
     std::iter::repeat_with(address).filter(|address| TcpListener::bind(address).is_ok()).take(count).collect()
 }
 
-/// What a node's listener has heard.
+/// The events that a node's event listener has received.
 #[derive(Clone, Debug, Default)]
 pub struct Heard(Arc<Mutex<Vec<Event>>>);
 
 impl Heard {
-    /// All of it, in order.
+    /// All events so far, in order.
     ///
     /// # Panics
     /// When the listener has panicked.
@@ -135,10 +135,10 @@ impl Heard {
         self.0.lock().expect("no holder panics").clone()
     }
 
-    /// Waits until this many events that match `is_it` were heard.
+    /// Waits until `times` events match `is_it`.
     ///
     /// # Panics
-    /// When they do not come in time.
+    /// On timeout.
     pub fn wait(&self, times: usize, is_it: impl Fn(&Event) -> bool) {
         let end = Instant::now() + PATIENCE;
         while self.all().iter().filter(|event| is_it(event)).count() < times {
@@ -179,7 +179,7 @@ impl Cluster {
         Self { configs, nodes, sessions: Mutex::default(), dir }
     }
 
-    /// Where the nodes' directories are.
+    /// The parent of the nodes' data directories.
     pub fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
@@ -194,7 +194,7 @@ impl Cluster {
         self.start_with(node, Options { machines: Some(sums.machines(node)), ..Options::default() });
     }
 
-    /// Starts a stopped node, with or without state machines, and returns what its listener hears.
+    /// Starts a stopped node, with or without state machines, and records its events.
     pub fn start_heard(&mut self, node: u64, sums: Option<&sums::Sums>) -> Heard {
         let heard = Heard::default();
         let told = Arc::clone(&heard.0);
@@ -225,7 +225,7 @@ impl Cluster {
         self.nodes[node as usize - 1].as_ref().expect("it runs").handle()
     }
 
-    /// The node that leads a group and takes its proposals.
+    /// Waits until the group has a leader that accepts proposals, and returns that node.
     pub fn leader(&self, group: u64) -> Handle {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
@@ -240,7 +240,7 @@ impl Cluster {
         panic!("group {group} has no leader after {PATIENCE:?}: {replicas:?}");
     }
 
-    /// The id of the session that a test gives this number; it is opened at first use.
+    /// The session id of `client` in the group. Opens the session on first use.
     pub fn session(&self, group: u64, client: u64) -> u64 {
         let mut sessions = self.sessions.lock().expect("no holder panics");
         let open = || {
@@ -255,7 +255,8 @@ impl Cluster {
         *sessions.entry((group, client)).or_insert_with(open)
     }
 
-    /// Commits entries exactly once, whoever leads: in the session of `client`; `sequence` is that of the first entry.
+    /// Commits entries exactly once in the session of `client`, retrying across leader changes. `sequence` numbers the
+    /// first entry.
     pub fn commit(&self, group: u64, client: u64, sequence: u64, entries: &Entries) {
         let session = self.session(group, client);
         let end = Instant::now() + PATIENCE;
@@ -263,7 +264,7 @@ impl Cluster {
             let outcome = self.leader(group).propose_in_session(group, session, sequence, entries.clone()).wait();
             match outcome {
                 Ok(_) | Err(ProposeError::Duplicate) => return,
-                // The leader has changed; within a session it is safe to repeat the proposal.
+                // The leader has changed. The session deduplicates the retry.
                 Err(ProposeError::Rejected(_) | ProposeError::Unknown | ProposeError::Superseded)
                     if Instant::now() < end => {}
                 Err(error) => panic!("group {group}, sequence {sequence}: {error}"),
@@ -290,7 +291,7 @@ impl Cluster {
     }
 }
 
-/// Even nodes get the portable driver, so that every test of a cluster covers both drivers together.
+/// Even-numbered nodes get the portable I/O driver, so that every cluster test mixes both drivers.
 pub fn mixed_driver(node: u64) -> synod::IoDriver {
     if node.is_multiple_of(2) { synod::IoDriver::Portable } else { synod::IoDriver::Auto }
 }

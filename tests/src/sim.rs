@@ -1,8 +1,9 @@
-//! The simulator: whole clusters in one thread, on a simulated network, disk and clock, driven by a seed.
+//! Deterministic simulation: whole clusters in one thread, with simulated network, disks and clocks, driven by a seed.
 //!
-//! It runs the production code of core, shard, log and frames ([`synod::simulation`]) and takes the place of the drivers. A
-//! seed draws a [`plan::Plan`]; a [`world::World`] carries it out, first with everything failing, then with a quorum healed
-//! and the rest broken for good, then with everything healed; an [`observe::Observer`] judges what it sees.
+//! The core, shard, WAL and framing are production code ([`synod::simulation`]); only the I/O drivers are replaced. A
+//! seed generates a [`plan::Plan`]. A [`world::World`] runs the plan in three phases: safety (any fault may occur),
+//! liveness (a quorum is healed, the other nodes stay faulty) and convergence (all nodes are healed). An
+//! [`observe::Observer`] checks the invariants.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -32,19 +33,19 @@ pub mod world;
 use plan::{FAULTS, Plan, S};
 use world::{Report, World};
 
-/// The plans that failed once: those in `tests/seeds.txt`, which says why each is there.
+/// The regression plans in `tests/seeds.txt`, each of which once found a bug.
 ///
 /// # Panics
-/// When a line in that file is no plan.
+/// If a line of that file does not parse.
 pub fn kept() -> Vec<Plan> {
     let lines = include_str!("../seeds.txt").lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     lines.map(|line| line.parse().unwrap_or_else(|error| panic!("tests/seeds.txt: {error}: {line}"))).collect()
 }
 
-/// Runs a plan; a panic of the code under test is a failure like any other.
+/// Runs a plan. A panic in the code under test is returned as a failure.
 ///
 /// # Errors
-/// What went wrong, and when.
+/// The violation and its simulated time.
 pub fn run(plan: &Plan, print: bool) -> Result<Report, String> {
     let run = || World::new(plan.clone(), print).run();
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
@@ -55,7 +56,7 @@ pub fn run(plan: &Plan, print: bool) -> Result<Report, String> {
     })
 }
 
-/// A failing plan made smaller: fewer kinds of faults and less time, as long as it still fails. Returns the plan and the
+/// Shrinks a failing plan: removes fault kinds and shortens the run while it still fails. Returns the plan and its
 /// failure.
 pub fn shrink(plan: &Plan, failure: String) -> (Plan, String) {
     let (mut best, mut failure) = (plan.clone(), failure);

@@ -1,5 +1,4 @@
-//! Plants each bug in turn and runs seeds until the simulator catches it. If it never does, the tests are blind to that
-//! bug, and the run fails.
+//! Mutation testing: enables each planted bug in turn, and fails if no schedule or seed catches it.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,7 +12,7 @@ use synod_sim::schedules::{self, Schedule};
 use synod_sim::sim::plan::Plan;
 use synod_sim::sim::run;
 
-/// Proves that the simulator can fail: plants bugs on purpose, one at a time, and counts the seeds until each is caught.
+/// Tests the simulator itself: enables planted bugs one at a time, and counts the seeds needed to catch each.
 #[derive(Parser)]
 struct Args {
     /// Seeds to try for each bug.
@@ -22,10 +21,10 @@ struct Args {
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Only the bugs whose names contain this; `none` runs the seeds without a bug, and none may fail.
+    /// Test only the bugs whose names contain this text. `none` runs the seeds without a bug, and all must pass.
     #[arg(long, default_value = "")]
     only: String,
-    /// Write the seeds that caught bugs to `tests/planted-seeds.txt`, where the next run looks first.
+    /// Save the seeds that caught bugs in `tests/planted-seeds.txt`; the next run tries them first.
     #[arg(long)]
     remember: bool,
 }
@@ -62,9 +61,9 @@ fn remembered() -> BTreeMap<String, u64> {
 enum Caught {
     /// By these schedules.
     BySchedules(Vec<&'static str>),
-    /// With this seed, and how.
+    /// By this seed, with this failure.
     BySeed(u64, String),
-    /// Not at all, or not by this schedule, which claims to show it.
+    /// Not at all, or not by this schedule, which claims to catch it.
     Not(Option<&'static str>),
 }
 
@@ -155,7 +154,7 @@ fn main() -> ExitCode {
     if escaped == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Plants a bug in core, shard and log.
+/// Enables a bug in the core, the shard and the WAL.
 fn plant_everywhere(bug: Option<AnyBug>) {
     use synod_wal::planted::Bug as WalBug;
     plant_any(bug);
@@ -169,7 +168,7 @@ fn plant_everywhere(bug: Option<AnyBug>) {
     });
 }
 
-/// The first seed that catches a bug, and how.
+/// The first seed that catches a bug, and its failure.
 fn hunt(args: &Args, bug: Option<AnyBug>) -> Option<(u64, String)> {
     plant_everywhere(bug);
     let next = AtomicU64::new(args.from);

@@ -15,11 +15,11 @@ use synod_sim::sim::plan::{FAULTS, Plan, S};
 use synod_sim::sim::{kept, run, shrink, world::Report};
 use tracing_subscriber::EnvFilter;
 
-/// How many times the requested number of seeds may be run until each rare branch was taken.
+/// With `--require-marks`, the limit on seeds as a multiple of `--seeds`.
 const MARKS_WITHIN: u64 = 10;
 
-/// Runs simulated clusters and judges them. Every seed draws a cluster, a load and a mix of faults of its own; a failing
-/// one is made smaller and printed as a command that replays it.
+/// Simulates clusters and checks their invariants. Each seed generates a cluster, a workload and a mix of faults. A
+/// failing seed is shrunk and printed as a command that replays it.
 #[derive(Parser)]
 struct Args {
     /// How many seeds to run.
@@ -28,7 +28,7 @@ struct Args {
     /// Run seeds for this long instead.
     #[arg(long, conflicts_with_all = ["seeds", "seed", "plan", "require_marks"])]
     seconds: Option<u64>,
-    /// Append the plan of each failing seed to this file, in the form of `tests/seeds.txt`.
+    /// Append the plan of each failing seed to this file, in the format of `tests/seeds.txt`.
     #[arg(long, value_name = "FILE")]
     failures: Option<PathBuf>,
     /// The first seed.
@@ -37,35 +37,35 @@ struct Args {
     /// Run only this seed.
     #[arg(long, conflicts_with_all = ["seeds", "from", "plan"])]
     seed: Option<u64>,
-    /// Run only this plan: the line that a failure prints, or one of `tests/seeds.txt`.
+    /// Run only this plan: the line that a failure prints, or a line of `tests/seeds.txt`.
     #[arg(long, conflicts_with_all = ["seeds", "from"])]
     plan: Option<Plan>,
-    /// Print the plan and the events of the seed or plan, without turns and ticks.
+    /// With --seed or --plan: print the plan and all events except turns, ticks and client steps.
     #[arg(long)]
     print: bool,
-    /// Kinds of faults to leave out, by their names in the summary of a run.
+    /// Fault kinds to disable.
     #[arg(long, value_delimiter = ',', value_parser = clap::builder::PossibleValuesParser::new(FAULTS))]
     without: Vec<String>,
-    /// Run the seeds on clusters of 3 to 12 nodes whose groups move between them.
+    /// Simulate clusters of 3 to 12 nodes whose replicas move between nodes.
     #[arg(long, conflicts_with_all = ["plan", "print", "without", "require_marks"])]
     placement: bool,
-    /// Show what a node has to do in a cluster of so many nodes and groups, with so many entries per group every 5 ms.
+    /// Print a node's load in a cluster of NODES nodes and GROUPS groups, with ENTRIES entries per group every 5 ms.
     #[arg(long, exclusive = true, num_args = 3, value_names = ["NODES", "GROUPS", "ENTRIES"], action = clap::ArgAction::Set)]
     cost: Vec<usize>,
     /// Threads; by default one per core.
     #[arg(long)]
     threads: Option<usize>,
-    /// Go on with further seeds until each rare branch of the product was taken, and fail if ten times as many are not
+    /// Run more seeds until every coverage mark (a rare branch in the product) is hit. Fail if ten times --seeds is not
     /// enough.
     #[arg(long)]
     require_marks: bool,
-    /// One seed in this many is run twice, and must repeat event by event.
+    /// Determinism check: run one seed in this many twice, and require identical events.
     #[arg(long, default_value_t = 100)]
     twice_every: u64,
 }
 
 impl Args {
-    /// Whether a seed is beyond those that were asked for.
+    /// Whether a seed is beyond the requested count or duration.
     fn is_done(&self, seed: u64, began: Instant) -> bool {
         self.seconds.map_or(seed >= self.from + self.seeds, |seconds| began.elapsed().as_secs() >= seconds)
     }
@@ -162,7 +162,7 @@ fn placement(args: &Args) -> ExitCode {
 fn one(args: &Args, plan: &Plan) -> ExitCode {
     if args.print {
         println!("{plan:#?}");
-        // What the nodes log, as far as `RUST_LOG` asks for it.
+        // Shows the nodes' logs, filtered by `RUST_LOG`.
         tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).without_time().with_ansi(false).init();
     }
     match run(plan, args.print) {

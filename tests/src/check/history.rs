@@ -1,9 +1,9 @@
-//! What clients asked of one group's log, and what they were answered.
+//! The history of client operations on one group's log: invocations and responses.
 //!
-//! Invariants: events are recorded in the order in which they happen, so times never go back. The order of two events is
-//! the order of recording, not the time: one nanosecond may hold many events. With many threads, a mutex around the history
-//! keeps this true, if an invocation is recorded before it is sent and a return after it has arrived. Memory is bounded by
-//! [`Limits`]; a full history reports that, since what it does not hold is not checked.
+//! Invariants: events are recorded in the order in which they happen, so times never decrease. Events are ordered by
+//! their event number, not by time: one nanosecond may hold many. With several threads, a mutex around the history
+//! preserves this, if each invocation is recorded before it is sent and each response after it arrives. [`Limits`]
+//! bounds memory; a full history returns an error, because further operations would go unchecked.
 
 use std::fmt;
 
@@ -22,11 +22,11 @@ impl Default for Limits {
     }
 }
 
-/// The history has reached a limit: what follows would go unchecked.
+/// The history has reached a limit, so further operations would go unchecked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the history of group {group} is full: raise its limits, or run shorter")]
 pub struct Full {
-    /// Whose history.
+    /// The group.
     pub group: u64,
 }
 
@@ -37,32 +37,32 @@ pub struct Span {
     pub invoked: u64,
     /// Nanoseconds at return; [`NEVER`] if it has not returned.
     pub returned: u64,
-    /// The place of the invocation among all events of the history.
+    /// The event number of the invocation.
     pub call: u32,
-    /// The place of the return among them; [`OPEN`] if it has not returned.
+    /// The event number of the return; [`OPEN`] if it has not returned.
     pub end: u32,
 }
 
-/// The return time of what never returned.
+/// The return time of an operation that never returned.
 pub const NEVER: u64 = u64::MAX;
-/// The place of a return that never came.
+/// The event number of a return that never happened.
 pub const OPEN: u32 = u32::MAX;
 
-/// What became of an append.
+/// The outcome of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// It is in the log, at this index.
     Committed {
-        /// The index that was answered.
+        /// The index in the response.
         index: u64,
     },
-    /// It is in the log, but the answer had no index (a session's duplicate).
+    /// It is in the log, but the response had no index (a session's duplicate).
     Duplicate,
     /// Never proposed: it never takes effect.
     Rejected,
     /// Another value took its place: it never takes effect.
     Superseded,
-    /// It may or may not take effect, now or later. Also what has not returned.
+    /// It may or may not take effect, now or later. Also the outcome of an append that has not returned.
     Unknown,
 }
 
@@ -73,16 +73,16 @@ pub struct Append {
     pub span: Span,
     /// Identifies the entry: no two appends share it.
     pub payload: u64,
-    /// What became of it.
+    /// The outcome.
     pub outcome: Outcome,
-    /// Who asked.
+    /// The invoking client.
     pub client: u32,
     /// The ordered proposer that it went through; 0 for none.
     pub handle: u32,
 }
 
 impl Append {
-    /// The place of the return, if the append is known to have taken effect by then.
+    /// The event number of the return, if the append is known to have taken effect by then; otherwise [`OPEN`].
     pub fn end(&self) -> u32 {
         match self.outcome {
             Outcome::Committed { .. } | Outcome::Duplicate => self.span.end,
@@ -91,7 +91,7 @@ impl Append {
     }
 }
 
-/// What a read promises.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Freshness {
     /// The state at one instant between invocation and return.
@@ -113,9 +113,9 @@ pub struct Read {
     pub tail: Option<u64>,
     /// The index of the first entry returned, if there was any.
     pub first: u64,
-    /// What it promises.
+    /// The consistency level.
     pub freshness: Freshness,
-    /// Who asked.
+    /// The invoking client.
     pub client: u32,
     start: u32,
     count: u32,
@@ -127,17 +127,17 @@ impl Read {
         if self.count == 0 { 0 } else { self.first + u64::from(self.count) - 1 }
     }
 
-    /// The length that the log has at least, according to the read.
+    /// The lower bound on the log's length that the read proves.
     pub fn seen(&self) -> u64 {
         self.tail.unwrap_or(0).max(self.last())
     }
 
-    /// The exact length of the log at some instant of the read, if it promises one.
+    /// The exact length of the log at some instant during the read, if the read is linearizable.
     pub fn exact(&self) -> Option<u64> {
         self.tail.filter(|_| self.freshness == Freshness::Linearizable)
     }
 
-    /// Whether it was answered.
+    /// Whether the read has returned.
     pub fn has_returned(&self) -> bool {
         self.span.end != OPEN
     }
@@ -166,13 +166,13 @@ pub struct History {
 impl History {
     /// An empty history.
     pub fn new(group: u64, limits: Limits) -> Self {
-        // Places must be able to number four events per pair of an append and a read, and also the entries.
+        // Event numbers (two per append and two per read) and entry offsets must fit in a `u32`.
         assert!(limits.operations < (OPEN / 4) as usize);
         assert!(limits.entries_read < OPEN as usize);
         Self { group, limits, now: 0, events: 0, appends: Vec::new(), reads: Vec::new(), entries: Vec::new() }
     }
 
-    /// A client asks to append; `handle` names its ordered proposer, if it goes through one (never 0).
+    /// Records the invocation of an append. `handle` is its ordered proposer, if any (never 0).
     pub fn append(&mut self, now: u64, client: u32, handle: Option<u32>, payload: u64) -> Result<AppendId, Full> {
         assert!(handle != Some(0), "0 stands for no handle");
         if self.limits.operations <= self.appends.len() {
@@ -184,7 +184,7 @@ impl History {
         Ok(AppendId(self.appends.len() as u32 - 1))
     }
 
-    /// An append returns.
+    /// Records the return of an append.
     pub fn appended(&mut self, now: u64, id: AppendId, outcome: Outcome) {
         let end = self.event(now);
         let append = &mut self.appends[id.0 as usize];
@@ -193,7 +193,7 @@ impl History {
         append.outcome = outcome;
     }
 
-    /// A client asks to read.
+    /// Records the invocation of a read.
     pub fn read(&mut self, now: u64, client: u32, freshness: Freshness) -> Result<ReadId, Full> {
         if self.limits.operations <= self.reads.len() {
             return Err(Full { group: self.group });
@@ -203,8 +203,8 @@ impl History {
         Ok(ReadId(self.reads.len() as u32 - 1))
     }
 
-    /// A read returns: the highest index, if it was reported, and the payloads from index `first` on. A read that fails is
-    /// left open.
+    /// Records the return of a read: the highest index, if reported, and the payloads from index `first` on. A failed
+    /// read is left open.
     pub fn was_read(
         &mut self,
         now: u64,
@@ -227,7 +227,7 @@ impl History {
         Ok(())
     }
 
-    /// Whose history.
+    /// The group.
     pub fn group(&self) -> u64 {
         self.group
     }

@@ -1,14 +1,15 @@
 //! The fast checker: all operations of one group against its agreed log, in O(n log n).
 //!
-//! Why it is enough: the answer to an append has its index, so the order of the appends is known, and a linearizable read
-//! of tail t belongs between the appends t and t + 1. A history with such a given order is linearizable if no operation was
-//! invoked after a later one in that order had returned; one sweep in log order, which keeps the latest invocation so far,
-//! finds any. Reads of other kinds only say "the log had reached t when I returned", which bounds appends the same way.
+//! No search is needed: an append's response has its index, so the order of appends is known, and a linearizable read
+//! of tail t belongs between appends t and t + 1. With the order given, a history is linearizable if no operation was
+//! invoked after a later one in that order had returned. One sweep in log order, which tracks the latest invocation so
+//! far, finds any such pair. Weaker reads only prove that the log had reached t when they returned, which bounds
+//! appends the same way.
 
 use super::history::{Append, Freshness, History, Outcome, Read};
 use super::violation::Violation;
 
-/// What was checked; a meaningful test demands that it was enough.
+/// Counts of the checked operations, so that a test can assert that the check was not vacuous.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Checked {
     /// Appends with a known index or known to be committed.
@@ -42,11 +43,11 @@ pub fn check(history: &History, log: &[u64]) -> Result<Checked, Box<Violation>> 
     Ok(checked)
 }
 
-/// Where each append is in the log, and the way back.
+/// The mapping between appends and log indexes.
 struct Places {
     /// By append: its index, or 0.
     of_append: Vec<u64>,
-    /// By index less one: the append's number.
+    /// By index - 1: the append's number.
     at_index: Vec<u32>,
 }
 
@@ -97,8 +98,8 @@ fn check_outcomes(history: &History, places: &Places) -> Result<(), Box<Violatio
     Ok(())
 }
 
-/// Of each handle's appends, in the order they were asked for, those in the log must be a prefix, with rising indexes: a
-/// handle promises "in order or not at all", even for those that it answered with "unknown".
+/// Checks that each handle's appends in the log are a prefix of those it invoked, with increasing indexes. A handle
+/// guarantees "in order or not at all", even for unknown outcomes.
 fn check_handles(history: &History, places: &Places) -> Result<(), Box<Violation>> {
     let appends = history.appends();
     let numbered = appends.iter().zip(0_usize..).filter(|(append, _)| append.handle != 0);
@@ -125,7 +126,7 @@ fn check_handles(history: &History, places: &Places) -> Result<(), Box<Violation
     Ok(())
 }
 
-/// Every read, even a stale one, returns a prefix of the log, and keeps the bound that it was asked for.
+/// Checks that every read, even a stale one, agrees with the log and respects its minimum index.
 fn check_reads(history: &History, log: &[u64]) -> Result<(), Box<Violation>> {
     for &read in history.reads().iter().filter(|read| read.has_returned()) {
         if (log.len() as u64) < read.seen() {
@@ -167,7 +168,7 @@ fn check_monotonic(history: &History) -> Result<(), Box<Violation>> {
     Ok(())
 }
 
-/// The latest invocation of all that is below a place in the log.
+/// The latest invocation among the operations below a log index.
 #[derive(Clone, Copy)]
 enum Latest {
     Append(Append, u64),
@@ -216,7 +217,7 @@ fn check_order(history: &History, places: &Places) -> Result<(), Box<Violation>>
                 }));
             }
         }
-        // Reads that saw the same length have no order among themselves: they count only for what is above.
+        // Reads that saw the same length are unordered among themselves: they constrain only higher indexes.
         for &&read in saw.iter().filter(|read| read.exact().is_some()) {
             if latest.is_none_or(|low| low.call() < read.span.call) {
                 latest = Some(Latest::Read(read));

@@ -1,16 +1,19 @@
-//! The omniscient view of Paxos: fed with every acceptor's durable votes, it knows what is chosen.
+//! The Paxos safety oracle: it sees every acceptor's durable votes, and so knows which values are chosen.
 //!
-//! A value is chosen in a slot when a quorum has durable votes for it at one ballot. Checked at each vote, in whatever
-//! order the votes of different replicas come in: a ballot carries one value per slot; a slot has one chosen value; every
-//! vote at a ballot above that of a chosen value is for that value (so a wrong leader is seen long before it has a quorum);
-//! no replica votes below its durable promise; and no replica's promise or vote goes back over a restart. Where
-//! configurations are reported ([`Oracle::among`], [`Oracle::configuration`]), only the voters of the one that governs a
-//! slot count there, with its quorum: the governing configuration is the last one chosen in a slot before it. Settled
-//! prefixes are forgotten ([`Oracle::settle`]): memory is bounded by what is not settled.
+//! A value is chosen in a slot when a quorum has durable votes for it at one ballot. Each vote is checked, in any
+//! arrival order:
+//! - a ballot has one value per slot, and a slot has one chosen value;
+//! - every vote at a ballot above that of a chosen value is for that value (this catches a faulty leader before it has
+//!   a quorum);
+//! - no replica votes below its durable promise, and no promise or vote regresses across a restart.
+//!
+//! If configurations are reported ([`Oracle::among`], [`Oracle::configuration`]), a slot uses the voters and quorum of
+//! the last configuration chosen before it. [`Oracle::settle`] forgets a chosen prefix (*settles* it), which bounds
+//! memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A replica, by whatever number the test gives it; a wiped one comes back under another.
+/// A replica's id in the test. A wiped replica comes back under a new id.
 pub type Member = u64;
 
 /// A durable vote: this value was accepted at this ballot in this slot. Ballots order as numbers do.
@@ -24,19 +27,19 @@ pub struct Vote {
     pub value: u64,
 }
 
-/// Paxos was broken.
+/// A violation of Paxos safety.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OracleViolation {
     /// One ballot, one slot, two values.
     #[error("group {group}: member {member} holds {vote:?}, but that ballot has value {other} in that slot")]
     BallotWithTwoValues {
-        /// Whose.
+        /// The group.
         group: u64,
         /// The second voter.
         member: Member,
         /// Its vote.
         vote: Vote,
-        /// The value of the first one.
+        /// The first voter's value.
         other: u64,
     },
     /// Two values are chosen.
@@ -44,15 +47,15 @@ pub enum OracleViolation {
         "group {group}: slot {slot} has two chosen values: {first} at ballot {first_ballot}, {second} at {second_ballot}"
     )]
     TwoChosen {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Where.
+        /// The slot.
         slot: u64,
-        /// One.
+        /// The first value.
         first: u64,
         /// Its ballot.
         first_ballot: u64,
-        /// The other.
+        /// The second value.
         second: u64,
         /// Its ballot.
         second_ballot: u64,
@@ -60,11 +63,11 @@ pub enum OracleViolation {
     /// A vote at a ballot above that of a chosen value is for another value.
     #[error("group {group}: {vote:?} goes against value {chosen}, chosen there at ballot {ballot}")]
     AgainstChosen {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// The higher one.
+        /// The vote at the higher ballot.
         vote: Vote,
-        /// What is chosen.
+        /// The chosen value.
         chosen: u64,
         /// The ballot that chose it.
         ballot: u64,
@@ -72,59 +75,59 @@ pub enum OracleViolation {
     /// A vote below the voter's promise.
     #[error("group {group}: member {member} holds {vote:?}, below its durable promise {promised}")]
     BelowPromise {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Who.
+        /// The voter.
         member: Member,
-        /// What.
+        /// The vote.
         vote: Vote,
-        /// The promise, its own or implied by a vote.
+        /// The promise, explicit or implied by a vote.
         promised: u64,
     },
-    /// A promise that goes back.
+    /// A promise has regressed.
     #[error("group {group}: the promise of member {member} went back from {promised} to {now}")]
     PromiseWentBack {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Who.
+        /// The acceptor.
         member: Member,
-        /// What it was.
+        /// The earlier promise.
         promised: u64,
-        /// What it is.
+        /// The current promise.
         now: u64,
     },
     /// A durable vote that is gone, or was replaced by an older one.
     #[error("group {group}: member {member} lost {lost:?} over a restart; it holds {now:?}")]
     VoteLost {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Who.
+        /// The acceptor.
         member: Member,
-        /// What it had.
+        /// The lost vote.
         lost: Vote,
-        /// What it has in that slot.
+        /// The acceptor's current vote in that slot.
         now: Option<Vote>,
     },
-    /// A replica takes a value for chosen that is not.
+    /// A replica treats a value as chosen that is not.
     #[error("group {group}: member {member} takes value {value} as chosen in slot {slot}, where {chosen:?} is")]
     NotChosen {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Who.
+        /// The replica.
         member: Member,
-        /// Where.
+        /// The slot.
         slot: u64,
-        /// What it believes.
+        /// The value that the replica treats as chosen.
         value: u64,
-        /// What is chosen, if anything.
+        /// The chosen value, if any.
         chosen: Option<u64>,
     },
     /// A value was chosen although a configuration before it was not chosen yet.
     #[error("group {group}: slot {slot} was chosen before the configuration in slot {configuration}")]
     BehindConfiguration {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Where.
+        /// The slot that was chosen too early.
         slot: u64,
         /// The slot of the configuration.
         configuration: u64,
@@ -132,14 +135,14 @@ pub enum OracleViolation {
     /// A prefix is reported settled, but one of its slots has no chosen value.
     #[error("group {group}: slot {slot} is called settled, but nothing is chosen there")]
     SettledUnchosen {
-        /// Whose.
+        /// The group.
         group: u64,
-        /// Where.
+        /// The slot.
         slot: u64,
     },
 }
 
-/// What an acceptor has after a restart.
+/// An acceptor's state after a restart.
 #[derive(Clone, Copy, Debug)]
 pub struct Restarted<'a> {
     /// Its promise.
@@ -151,24 +154,23 @@ pub struct Restarted<'a> {
     pub accepted: &'a [Vote],
 }
 
-/// All groups' acceptors, seen from above.
+/// The global view of all groups' acceptors.
 #[derive(Debug)]
 pub struct Oracle {
-    /// Who votes before any configuration is chosen, and how many votes choose a value.
+    /// The initial voters and quorum size.
     founders: Electorate,
-    /// Groups in which another number of the founders chooses.
+    /// Per-group overrides of the initial quorum size.
     begin_with: BTreeMap<u64, usize>,
-    /// Who keeps no payloads.
     witnesses: BTreeSet<Member>,
     groups: BTreeMap<u64, Group>,
 }
 
-/// How many of this many voters choose a value, where `phase_2` is set; 0: a majority.
+/// The phase 2 quorum size for this many voters: `phase_2`, or a majority if that is 0.
 pub fn quorum_of(voters: usize, phase_2: u16) -> usize {
     if phase_2 == 0 { voters / 2 + 1 } else { usize::from(phase_2) }
 }
 
-/// Who votes, and how many votes choose a value.
+/// The voters and the phase 2 quorum size.
 #[derive(Clone, Debug)]
 struct Electorate {
     /// `None`: anyone may vote.
@@ -191,14 +193,14 @@ struct Group {
     settled: u64,
     slots: BTreeMap<u64, Slot>,
     promised: BTreeMap<Member, u64>,
-    /// Who would vote after a value if that is chosen: by slot and value.
+    /// Proposed configurations, by slot and value.
     proposed: BTreeMap<(u64, u64), Electorate>,
-    /// Who votes after each slot in which a configuration is chosen.
+    /// Chosen configurations, by slot. Each governs the slots after its own.
     governing: BTreeMap<u64, Electorate>,
     last_chosen: u64,
 }
 
-/// What one slot has seen.
+/// The votes in one slot.
 #[derive(Debug, Default)]
 struct Slot {
     /// By ballot: the value and who voted for it.
@@ -208,44 +210,44 @@ struct Slot {
 }
 
 impl Oracle {
-    /// Groups in which this many votes at one ballot choose a value.
+    /// An oracle for groups in which any `quorum` votes at one ballot choose a value.
     pub fn new(quorum: usize) -> Self {
         assert!(1 <= quorum);
         let founders = Electorate { voters: None, quorum };
         Self { founders, begin_with: BTreeMap::new(), witnesses: BTreeSet::new(), groups: BTreeMap::new() }
     }
 
-    /// Groups that begin with these voters, a majority of which chooses, until a configuration says otherwise.
+    /// An oracle for groups with these initial voters and a majority quorum.
     pub fn among(founders: Vec<Member>) -> Self {
         let quorum = quorum_of(founders.len(), 0);
         let founders = Electorate { voters: Some(founders), quorum };
         Self { founders, begin_with: BTreeMap::new(), witnesses: BTreeSet::new(), groups: BTreeMap::new() }
     }
 
-    /// Some of the voters keep no payloads: their votes choose nothing without the vote of another.
+    /// Marks voters as witnesses: a quorum must include at least one other voter.
     #[must_use]
     pub fn with_witnesses(self, witnesses: BTreeSet<Member>) -> Self {
         Self { witnesses, ..self }
     }
 
-    /// One more voter that keeps no payloads.
+    /// Marks one more voter as a witness.
     pub fn witness(&mut self, member: Member) {
         self.witnesses.insert(member);
     }
 
-    /// A group in which this many of the founders choose a value.
+    /// Sets a group's initial quorum size.
     pub fn begins_with(&mut self, group: u64, quorum: usize) {
         self.begin_with.insert(group, quorum);
     }
 
-    /// A value of a slot is a configuration: once it is chosen there, these vote in the slots after it, and `quorum` of
-    /// them choose.
+    /// Records that a value is a configuration. Once it is chosen in `slot`, later slots use these voters and this
+    /// quorum size.
     pub fn configuration(&mut self, group: u64, slot: u64, value: u64, voters: Vec<Member>, quorum: usize) {
         let electorate = Electorate { voters: Some(voters), quorum };
         self.groups.entry(group).or_default().proposed.insert((slot, value), electorate);
     }
 
-    /// How many votes choose a value after the last chosen configuration.
+    /// The quorum size of the last chosen configuration.
     pub fn quorum(&self, group: u64) -> usize {
         let governing = self.groups.get(&group).and_then(|state| state.governing.last_key_value());
         governing.map_or_else(|| self.founding_quorum(group), |(_, electorate)| electorate.quorum)
@@ -255,7 +257,7 @@ impl Oracle {
         self.begin_with.get(&group).copied().unwrap_or(self.founders.quorum)
     }
 
-    /// Who votes after the last chosen configuration, and whether anything has been chosen after it.
+    /// The voters of the last chosen configuration, and whether any later slot is chosen.
     pub fn voters(&self, group: u64) -> (&[Member], bool) {
         let founders = self.founders.voters.as_deref().unwrap_or(&[]);
         let Some(state) = self.groups.get(&group) else { return (founders, true) };
@@ -265,7 +267,7 @@ impl Oracle {
         }
     }
 
-    /// A promise has become durable.
+    /// Records and checks a durable promise.
     pub fn promised(&mut self, group: u64, member: Member, ballot: u64) -> Result<(), OracleViolation> {
         let promised = self.groups.entry(group).or_default().promised.entry(member).or_insert(0);
         if ballot < *promised {
@@ -275,14 +277,14 @@ impl Oracle {
         Ok(())
     }
 
-    /// A vote has become durable. Reporting it again changes nothing.
+    /// Records and checks a durable vote. Idempotent.
     pub fn voted(&mut self, group: u64, member: Member, vote: Vote) -> Result<(), OracleViolation> {
         let founding_quorum = self.founding_quorum(group);
         let state = self.groups.entry(group).or_default();
         let promised = state.promised.entry(member).or_insert(0);
         let is_repeated = state.slots.get(&vote.slot).is_some_and(|slot| slot.has(member, vote));
-        // A vote may be written again before the part of the log that holds it is trimmed. What is settled is forgotten
-        // here.
+        // Compaction may rewrite an old vote. In a settled slot the original is forgotten, so the copy cannot be
+        // checked.
         if vote.ballot < *promised && vote.slot <= state.settled {
             return Ok(());
         }
@@ -315,14 +317,14 @@ impl Oracle {
         Ok(())
     }
 
-    /// An acceptor has come back from its durable log.
+    /// Checks an acceptor's state after recovery, and resets its promise to the recovered one.
     pub fn restarted(&mut self, group: u64, member: Member, now: &Restarted<'_>) -> Result<(), OracleViolation> {
         self.holds(group, member, now)?;
         self.groups.entry(group).or_default().promised.insert(member, now.promised);
         Ok(())
     }
 
-    /// What an acceptor holds must cover all its durable votes, and may include some that are not durable yet.
+    /// Checks that an acceptor's state covers all its durable votes. Votes that are not durable yet are allowed.
     pub fn holds(&self, group: u64, member: Member, now: &Restarted<'_>) -> Result<(), OracleViolation> {
         let Some(state) = self.groups.get(&group) else { return Ok(()) };
         let promised = state.promised.get(&member).copied().unwrap_or(0);
@@ -342,7 +344,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A replica takes a value as chosen: it applies it, acknowledges it or tells other replicas.
+    /// Checks a value that a replica treats as chosen: one that it applies, acknowledges or announces.
     pub fn learned(&self, group: u64, member: Member, slot: u64, value: u64) -> Result<(), OracleViolation> {
         if self.settled(group) < slot {
             let chosen = self.chosen(group, slot);
@@ -353,7 +355,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// All slots up to `slot` are known as chosen wherever it matters: they are forgotten.
+    /// Forgets the slots up to `slot`, all of which must be chosen.
     pub fn settle(&mut self, group: u64, slot: u64) -> Result<(), OracleViolation> {
         let state = self.groups.entry(group).or_default();
         while state.settled < slot {
@@ -367,7 +369,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// What is chosen in a slot that is not settled.
+    /// The chosen value of a slot that is not settled.
     pub fn chosen(&self, group: u64, slot: u64) -> Option<u64> {
         self.groups.get(&group)?.slots.get(&slot)?.chosen.map(|(_, value)| value)
     }
@@ -389,7 +391,7 @@ impl Oracle {
 }
 
 impl Group {
-    /// A value has been chosen in a slot. If it is a configuration, it governs the slots after it.
+    /// Records a chosen value. A configuration governs the slots after it.
     fn note_chosen(&mut self, group: u64, slot: u64, value: u64) -> Result<(), OracleViolation> {
         self.last_chosen = self.last_chosen.max(slot);
         let Some(electorate) = self.proposed.get(&(slot, value)) else { return Ok(()) };
@@ -410,14 +412,14 @@ impl Slot {
         at.is_some_and(|(value, voters)| *value == vote.value && voters.contains(&member))
     }
 
-    /// What a member must still hold here.
+    /// The member's highest vote in this slot, which it must still hold.
     fn last_vote(&self, slot: u64, member: Member) -> Option<Vote> {
         let mut ballots = self.ballots.iter().rev();
         let (&ballot, &(value, _)) = ballots.find(|(_, (_, voters))| voters.contains(&member))?;
         Some(Vote { slot, ballot, value })
     }
 
-    /// Judges a vote that was counted, and whether its ballot has a quorum.
+    /// Checks a vote that was just counted. `is_chosen` says whether its ballot has a quorum.
     fn check(&mut self, group: u64, vote: Vote, is_chosen: bool) -> Result<(), OracleViolation> {
         if let Some((ballot, chosen)) = self.chosen {
             if is_chosen && chosen != vote.value {

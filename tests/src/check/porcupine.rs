@@ -1,4 +1,4 @@
-//! Histories as text for Porcupine (github.com/anishathalye/porcupine), and back.
+//! Exports and parses histories in a text format of Porcupine (github.com/anishathalye/porcupine).
 //!
 //! The format is that of the Jepsen logs of etcd in its test data (`test_data/jepsen`): one register, one event per line:
 //!
@@ -30,29 +30,29 @@ use todc_utils::specifications::etcd::{EtcdOperation, EtcdSpecification, EtcdSta
 
 use super::history::{History, Outcome, Read};
 
-/// Whether an event begins or ends an operation, and how.
+/// Whether an event is an invocation or a response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It begins.
+    /// An invocation.
     Invoke,
-    /// It succeeded.
+    /// A successful response.
     Ok,
-    /// It did nothing: a `cas` that found another value.
+    /// A `cas` that found another value and had no effect.
     Fail,
 }
 
-/// What is done to the register.
+/// An operation on the register.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Operation {
     /// Returns the value; none before the first write.
     Read(Option<u32>),
-    /// Sets it.
+    /// Sets the value.
     Write(u32),
-    /// Sets it if it is the one expected.
+    /// Compare-and-swap.
     Cas {
-        /// Expected.
+        /// The expected value.
         from: u32,
-        /// New.
+        /// The new value.
         to: u32,
     },
 }
@@ -60,11 +60,11 @@ pub enum Operation {
 /// One line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Event {
-    /// Who.
+    /// The client process.
     pub process: u64,
-    /// Its begin or end.
+    /// Invocation or response.
     pub kind: Kind,
-    /// On what.
+    /// The operation.
     pub operation: Operation,
 }
 
@@ -72,7 +72,7 @@ pub struct Event {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("line {line} is not in the format of Porcupine's Jepsen logs: {text}")]
 pub struct ParseError {
-    /// Counted from 1.
+    /// The line number, from 1.
     pub line: usize,
     /// Its text.
     pub text: String,
@@ -106,11 +106,11 @@ pub fn events(history: &History, log: &[u64]) -> Vec<Event> {
         let value = Some(numbers.told(history, read)?);
         Some((read.span.call, read.span.end, Operation::Read(None), Operation::Read(value)))
     });
-    // (place, whether it is the end, the operation's name, operation): the place of its call names an operation.
+    // (event number, whether it is a response, operation id, operation). The id is the invocation's event number.
     let mut lines: Vec<(u32, bool, u32, Operation)> = Vec::new();
     for (call, end, called, returned) in appends.chain(reads) {
         lines.push((call, false, call, called));
-        // What is in the log without having returned has taken effect by the end, so it goes last.
+        // An append that is in the log but never returned has taken effect by the end, so its response sorts last.
         lines.push((end, true, call, returned));
     }
     lines.sort_by_key(|line| line.0);
@@ -151,7 +151,7 @@ pub fn parse(text: &str) -> Result<Vec<Event>, ParseError> {
     Ok(events)
 }
 
-/// Whether a register explains the events: the model that Porcupine has for this format, searched by todc-utils.
+/// Whether the events are linearizable on a register: Porcupine's model for this format, searched by todc-utils.
 pub fn is_linearizable(events: &[Event]) -> bool {
     // Each operation becomes a process of its own, and its call already carries its return.
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
@@ -198,7 +198,7 @@ fn outcome(called: Operation, returned: Option<&Event>) -> Option<EtcdOperation>
     }
 }
 
-/// Entries as numbers.
+/// Maps entries to register values.
 struct Numbers<'a> {
     log: &'a [u64],
     /// By payload: its number, from 1, and its index, if it has one.
@@ -235,7 +235,7 @@ impl<'a> Numbers<'a> {
         payload.map_or(self.nobody(), |payload| self.of(*payload))
     }
 
-    /// The last entry that a read of the exact tail saw: as it returned it, or else from the agreed log.
+    /// The last entry that a linearizable read saw: from its response if included, otherwise from the agreed log.
     fn told(&self, history: &History, read: &Read) -> Option<u32> {
         let tail = read.exact()?;
         let own = history.entries(read).last().filter(|_| read.last() == tail);
@@ -243,7 +243,7 @@ impl<'a> Numbers<'a> {
     }
 }
 
-/// Gives each operation a process that has nothing open.
+/// Assigns each operation to an idle process.
 #[derive(Default)]
 struct Processes {
     free: Vec<u64>,
@@ -267,7 +267,7 @@ impl Processes {
 
     /// An operation that nothing overlaps.
     fn alone(&mut self, called: Operation, returned: Operation) -> Vec<Event> {
-        // No event has place 0.
+        // No event has number 0.
         let process = self.begin(0);
         self.end(0);
         let event = |kind, operation| Event { process, kind, operation };

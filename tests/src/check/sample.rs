@@ -1,35 +1,35 @@
-//! Valid histories at random, from a sequential model with concurrency around it: appends and reads are invoked, take
-//! effect at one instant, and return later or never. All choices come from numbers, so that a test's seed repeats them and
-//! a shrinker can work on them. The events can be altered before they become a history: that is how faults are planted.
+//! Generates random valid histories from a sequential model: appends and reads are invoked, take effect at one instant,
+//! and return later or never. All choices come from a list of numbers, so that a seed replays them and a shrinker can
+//! reduce them. Tests inject violations by altering the events before they become a history.
 
 use std::collections::BTreeMap;
 
 use super::history::{Freshness, History, Limits, Outcome};
 
-/// Something that a client does or is answered. Operations are named by their place among those of their kind.
+/// An invocation or a response. Appends and reads are each numbered in the order of invocation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A client asks to append.
+    /// An append is invoked.
     Append {
-        /// Who.
+        /// The invoking client.
         client: u32,
         /// Its ordered proposer.
         handle: Option<u32>,
-        /// What.
+        /// The entry's payload.
         payload: u64,
     },
     /// An append returns.
     Appended {
         /// Which append.
         append: usize,
-        /// The answer.
+        /// The outcome.
         outcome: Outcome,
     },
-    /// A client asks to read.
+    /// A read is invoked.
     Read {
-        /// Who.
+        /// The invoking client.
         client: u32,
-        /// The freshness it asks for.
+        /// The consistency level.
         freshness: Freshness,
     },
     /// A read returns.
@@ -45,7 +45,7 @@ pub enum Event {
     },
 }
 
-/// A history in the making, and the log that it produces.
+/// Generated events, and the log that they produce.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
     /// The events, with their times.
@@ -101,9 +101,9 @@ struct OpenRead {
     read: usize,
     client: u32,
     freshness: Freshness,
-    /// Not shorter than this.
+    /// The least log length that the read may see.
     floor: u64,
-    /// The length that it saw, once it has looked.
+    /// The length that the read saw, once it has taken effect.
     saw: Option<u64>,
 }
 
@@ -119,7 +119,7 @@ struct Model {
     waiting: Vec<usize>,
     /// By handle: its appends that are not in the log, in order.
     queues: BTreeMap<u32, Vec<usize>>,
-    /// By place: the handle in use there. A refused one is replaced.
+    /// The handles in use. A handle is replaced after a rejection.
     handles: [u32; HANDLES as usize],
     handles_made: u32,
     reads: usize,
@@ -131,7 +131,7 @@ struct Model {
 impl Model {
     fn step(&mut self, choice: u32) {
         let (kind, with) = (choice % 16, (choice / 16) as usize);
-        // Often no time passes: events are ordered by their place, not by time.
+        // Often no time passes, to test that events are ordered by number and not by time.
         self.now += [0, 0, 1, 1_000][with % 4];
         match kind {
             0..=3 => self.append(with),
@@ -181,7 +181,7 @@ impl Model {
         self.appends[number].2 = State::At(self.sample.log.len() as u64);
     }
 
-    /// It never takes effect, and neither do later appends of its handle, which is used up.
+    /// Rejects an append and all later appends of its handle, and retires the handle.
     fn refuse(&mut self, number: usize) {
         let handle = self.appends[number].0;
         let mut dead = vec![number];

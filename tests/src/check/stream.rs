@@ -1,9 +1,9 @@
-//! What every replica hands to its state machine: one stream of entries per group.
+//! Checks the stream of entries that each replica applies to its state machine.
 //!
-//! Invariants checked: a replica's indexes follow one another without a gap from where it starts; a running hash over the
-//! entries is the same on all replicas at each index; a session's sequences only rise, so that none is delivered twice.
-//! Memory is bounded: for each group the hashes of the last `window` indexes are kept, and what a replica delivers below
-//! them is only counted ([`Streams::unchecked`]).
+//! Invariants checked: a replica's indexes are consecutive from its start; a running hash of the entries is equal on
+//! all replicas at each index; a session's sequence numbers increase, so no entry is applied twice. To bound memory,
+//! only the last `window` hashes of each group are kept; deliveries below them are only counted
+//! ([`Streams::unchecked`]).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -17,27 +17,27 @@ pub struct Sequence {
     pub sequence: u64,
 }
 
-/// A stream that broke a promise.
+/// A violation in a replica's stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StreamViolation {
-    /// It skipped or repeated an index.
+    /// A replica skipped or repeated an index.
     #[error("group {group}: replica {replica} delivered index {index} where {expected} follows")]
     Gap {
-        /// Whose stream.
+        /// The group.
         group: u64,
         /// The replica.
         replica: u64,
-        /// What it delivered.
+        /// The delivered index.
         index: u64,
         /// The index that comes next.
         expected: u64,
     },
-    /// It starts after everything that any replica has delivered.
+    /// A replica starts beyond the highest index that any replica has delivered.
     #[error(
         "group {group}: replica {replica} starts at index {index}, but no replica has delivered up to there ({end})"
     )]
     StartsBeyond {
-        /// Whose stream.
+        /// The group.
         group: u64,
         /// The replica.
         replica: u64,
@@ -46,14 +46,14 @@ pub enum StreamViolation {
         /// The highest one delivered anywhere.
         end: u64,
     },
-    /// It delivers without having started.
+    /// A replica delivers an entry before it has started.
     #[error("group {group}: replica {replica} delivered index {index} without a start")]
     NotStarted {
-        /// Whose stream.
+        /// The group.
         group: u64,
         /// The replica.
         replica: u64,
-        /// What it delivered.
+        /// The delivered index.
         index: u64,
     },
     /// Two replicas delivered different entries.
@@ -61,7 +61,7 @@ pub enum StreamViolation {
         "group {group}: at index {index} replica {replica} has hash {hash:#x}, but replica {first} had {agreed:#x}"
     )]
     Diverged {
-        /// Whose stream.
+        /// The group.
         group: u64,
         /// The first index at which they differ.
         index: u64,
@@ -77,7 +77,7 @@ pub enum StreamViolation {
     /// A session's sequence was delivered again, or out of order.
     #[error("group {group}: index {index} delivers {sequence:?}, but the session was at {last} already")]
     Repeated {
-        /// Whose stream.
+        /// The group.
         group: u64,
         /// The index.
         index: u64,
@@ -102,7 +102,7 @@ struct Stream {
     hashes: VecDeque<(u64, u64)>,
     /// The index of the first hash kept.
     start: u64,
-    /// By replica: the last index delivered and the hash there, unless that had been forgotten when it started.
+    /// By replica: the last delivered index and its hash; no hash if the replica started below the window.
     replicas: BTreeMap<u64, (u64, Option<u64>)>,
     /// By session: the highest sequence in the agreed stream.
     sessions: BTreeMap<u64, u64>,
@@ -156,7 +156,7 @@ impl Streams {
             return Ok(());
         }
         let Some((agreed, first)) = stream.agreed(index) else {
-            // Below the window the hash is just carried on: it is compared when the window is reached.
+            // Below the window the hash is only extended. It is compared once the replica reaches the window.
             self.unchecked += u64::from(hash.is_none());
             stream.replicas.insert(replica, (index, hash));
             return Ok(());
@@ -166,7 +166,7 @@ impl Streams {
                 return Err(StreamViolation::Diverged { group, index, replica, hash, first, agreed });
             }
             Some(_) => {}
-            // It started at a forgotten index, and adopts the others' hash from here on.
+            // The replica started below the window, and adopts the agreed hash from here on.
             None => self.unchecked += 1,
         }
         stream.replicas.insert(replica, (index, Some(agreed)));
@@ -207,12 +207,12 @@ impl Stream {
         self.hashes.get(above as usize).copied()
     }
 
-    /// The hash from which a replica goes on; the one at index 0 is never forgotten.
+    /// The hash that a replica resumes from. The hash at index 0 is never forgotten.
     fn hash(&self, index: u64) -> Option<u64> {
         if index == 0 { Some(0) } else { self.agreed(index).map(|(hash, _)| hash) }
     }
 
-    /// Takes an entry's sequence into the agreed stream.
+    /// Checks and records an entry's session sequence number.
     fn admit(&mut self, group: u64, index: u64, sequence: Option<Sequence>) -> Result<(), StreamViolation> {
         let Some(sequence) = sequence else { return Ok(()) };
         let last = self.sessions.entry(sequence.client).or_insert(0);

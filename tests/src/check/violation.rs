@@ -1,8 +1,8 @@
-//! What a history of clients can prove wrong, each with the operations that prove it.
+//! Violations in a client history, each with the operations that prove it.
 
 use super::history::{Append, Freshness, Read};
 
-/// A promise to clients that was broken.
+/// A violated guarantee to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Violation {
     /// The test itself is wrong: its payloads are not unique.
@@ -13,7 +13,7 @@ pub enum Violation {
     Phantom {
         /// The payload in the log.
         payload: u64,
-        /// Where.
+        /// Its index.
         index: u64,
     },
     /// One append, two entries.
@@ -26,26 +26,26 @@ pub enum Violation {
         /// The higher index.
         second: u64,
     },
-    /// It was acknowledged but is not in the log.
+    /// An acknowledged append is not in the log.
     #[error("lost: {0} is not in the log")]
     Lost(Append),
-    /// It was acknowledged with another index.
+    /// An append was acknowledged with another index than it has.
     #[error("{append} is in the log at index {index}")]
     Moved {
         /// The append.
         append: Append,
-        /// Where it is.
+        /// Its index in the log.
         index: u64,
     },
-    /// It was reported as never to take effect.
+    /// A rejected or superseded append is in the log.
     #[error("{append} took effect: it is in the log at index {index}")]
     TookEffect {
         /// The append.
         append: Append,
-        /// Where it is.
+        /// Its index in the log.
         index: u64,
     },
-    /// Appends of one handle are in another order than they were asked for.
+    /// The appends of one handle are not in invocation order.
     #[error("out of the handle's order: at index {index}, before it, stands {later}; after it {earlier}")]
     HandleReordered {
         /// Invoked first.
@@ -77,12 +77,12 @@ pub enum Violation {
         /// Its index.
         high_index: u64,
     },
-    /// A read missed what was acknowledged before it.
+    /// A read missed an append that was acknowledged before the read began.
     #[error("stale: {read} missed {append}, at index {index}")]
     StaleRead {
-        /// The reader.
+        /// The read.
         read: Read,
-        /// What it missed.
+        /// The missed append.
         append: Append,
         /// Its index.
         index: u64,
@@ -90,7 +90,7 @@ pub enum Violation {
     /// A read returned an entry that was appended only later.
     #[error("{read} saw index {index} before it was asked for: {append}")]
     FutureRead {
-        /// The reader.
+        /// The read.
         read: Read,
         /// Invoked after the read had returned.
         append: Append,
@@ -108,7 +108,7 @@ pub enum Violation {
     /// A read returned indexes that the log does not have.
     #[error("{read} saw index {}, but the log ends at {end}", read.seen())]
     BeyondLog {
-        /// The reader.
+        /// The read.
         read: Read,
         /// The log's last index.
         end: u64,
@@ -119,16 +119,16 @@ pub enum Violation {
     /// A read returned another entry than the log has.
     #[error("{read} told payload {told} at index {index}, where the log has {agreed}")]
     ReadDiffers {
-        /// The reader.
+        /// The read.
         read: Read,
-        /// Where.
+        /// The index.
         index: u64,
-        /// What it returned.
+        /// The payload that the read returned.
         told: u64,
-        /// What the log has.
+        /// The payload in the log.
         agreed: u64,
     },
-    /// A read was to see at least an index and saw less.
+    /// A read saw less than its minimum index.
     #[error("{0} saw less than it asked for")]
     TooOld(Read),
     /// A client's monotonic read saw less than an earlier one of the same client.
@@ -142,7 +142,7 @@ pub enum Violation {
 }
 
 impl Read {
-    /// Whether it kept the bound that it was asked for.
+    /// Whether the read respects its minimum index.
     pub(super) fn keeps_bound(&self) -> bool {
         match self.freshness {
             Freshness::AtLeast(bound) => self.tail.is_none_or(|tail| bound <= tail),

@@ -1,8 +1,7 @@
-//! A second opinion: the search of Wing, Gong and Lowe (todc-utils, written by others) over a log, in windows.
+//! An independent linearizability check: the Wing-Gong-Lowe search (from todc-utils) over windows of a history.
 //!
-//! Where the fast checker reasons about intervals, this one looks for an order in which each operation has the result that
-//! it returned. It knows nothing of handles and sessions; its only check on rejected appends is that the log can do without
-//! them.
+//! The fast checker reasons about intervals; this one searches for a linearization. It ignores handles and sessions,
+//! and checks rejected appends only by requiring that the log is explained without them.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use super::window::{What, Window, cut};
 /// Larger windows make the search slow.
 pub const OPERATIONS_MAX: usize = 1_000;
 
-/// No order explains a window.
+/// A window has no linearization.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("no order explains window {window}: {operations} operations, from index {base} to {end}, events {calls:?}")]
 pub struct Unexplained {
@@ -29,7 +28,7 @@ pub struct Unexplained {
     pub base: u64,
     /// The log's length after it.
     pub end: u64,
-    /// The places of its first and last invocation.
+    /// The event numbers of its first and last invocation.
     pub calls: (u32, u32),
 }
 
@@ -50,7 +49,7 @@ pub fn check(history: &History, log: &[u64], operations_max: usize) -> Result<us
 }
 
 fn is_explained(history: &History, agreed: &Arc<[u64]>, window: &Window) -> bool {
-    // A violation may have shown more than the log has.
+    // A faulty response may report an index beyond the log.
     if (agreed.len() as u64) < window.end || window.end < window.base {
         return false;
     }
@@ -74,7 +73,7 @@ fn is_explained(history: &History, agreed: &Arc<[u64]>, window: &Window) -> bool
         open[number] = !is_end;
         actions.push((number + 1, if is_end { Action::Response(operation) } else { Action::Call(operation) }));
     }
-    // What is open at the cut but belongs to this window took effect before the cut.
+    // Operations that are open at the cut but belong to this window took effect before the cut.
     for (number, operation) in operations.into_iter().enumerate().filter(|(number, _)| open[*number]) {
         actions.push((number + 1, Action::Response(operation)));
     }
@@ -83,7 +82,7 @@ fn is_explained(history: &History, agreed: &Arc<[u64]>, window: &Window) -> bool
     WGLChecker::<Log>::is_linearizable(Actions::from_actions(actions))
 }
 
-/// A log that is appended to at the end and read.
+/// The sequential specification: an append-only log.
 struct Log;
 
 /// The agreed log, a window uses only the part below its base.

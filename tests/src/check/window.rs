@@ -1,9 +1,9 @@
 //! Cuts a history into windows that can be checked one by one.
 //!
-//! A cut is an instant, and the state at it is the longest prefix of the log that any operation returned before it has
-//! shown. What is open at the cut and was not needed for that prefix goes to the next window: since nobody has seen it,
-//! putting it off until just after the cut changes nothing before. What is open and needed stays. So the whole is
-//! linearizable if and only if each window is, wherever the cuts are; no quiescence is needed.
+//! A cut is an instant. The state at a cut is the longest log prefix that any completed operation has observed. An open
+//! operation that this prefix does not need moves to the next window: nobody has observed it, so delaying it until just
+//! after the cut changes nothing. Other open operations stay. So for any cuts, the history is linearizable if and only
+//! if each window is; no quiescence is needed.
 
 use std::collections::HashMap;
 
@@ -18,10 +18,9 @@ pub(super) struct Item {
     pub(super) end: u32,
 }
 
-/// What it did.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum What {
-    /// An append at this index, as answered or as the log says.
+    /// An append and its index, from the response or else from the log.
     Append(Append, u64),
     Read(Read),
 }
@@ -58,7 +57,7 @@ impl Item {
             }
     }
 
-    /// The length of the log that it proves.
+    /// The lower bound on the log's length that the operation proves.
     fn shows(&self) -> u64 {
         match self.what {
             What::Append(_, index) => index,
@@ -67,7 +66,8 @@ impl Item {
     }
 }
 
-/// Cuts a history whenever a window has `operations_max`. A window exceeds that only by what was open at its cuts.
+/// Cuts a history after every `operations_max` invocations. A window also holds operations carried over from the
+/// previous cut.
 pub(super) fn cut(history: &History, log: &[u64], operations_max: usize) -> Vec<Window> {
     assert!(1 <= operations_max);
     let items = items(history, log);
@@ -95,7 +95,7 @@ fn items(history: &History, log: &[u64]) -> Vec<Item> {
         let what = match append.outcome {
             Outcome::Committed { index } => What::Append(*append, index),
             Outcome::Duplicate => What::Append(*append, places.get(&append.payload).copied().unwrap_or(u64::MAX)),
-            // What is not in the final log never took effect.
+            // An append that is not in the final log never took effect.
             Outcome::Unknown => What::Append(*append, *places.get(&append.payload)?),
             Outcome::Rejected | Outcome::Superseded => return None,
         };

@@ -1,4 +1,4 @@
-//! What is still to happen, ordered by (time, number).
+//! The simulator's event queue, ordered by (time, sequence number).
 //!
 //! Events are kept in a slab, so that the heap moves only small keys.
 
@@ -7,10 +7,9 @@ use std::collections::BinaryHeap;
 
 use super::world::Event;
 
-/// The events to come.
 #[derive(Default)]
 pub(super) struct Agenda {
-    /// (time, number, place in the slab); numbers rise, so that events of one instant keep their order.
+    /// (time, sequence number, slab index). The sequence number keeps simultaneous events in FIFO order.
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,
     slab: Vec<Option<Event>>,
     free: Vec<u32>,

@@ -1,20 +1,19 @@
-//! The clocks of the nodes, as the system's boot-time clock may behave: it never goes back, but it may drift, stop, or jump
-//! ahead, as it does on a machine that was suspended.
+//! A node's simulated boot-time clock. It is monotonic, but may drift, freeze, or jump ahead as after a host suspend.
 
 use super::plan::S;
 use crate::disk::Dice;
 
-/// How far ahead the clock is after a jump, or after the machine was suspended.
+/// The size of a host suspend, and the largest clock jump.
 pub(super) const JUMP_NS: u64 = 3600 * S;
 
 /// One node's clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// What it showed at the last change.
+    /// The clock's reading at `since_ns`.
     local_ns: u64,
-    /// When that was.
+    /// The simulated time of the last jump or rate change.
     since_ns: u64,
-    /// How it has run since: this many millionths too fast.
+    /// The drift since then, in parts per million; positive is fast.
     ppm: i64,
     frozen: bool,
 }
@@ -25,7 +24,7 @@ impl Clock {
         Self { local_ns, since_ns: 0, ppm: drift(dice, drift_ppm), frozen: false }
     }
 
-    /// What it shows.
+    /// The clock's reading at simulated time `now_ns`.
     pub(super) fn now_ns(&self, now_ns: u64) -> u64 {
         let elapsed = i128::from(now_ns - self.since_ns);
         let rate = if self.frozen { 0 } else { 1_000_000 + i128::from(self.ppm) };

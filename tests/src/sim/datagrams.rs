@@ -1,13 +1,13 @@
-//! Datagrams next to the connections: each may be lost, duplicated, delayed or overtaken independently.
+//! Simulated UDP heartbeats: each datagram may be lost, duplicated, delayed or reordered.
 
 use super::plan::around;
 use super::world::{Event, World};
 use crate::disk::Dice;
 
-/// How many ports processes get: so few that datagrams meant for an earlier process reach the next one.
+/// The number of UDP ports. Small, so that a restarted process receives datagrams addressed to its predecessor.
 const PORTS: usize = 2;
 
-/// A datagram under way.
+/// A datagram in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Datagram {
     port: u16,
@@ -15,7 +15,7 @@ pub(super) struct Datagram {
 }
 
 impl World {
-    /// The shards of a node that has just started take datagrams, if the plan says so.
+    /// Opens the UDP ports of a node that has just started, if the plan gives it UDP heartbeats.
     pub(super) fn open_lanes(&mut self, node: usize) {
         let Some(process) = self.nodes[node].process.as_mut().filter(|_| node < self.plan.lane_nodes) else { return };
         for (sim, port) in process.shards.iter_mut().zip(&mut process.ports) {
@@ -27,7 +27,7 @@ impl World {
     pub(super) fn send_datagrams(&mut self, node: usize, shard: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         for sent in process.shards[shard].take_datagrams() {
-            // A connection that is gone leads nowhere.
+            // The connection identifies the destination; without it the datagram is dropped.
             let Some(conn) = self.network.conns.get(&sent.connection) else { continue };
             let link = &self.network.links[conn.link];
             let end = usize::from(link.nodes[0] == node);
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// A datagram arrives, unless nothing gets through any more, or no process takes it at its port.
+    /// Delivers a datagram, unless the direction is blocked or no process listens on its port.
     pub(super) fn take_datagram(&mut self, (from, to): (usize, usize), shard: usize, datagram: &Datagram) {
         let port = self.nodes[to].process.as_ref().map(|process| process.ports[shard]);
         if !self.network.passes_datagrams(from, to) || port != Some(datagram.port) {

@@ -1,32 +1,33 @@
-//! Drills: a single event in a healthy cluster under load, judged by what the engine promises for it.
+//! Drills: inject a single event into a healthy cluster under load, and check the engine's guarantees for that event.
 //!
-//! Amid other faults these promises do not hold, so a drill has a phase of its own, after the replicas have converged.
+//! These guarantees do not hold under other faults, so a drill runs in its own phase, after the replicas have
+//! converged.
 
 use super::plan::{MS, S};
 use super::world::{Event, World};
 
-/// Long enough to replace half-open connections, and to clear disks that were slow.
+/// The fault-free time before a drill: long enough to replace half-open connections and clear slow-disk verdicts.
 const CALM_NS: u64 = 6 * S;
-/// The same delay for each write on the slow disk, so that the log never counts as stuck.
+/// The write latency of the slow disk. Constant, so that the WAL never counts as stuck.
 const SLOW_NS: u64 = 200 * MS;
-/// A leader with a slow disk has handed over by then, and stays a follower for as long again.
+/// A leader with a slow disk must transfer leadership within this time, and then stay a follower for as long again.
 const HAND_OVER_NS: u64 = 8 * S;
-/// A stop in a healthy cluster has ended by then.
+/// The deadline for a graceful shutdown in a healthy cluster.
 const STOP_NS: u64 = 4 * S;
 
-/// What the drill observes.
+/// The state of the running drill.
 #[derive(Default)]
 pub(super) struct Drills {
     /// The node whose writes are slow.
     slow_node: Option<usize>,
-    /// Groups that nodes still led when they ended.
+    /// The number of groups that nodes still led when they exited.
     pub(super) led_at_stop: usize,
-    /// The whole cluster stops, and no node starts again before all have ended.
+    /// The whole cluster is stopping: no node restarts until all have exited.
     pub(super) keeps_nodes_down: bool,
 }
 
 impl Drills {
-    /// How much longer a write takes on a node.
+    /// The extra write latency on a node.
     pub(super) fn write_delay_ns(&self, node: usize) -> u64 {
         if self.slow_node == Some(node) { SLOW_NS } else { 0 }
     }
@@ -42,11 +43,11 @@ impl World {
         while self.nodes.iter().any(|node| node.process.as_ref().is_none_or(|process| process.stop.is_some())) {
             self.run_for(S)?;
         }
-        // A direction that lagged may still hold messages back for seconds. Less than one is part of the calm.
+        // A lagging direction may still hold messages for seconds. `CALM_NS` covers the fraction of a second.
         let lag_ns = self.agenda.last_delivery_ns().saturating_sub(self.now_ns) / S * S;
         self.run_for(lag_ns + CALM_NS)?;
         if self.plan.drill == 1 && self.plan.part_bytes > 0 {
-            // A transfer waits for an entry in parts, and each part takes a write on the slow disk.
+            // A leadership transfer waits for a multi-part entry, and each part costs a write on the slow disk.
             (self.plan.large_percent, self.plan.entry_bytes_max) =
                 (0, self.plan.entry_bytes_max.min(self.plan.part_bytes));
             self.load.forget_settled();
@@ -76,14 +77,14 @@ impl World {
         Ok(())
     }
 
-    /// Whether all groups can go on without a node that keeps payloads.
+    /// Whether every group can continue after losing one full (non-witness) replica.
     fn has_successors(&self) -> bool {
         let Self { plan, observer, .. } = self;
         plan.nodes - plan.witnesses > 1 && (1..=plan.groups).all(|group| observer.quorum(group) < plan.nodes)
     }
 
     fn drill_slow_disk(&mut self, node: usize) -> Result<(), String> {
-        // Sessions repeat large entries whose outcome the faults left unknown.
+        // Sessions still retry large entries whose outcome the faults left unknown.
         for _ in 0..CALM_NS / (100 * MS) {
             if self.plan.part_bytes == 0 || !self.load.has_entry_over(2 * self.plan.part_bytes.max(8)) {
                 break;

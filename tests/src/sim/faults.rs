@@ -1,4 +1,4 @@
-//! What goes wrong, and when, and how it is repaired.
+//! Fault injection: scheduling, applying and healing faults.
 
 use synod::simulation::{HeldVotes, SimShard};
 
@@ -8,7 +8,7 @@ use super::plan::around;
 use super::world::{Event, World};
 use crate::check::oracle::quorum_of;
 
-/// A clock may drift by at most this many millionths.
+/// The largest clock drift, in parts per million.
 const DRIFT_PPM_MAX: u64 = 50_000;
 
 impl World {
@@ -38,7 +38,7 @@ impl World {
                     self.crash_for_a_while(node, power);
                 }
                 if self.dice.below(6) == 0 {
-                    // It comes up and crashes, again and again.
+                    // A crash loop.
                     self.nodes[node].crash_again = 1 + self.dice.below(4);
                 }
             }
@@ -48,7 +48,7 @@ impl World {
                     self.begin_stop(node);
                 }
             }
-            // The engine reads the time of day for one decision: a step ahead may mean that the machine stood still.
+            // The engine uses the wall clock for one decision: a forward step may mean that the host was suspended.
             "time-of-day" if !self.nodes[node].paused => {
                 self.mark("time of day set ahead");
                 for shard in 0..self.plan.shards_of(node) {
@@ -154,17 +154,17 @@ impl World {
                         0 => side(from) != side(to),
                         // One way only.
                         1 => side(from) == 0 && side(to) == 1,
-                        // One node cannot be heard.
+                        // One node cannot send.
                         2 => from == lone,
-                        // One node cannot hear.
+                        // One node cannot receive.
                         3 => to == lone,
-                        // A ring: each has its neighbours only.
+                        // A ring: each node reaches only its neighbours.
                         4 => (from + 1) % nodes != to && (to + 1) % nodes != from,
-                        // Two sides, and one node that sees both.
+                        // Two sides, bridged by one node.
                         5 => side(from) != side(to) && from != lone && to != lone,
                         // One pair.
                         6 => (from.min(to), from.max(to)) == (lone.min(other), lone.max(other)),
-                        // Any directions.
+                        // Random directions.
                         _ => self.dice.below(3) == 0,
                     };
                 if blocks && self.network.passes(from, to) {
@@ -177,7 +177,7 @@ impl World {
         self.after(after, Event::Heal { blocked });
     }
 
-    /// Cuts a node off from all, for a while.
+    /// Isolates a node for `for_ns`.
     pub(super) fn cut_off(&mut self, node: usize, for_ns: u64) {
         let mut blocked = Vec::new();
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
@@ -191,7 +191,7 @@ impl World {
         self.after(for_ns, Event::Heal { blocked });
     }
 
-    /// Crashes a node that runs, to be started again.
+    /// Crashes a running node and schedules its restart.
     pub(super) fn crash_for_a_while(&mut self, node: usize, power: bool) {
         if self.nodes[node].process.is_some() {
             self.crash(node, power);
@@ -200,8 +200,8 @@ impl World {
         }
     }
 
-    /// A clock stops, jumps ahead, or drifts at another rate; or all machines were suspended, together with what is under
-    /// way between them.
+    /// Injects a clock fault: a freeze, a forward jump, a new drift rate, or a suspend of all hosts with messages in
+    /// flight.
     fn clock(&mut self, node: usize, stall: u64) {
         let now_ns = self.now_ns;
         match self.dice.below(4) {
@@ -226,8 +226,7 @@ impl World {
         }
     }
 
-    /// How many nodes must be healthy, so that every group whose voters are all the nodes can elect a leader and choose
-    /// values.
+    /// How many healthy nodes every group needs for both Paxos phases, if all nodes vote.
     fn needed(&self) -> usize {
         let nodes = self.plan.nodes;
         let groups = (1..=self.plan.groups).map(|group| self.observer.quorum(group));
@@ -235,7 +234,7 @@ impl World {
         quorums.map(|quorum| quorum.max(nodes + 1 - quorum)).max().expect("there is a directory")
     }
 
-    /// From now on a quorum is healthy; the others are down, or stay cut off in one direction or both, for good.
+    /// Starts the liveness phase: heals a quorum, and leaves a random minority permanently down, hung or partitioned.
     pub(super) fn give_up_a_minority(&mut self) -> Result<(), String> {
         self.faults_on = false;
         self.take_changes()?;
@@ -246,8 +245,8 @@ impl World {
             order.swap(at, self.dice.below(at + 1));
         }
         let minority = self.plan.nodes - self.needed();
-        // Without checkpoints, a node that is away keeps the others from trimming, so a log with a size limit fills up in
-        // the end.
+        // Without checkpoints, an absent node blocks trimming on the others, so a WAL with a size limit eventually
+        // fills up.
         let pins = self.plan.wal_mib_max > 0 && Kind::of(self.plan.machines) == Kind::WithoutCheckpoints;
         let most = if pins { 0 } else { minority.saturating_sub(self.without_votes()) };
         for node in order.into_iter().take(self.dice.below(most + 1)) {
@@ -259,11 +258,11 @@ impl World {
             self.nodes[node].given_up = true;
             match self.dice.below(6) {
                 0 => self.crash(node, true),
-                // A node that refuses proposals for lack of room would never look for room again, and would lead all the
-                // same. And a stopped clock is beyond what leases allow.
+                // Not with full disks: with a frozen clock a node would never recheck its free space, and would keep
+                // leading while it rejects proposals. Not with lease reads: a frozen clock exceeds the drift bound.
                 4 if self.plan.full_ns == 0 && (self.plan.read_percent == 0 || !self.plan.leases()) => {
-                    // With its clock stopped it would never notice that a connection is dead, and the replica at the other
-                    // end would lag for good.
+                    // With a frozen clock the node would never time out a dead connection, and its peer would lag
+                    // forever.
                     self.bury_connections(node);
                     self.nodes[node].clock.freeze(self.now_ns, true);
                 }
@@ -284,8 +283,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether, without this node and those that are given up, some node still has each payload that a witness has voted
-    /// for.
+    /// Whether every payload that a witness has voted for survives the loss of this node and of those already given up.
     fn is_borne_without(&self, node: usize) -> bool {
         let stays = |at: &usize| *at != node && !self.nodes[*at].given_up;
         let (witnesses, others): (Vec<usize>, Vec<usize>) =

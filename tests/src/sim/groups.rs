@@ -1,7 +1,8 @@
-//! Groups that come and go by an operator's orders, with a few entries in each.
+//! Dynamic groups: an operator creates and drops groups, and appends a few entries to each.
 //!
-//! Each group that was created is judged under a name of its own, derived from its uid: otherwise votes and values of an
-//! old group would be attributed to a new one with the same number. The same goes for the directory of each shard.
+//! The observer tracks each dynamic group under a synthetic group id (its "name"), assigned per uid. Otherwise the
+//! votes of a dropped group would be attributed to a new group with the same number. Each shard's catalog gets such a
+//! name too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -13,43 +14,43 @@ use super::plan::{MS, S};
 use super::world::World;
 use crate::check::oracle::quorum_of;
 
-/// How long an operator waits for an order.
+/// The timeout of an admin command.
 const PATIENCE_NS: u64 = 10 * S;
-/// The first of the names that groups get by their uids.
+/// The base of the synthetic group ids.
 const NAMES: GroupId = 1 << 40;
-/// All numbers of one digit divide it.
+/// Divisible by every one-digit shard count.
 const SHARDS_MULTIPLE: u64 = 2520;
-/// How many numbers groups are created with, after those of the plan.
+/// How many group numbers, after the plan's static groups, are used for dynamic groups.
 pub(super) const NUMBERS: usize = 4;
 
-/// The outcome of an order: the group, and whether it was to be created.
+/// The result of an admin command: the group, whether the command was a create, and the outcome.
 type Told = (GroupId, bool, GroupOutcome);
 /// The outcome of an entry: the group's uid, whether the group was dropped before the entry was proposed, and the payload.
 type Appended = (u128, bool, u64, Outcome);
 
-/// The groups created at run time.
+/// The expected state of the dynamic groups.
 #[derive(Default)]
 pub(super) struct Groups {
     told: Arc<Mutex<Vec<Told>>>,
     appended: Arc<Mutex<Vec<Appended>>>,
-    /// The groups that are known to have been created.
+    /// The uids whose creation was acknowledged.
     made: BTreeSet<u128>,
-    /// The groups whose drop was ordered, and those known to be dropped.
+    /// The uids whose drop was requested, and those whose drop was acknowledged.
     ending: BTreeSet<u128>,
     dropped: BTreeSet<u128>,
-    /// What is committed: by uid and index, the payload.
+    /// The committed payloads, by uid and index.
     committed: BTreeMap<(u128, u64), u64>,
     payloads: u64,
 }
 
 impl World {
-    /// The name under which a group's votes are judged, by its uid: the one from the plan, or one that it gets now.
+    /// The observer's group id for a uid: the static group's own, or a synthetic one assigned on first use.
     pub(super) fn name_of(&mut self, uid: u128) -> GroupId {
         if let Some(name) = self.uids.get(&uid) {
             return *name;
         }
         let shard = directory_of(&self.nodes[0].config, uid);
-        // On each node, the name leads to the shard of the directory.
+        // On every node, the id modulo the shard count is the shard of the group's catalog.
         let next = (NAMES + self.uids.len() as u64) * SHARDS_MULTIPLE * self.plan.shards as u64 + shard as u64;
         self.uids.insert(uid, next);
         if uid != directory_uid(&self.nodes[0].config, shard) {
@@ -58,7 +59,7 @@ impl World {
         next
     }
 
-    /// A group begins with the quorums of the plan; the directory does not.
+    /// Tells the observer that a group starts with the plan's quorum size. Catalogs use a majority instead.
     pub(super) fn begin_group(&mut self, group: GroupId) {
         self.observer.begins_with(group, quorum_of(self.plan.nodes, self.plan.phase_2));
     }
@@ -74,7 +75,7 @@ impl World {
         let Some(uid) = self.shard(node, group).map(|shard| shard.uid(group)) else { return Ok(()) };
         match (step, uid) {
             (0, Some(_)) => {
-                // The uid may come from whichever node knows it.
+                // The drop may hit the uid that any node knows for this number.
                 let uids = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.uid(group));
                 let uids: Vec<u128> = uids.collect();
                 self.groups.ending.extend(uids);
@@ -93,7 +94,7 @@ impl World {
     }
 
     fn order(&mut self, asked: usize, group: GroupId, create: bool) {
-        // The first node asked names the leader, but an operator asks all of them.
+        // Sends the command to every node instead of following redirects to the leader.
         let nodes = self.plan.nodes;
         for node in (0..nodes).map(|at| (asked + at) % nodes) {
             if self.nodes[node].paused {
@@ -122,7 +123,7 @@ impl World {
         self.with_shard(node, shard, |sim| sim.propose(group, entries, None, None, reply));
     }
 
-    /// Takes in the outcomes of orders and entries.
+    /// Checks the outcomes of admin commands and appends received so far.
     fn take_group_outcomes(&mut self) -> Result<(), String> {
         let appended = std::mem::take(&mut *self.groups.appended.lock().expect("no holder panics"));
         for (uid, late, payload, outcome) in appended {
@@ -163,7 +164,7 @@ impl World {
         Ok(())
     }
 
-    /// A node comes back: every group that it has voted in is there, unless its drop was ordered.
+    /// Checks after a restart that the node still has every group it has voted in, unless a drop was requested.
     pub(super) fn check_made_groups(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let here: BTreeSet<u128> = sim.made_groups().iter().map(|made| made.uid).collect();
         let (shards, config) = (self.plan.shards_of(node) as u64, &self.nodes[node].config);
@@ -178,10 +179,10 @@ impl World {
         Ok(())
     }
 
-    /// Compares what the groups that are not in the plan have recovered with the votes that were durable.
+    /// Compares the recovered state of dynamic groups and catalogs with their durable votes.
     pub(super) fn made_groups_restarted(&mut self, node: usize, shard: usize, sim: &SimShard) -> Result<(), String> {
         let moves = &self.nodes[node].moves;
-        // A group that is listed here may be on another shard, and a group that is here may be listed on another.
+        // After a migration, a group and its catalog may be on different shards.
         let listed = sim.made_groups().into_iter().map(|made| made.group);
         let here = listed.filter(|group| moves.shard(*group) == shard);
         let directories =
@@ -197,7 +198,7 @@ impl World {
         Ok(())
     }
 
-    /// At the end of a run: all nodes have the same groups with the same logs, and none of the dropped ones.
+    /// Runs until all nodes have the same dynamic groups with the same logs, and no dropped group.
     pub(super) fn settle_groups(&mut self, end_ns: u64) -> Result<(), String> {
         while self.plan.groups_ns > 0
             && let Err(why) = self.groups_agree()

@@ -1,18 +1,17 @@
-//! A node that is missing from the others' configurations: it is introduced while the cluster runs and much goes wrong.
+//! Node registration under faults: one node is missing from the others' configs, and is registered at run time.
 //!
-//! It has founded the cluster with the others and has its votes, like a node that was later removed from their
-//! configurations, so everything that is checked for a node is checked for it too. Until it is introduced no node is
-//! connected to it.
+//! That node is an initial member and a voter, as if it had later been deleted from the configs, so all checks apply to
+//! it. No node connects to it until it is registered.
 
 use synod::{Introduction, Member};
 
 use super::plan::MS;
 use super::world::{Event, World};
 
-/// The node that is introduced, in plans that have one. It is never a witness.
+/// The node that is registered at run time, in plans that have one. It is never a witness.
 pub(super) const STRANGER: usize = 0;
 
-/// A node and where it listens.
+/// The id and address of the node with this index.
 pub(super) fn member(at: usize) -> Member {
     Member { node: at as u64 + 1, address: ([127, 0, 0, 1], 1000 + at as u16).into() }
 }
@@ -30,7 +29,7 @@ impl World {
             || state.known.list().iter().any(|introduced| introduced.node == node)
     }
 
-    /// The stranger is introduced to some node that runs.
+    /// Registers the missing node at a random running node.
     pub(super) fn introduce(&mut self) {
         let at = 1 + self.dice.below(self.plan.nodes - 1);
         if self.nodes[at].process.is_none() || self.nodes[at].paused {
@@ -40,7 +39,7 @@ impl World {
         self.introduce_to(at);
     }
 
-    /// The stranger is introduced to all nodes, so that those that stay healthy know it.
+    /// Registers the missing node everywhere, so that the healthy quorum knows it.
     pub(super) fn introduce_to_all(&mut self) {
         if self.plan.introduce_ns > 0 {
             (1..self.plan.nodes).for_each(|at| self.introduce_to(at));
@@ -53,7 +52,7 @@ impl World {
         self.follow_introductions(at);
     }
 
-    /// A node hears from peers which nodes they know.
+    /// Merges the registrations that a node has received from its peers.
     pub(super) fn hear(&mut self, at: usize, heard: &[Introduction]) {
         let state = &mut self.nodes[at];
         let before = state.known.clone();
@@ -64,7 +63,7 @@ impl World {
         }
     }
 
-    /// What a node knows is durable now, so its shards learn of it.
+    /// Passes a node's registrations, which are durable now, to its shards.
     fn follow_introductions(&mut self, at: usize) {
         let known = self.nodes[at].known.clone();
         for shard in 0..self.plan.shards_of(at) {

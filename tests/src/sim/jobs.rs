@@ -1,4 +1,4 @@
-//! Apply threads: each job of a state machine is an event that comes after a delay, and now and then after a long one.
+//! Simulated apply threads: each state machine job completes in a delayed event, occasionally after a long stall.
 
 use super::plan::around;
 use super::world::{Event, World};
@@ -14,7 +14,7 @@ impl World {
             let (group, blocks) = (job.group(), self.faults_on && self.dice.below(BLOCKS_ONE_IN) == 0);
             let after = around(&mut self.dice, if blocks { self.plan.stall_ns } else { self.plan.apply_ns });
             assert!(process.jobs.insert(group, job).is_none(), "a group has one job at a time");
-            // A run must end, also if the job begins with its last faults.
+            // Caps the delay, so that a job that starts late in the safety phase does not stall the liveness phase.
             let calm_ns = self.plan.safety_ns.max(self.now_ns + 20 * self.plan.apply_ns);
             self.agenda.put(calm_ns.min(self.now_ns + after), Event::Job { node, shard, life, group });
         }
@@ -25,7 +25,7 @@ impl World {
             self.mark("job of an apply thread");
             self.with_shard(node, shard, |sim| sim.run_job(job));
         }
-        // The machine may have synced these entries, and the node may crash before its next turn.
+        // The state machine may have synced these entries, and the node may crash before its next turn.
         self.observer.delivered(node)
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that what groups have promised to keep is there, on every node that is up.
+//! Checks the retention guarantee (`keep`) on every running node.
 
 use synod::{GroupId, Keep};
 
@@ -6,14 +6,14 @@ use super::load::PARTS;
 use super::plan::Plan;
 use super::world::World;
 
-/// A page of the log: the most overhead that a lone record has, and each part of an entry has as much.
+/// A WAL page: the largest overhead of a single record, and of each part of a large entry.
 const PAGE_BYTES: u64 = 4096;
-/// Repeated batches, and what leaders write at the start of an epoch, take room in a window too: at most this many times
-/// the room that entries take.
+/// Retried batches and epoch-start records also take space in the retention window: at most this factor of the entries'
+/// space.
 const OVERHEAD: u64 = 8;
 
 impl Plan {
-    /// How the groups' logs keep their entries; `None` where nothing is promised.
+    /// The plan's retention policy; `None` if it guarantees nothing.
     pub fn promise(&self) -> Option<Keep> {
         match self.keep {
             1 => Some(Keep::UntilTrimmed),
@@ -22,7 +22,7 @@ impl Plan {
         }
     }
 
-    /// The least number of entries that each group has in its window.
+    /// A lower bound on the entries per group that fit in the retention window.
     fn window_entries(&self) -> u64 {
         let largest = self.entry_bytes_max.max((PARTS + 2) * self.part_bytes);
         let parts = largest.checked_div(self.part_bytes).unwrap_or(0) as u64 + 1;
@@ -32,13 +32,13 @@ impl Plan {
 }
 
 impl World {
-    /// A group's log may have been trimmed up to before this index.
+    /// Records that a trim of the group's log below `before` was requested.
     pub(super) fn note_trim(&mut self, group: GroupId, before: u64) {
         let trimmed = &mut self.trimmed[group as usize - 1];
         *trimmed = before.max(*trimmed);
     }
 
-    /// Compares where the groups' logs begin on a shard with what was promised.
+    /// Checks the first index of each group on a shard against the retention guarantee.
     pub(super) fn check_kept(&self, node: usize, shard: usize) -> Result<(), String> {
         let Some(promise) = self.plan.promise().filter(|_| !self.plan.is_witness(node)) else { return Ok(()) };
         for group in (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard) {
@@ -48,7 +48,7 @@ impl World {
                 _ => 1,
             };
             let promised = window_from.max(self.trimmed[group as usize - 1]).max(1);
-            // With a window of a few entries, a run of batches without effect can exceed the allowance for them.
+            // If the window holds only a few entries, a run of no-op session batches can exceed `OVERHEAD`.
             let is_filled_by_sessions = || {
                 let batches = self.load.session_batches_after(group, info.first_index - 1);
                 promise == Keep::Window && batches >= self.plan.window_entries().max(1) * OVERHEAD

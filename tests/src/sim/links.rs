@@ -1,4 +1,4 @@
-//! How connections are established, carry bytes and end, as seen from their ends.
+//! The life cycle of simulated TCP connections: dial, handshake, delivery and close, as each end sees them.
 
 use synod::simulation::SimPeer;
 
@@ -35,12 +35,12 @@ impl World {
         self.after(after, Event::Accept { link, conn, lives });
     }
 
-    /// A shard as its peers name it.
+    /// A shard's peer address: node id, shard, and the node's shard count.
     pub(super) fn peer(&self, node: usize, shard: usize) -> (u64, usize, usize) {
         (node as u64 + 1, shard, self.plan.shards_of(node))
     }
 
-    /// One end of a link gets a connection, and what the other has told it in the handshake.
+    /// Gives one end of a link the connection and the other end's hello.
     fn shake_hands(&mut self, link: usize, end: usize, conn: ConnId) {
         let link = &self.network.links[link];
         let [(to, to_shard), (from, shard)] = [end, 1 - end].map(|end| (link.nodes[end], link.shards[end]));
@@ -64,7 +64,7 @@ impl World {
         }
         let after = around(&mut self.dice, self.plan.delay_ns);
         if let Some(state) = self.network.conns.get_mut(&conn) {
-            // Nothing may overtake the answer.
+            // No data may overtake the handshake response.
             state.directions[0].last_ns = self.now_ns + after;
         }
         self.after(after, Event::Connected { link, conn, lives });
@@ -78,7 +78,7 @@ impl World {
         self.network.links[link].dialing = false;
         let accepted = self.network.links[link].believes[0] == Some(conn);
         if !accepted || !self.network.passes(nodes[0], nodes[1]) {
-            // The answer is lost: the other end believes in a connection that nobody else uses.
+            // The handshake response is lost, which leaves the accepting end with a half-open connection.
             self.network.forget_dead(conn);
             return self.redial(link);
         }
@@ -104,7 +104,7 @@ impl World {
         self.hear(node, &heard);
     }
 
-    /// Moves what a shard has to send into the network.
+    /// Moves a shard's pending output into the connection, as far as the socket buffer allows.
     pub(super) fn pump(&mut self, node: usize, shard: usize, conn: ConnId, end: usize) {
         let room = self.network.room(conn, end);
         let Some(process) = &mut self.nodes[node].process else { return };
@@ -127,7 +127,7 @@ impl World {
         self.after(arrives - self.now_ns, Event::Deliver { conn, end });
     }
 
-    /// Hands over what has arrived, piece by piece, unless a partition holds it back.
+    /// Delivers the chunks that have arrived, in order, unless a partition holds them back.
     pub(super) fn deliver(&mut self, conn: ConnId, end: usize) -> Result<(), String> {
         while let Some(state) = self.network.conns.get(&conn) {
             let nodes = self.network.links[state.link].nodes;
@@ -196,7 +196,7 @@ impl World {
         }
     }
 
-    /// A connection dies silently: in both directions, in one, or so that only one end learns of it.
+    /// Kills a connection silently: in one direction, in both, or in both with only one end notified.
     pub(super) fn half_open(&mut self, conn: ConnId, end: usize) {
         let way = self.dice.below(3);
         let Some(state) = self.network.conns.get_mut(&conn) else { return };
@@ -207,13 +207,13 @@ impl World {
         }
     }
 
-    /// An end learns that its connection is over.
+    /// Notifies one end that its connection is closed.
     pub(super) fn closed(&mut self, conn: ConnId, end: usize) {
         let Some(state) = self.network.conns.get(&conn) else { return };
         let link = state.link;
         let nodes = self.network.links[link].nodes;
         if state.directions[1 - end].dead && self.nodes[nodes[end]].process.is_some() {
-            // This end never hears of it.
+            // The notification is lost too.
             return;
         }
         if !self.network.passes(nodes[1 - end], nodes[end]) {
@@ -223,7 +223,7 @@ impl World {
         self.closed_here(conn, end);
     }
 
-    /// Both ends learn that a connection of this node is dead.
+    /// Closes this node's dead connections at both ends.
     pub(super) fn bury_connections(&mut self, node: usize) {
         let of_node = |link: usize| self.network.links[link].nodes.contains(&node);
         // A direction that has lagged may hold messages back for minutes.

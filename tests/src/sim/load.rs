@@ -1,4 +1,4 @@
-//! The clients: closed loops that propose through the node that they take for the leader, and record the answers.
+//! The workload: closed-loop clients that propose at the presumed leader and record the outcomes in the history.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,14 +13,14 @@ use super::reads::Reads;
 use crate::check::history::{self, AppendId};
 use crate::disk::Dice;
 
-/// Committed batches of a session that its client remembers, to repeat them: more than a group remembers.
+/// How many committed session batches a client keeps for retries: more than a group remembers positions for.
 const SETTLED_MAX: usize = 10;
 /// The approximate maximum number of parts of a large entry.
 pub(super) const PARTS: usize = 12;
-/// How long a client waits for an outcome that it cannot go on without.
+/// The client's request timeout.
 const PATIENCE_NS: u64 = 3 * S;
 
-/// How long a client repeats a request with an id: much less than a group remembers it.
+/// How long a client retries a request id: much shorter than the group's deduplication window.
 const REPEATS_NS: u64 = 10 * S;
 
 /// How a client proposes.
@@ -28,72 +28,75 @@ const REPEATS_NS: u64 = 10 * S;
 enum Way {
     /// Each proposal is independent.
     Plain,
-    /// In a session, one at a time, each repeated until its outcome is known.
+    /// In a session, one at a time, each retried until its outcome is known.
     Session,
     /// Through an ordered handle.
     Ordered,
-    /// At any node, which forwards it.
+    /// Submitted at any node, which forwards to the leader.
     Submitted,
 }
 
-/// A proposal that waits for its outcome.
+/// A proposal in flight.
 #[derive(Clone, Debug)]
 struct Flying {
     ticket: u64,
     way: Way,
     group: GroupId,
-    /// Its operation in the history; `None` when it is only a repetition.
+    /// Its operation in the history; `None` for a retry of a proposal that is already committed.
     append: Option<AppendId>,
     /// The node that it was sent to.
     node: usize,
     entry: Vec<u8>,
     since_ns: u64,
-    /// In a session: its sequence there.
+    /// Its sequence number, in a session.
     sequence: u64,
-    /// It was committed at this index long ago, and is only repeated.
+    /// Set for a retry of a committed proposal: the original index.
     settled_at: Option<u64>,
-    /// It has a request id, and was first submitted at this time.
+    /// Set if it has a request id: the time of the first attempt.
     identified_ns: Option<u64>,
 }
 
 /// The state of a client's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Seat {
-    /// It has none.
     None,
-    /// It has asked a node for one.
-    Opening { ticket: u64, node: usize, since_ns: u64 },
-    /// It has this one.
+    /// An open request is in flight.
+    Opening {
+        ticket: u64,
+        node: usize,
+        since_ns: u64,
+    },
+    /// Open, with this session id.
     Open(u64),
 }
 
 #[derive(Debug)]
 struct Client {
     way: Way,
-    /// The group of its session or handle; otherwise it may use any.
+    /// The group of its session or ordered handle. Other clients pick a random group each time.
     group: GroupId,
-    /// The node that it takes for each group's leader.
+    /// The presumed leader of each group.
     believes: Vec<usize>,
     flying: Vec<Flying>,
-    /// A session's proposal whose outcome is unknown: it will be repeated.
+    /// A session proposal with an unknown outcome, to be retried.
     again: Option<Flying>,
     sequence: u64,
     seat: Seat,
-    /// Tickets of its session whose outcomes it no longer waits for.
+    /// The tickets of session proposals that have timed out.
     overdue: Vec<u64>,
-    /// One of those has told it that the session is over.
+    /// A late response to an overdue ticket has reported that the session expired.
     has_heard_expiry: bool,
     /// The last committed batches of its session: sequence, index, entry.
     settled: Vec<(u64, u64, Vec<u8>)>,
-    /// Its handle, which is bound to an epoch and to the node that gave it.
+    /// Its ordered handle: id, epoch, and the node that issued it.
     handle: Option<(u64, Epoch, usize)>,
-    /// Groups that it also visits at random, outside its session or handle.
+    /// Groups that the client also appends to at random, outside its session or handle.
     probes: Vec<GroupId>,
-    /// Requests with ids that it will submit again.
+    /// Requests with ids that are due for a retry.
     requests: Vec<Flying>,
 }
 
-/// An outcome, as a shard reported it.
+/// A ticket and the outcome that a shard reported for it.
 pub type Told = (u64, Outcome);
 
 /// All clients.
@@ -107,18 +110,18 @@ pub struct Load {
     unknown: u64,
     /// Each batch that was sent in a session: its group, and the length of the group's log at that time.
     session_batches: Vec<(GroupId, u64)>,
-    /// Reads of a known age.
+    /// The read workload.
     pub reads: Reads,
-    /// Outcomes by name.
+    /// Outcome counts, by name.
     pub outcomes: std::collections::BTreeMap<&'static str, u64>,
 }
 
-/// The result of letting a client go on.
+/// The result of one client step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// It has proposed or asked for something on this node's shard of the group.
+    /// The client sent a request to this node, for this group.
     Proposed(usize, GroupId),
-    /// It waits.
+    /// The client sent nothing.
     Waits,
 }
 
@@ -154,24 +157,24 @@ impl Load {
         }
     }
 
-    /// From now on one more client visits all groups.
+    /// Spreads all groups over the clients as extra targets, so that each group gets appends.
     pub fn probe(&mut self, plan: &Plan) {
         for group in 1..=plan.groups {
             self.clients[group as usize % plan.clients].probes.push(group);
         }
     }
 
-    /// From now on the clients visit only this group: a slow client that visits many at random may miss one for a long time.
+    /// Makes this group the only extra target: a slow client that picks among many groups may miss one for a long time.
     pub fn probe_only(&mut self, group: GroupId) {
         self.clients.iter_mut().for_each(|client| client.probes = vec![group]);
     }
 
-    /// The batches that are committed so far are not repeated any more.
+    /// Stops retrying the batches that are committed so far.
     pub fn forget_settled(&mut self) {
         self.clients.iter_mut().for_each(|client| client.settled.clear());
     }
 
-    /// Whether a client has an entry of more than `bytes` in flight, or may repeat one.
+    /// Whether a client has an entry of more than `bytes` in flight, or may retry one.
     pub fn has_entry_over(&self, bytes: usize) -> bool {
         self.clients.iter().any(|client| {
             client.flying.iter().chain(&client.again).any(|flying| flying.entry.len() > bytes)
@@ -179,7 +182,7 @@ impl Load {
         })
     }
 
-    /// Lets a client propose, if it may. `shard` gives the shard of a group on a node that is up.
+    /// Lets a client propose if its window allows. `shard` returns a group's shard on a running node.
     pub fn step<'a>(
         &mut self,
         at: usize,
@@ -190,14 +193,15 @@ impl Load {
         shard: impl FnOnce(usize, GroupId) -> Option<&'a mut SimShard>,
     ) -> Result<Step, String> {
         let client = &mut self.clients[at];
-        // Every other time it visits a group that perhaps no other client uses.
+        // Half of the steps probe a group that may have no other client.
         let probe = if dice.below(2) == 0 || client.probes.is_empty() {
             None
         } else {
             Some(client.probes[dice.below(client.probes.len())])
         };
         let way = if probe.is_some() { Way::Plain } else { client.way };
-        // A submission at a node that was given up waits for its timeout: too few probes would reach their groups.
+        // Probes are not submitted: at a node that was given up they would wait for the timeout, and too few would
+        // commit.
         let may_submit = way == Way::Plain && probe.is_none() && plan.submit_percent > 0;
         let submits = may_submit && (dice.below(100) as u64) < plan.submit_percent;
         let way = if submits { Way::Submitted } else { way };
@@ -205,7 +209,7 @@ impl Load {
         if client.flying.iter().filter(|flying| flying.way == way).count() >= window {
             let oldest = client.flying.iter().min_by_key(|flying| flying.since_ns).expect("the window is not 0");
             if oldest.since_ns + PATIENCE_NS < now_ns {
-                // An answer may never come: it goes on without knowing.
+                // The response may never come: time out with an unknown outcome.
                 let ticket = oldest.ticket;
                 client.overdue.extend((oldest.way == Way::Session).then_some(ticket));
                 self.resolve(ticket, Err(ProposeError::Unknown), None, now_ns, plan, dice, observer);
@@ -221,7 +225,7 @@ impl Load {
             (None, Way::Plain | Way::Submitted) => 1 + dice.below(plan.groups as usize) as u64,
             (None, Way::Session | Way::Ordered) => client.group,
         };
-        // Now and then it asks a random node, whatever it believes.
+        // Occasionally tries a random node instead of the presumed leader.
         let believes = &mut client.believes[group as usize - 1];
         if dice.below(16) == 0 {
             *believes = dice.below(plan.nodes);
@@ -282,7 +286,7 @@ impl Load {
             None => {
                 let payload = self.next_payload;
                 self.next_payload += 1;
-                // `submit` takes no entry that needs parts.
+                // `submit` does not accept multi-part entries.
                 let is_large = plan.part_bytes > 0 && (dice.below(100) as u64) < plan.large_percent && !submits;
                 let bytes = if is_large {
                     2 * plan.part_bytes + 1 + dice.below(PARTS * plan.part_bytes)
@@ -317,24 +321,24 @@ impl Load {
         Ok(Step::Proposed(node, group))
     }
 
-    /// Appends whose proposers know that they are committed.
+    /// The number of appends acknowledged as committed.
     pub fn acknowledged(&self) -> u64 {
         ["committed", "duplicate"].iter().filter_map(|name| self.outcomes.get(name)).sum()
     }
 
-    /// Proposals whose outcome a node has reported as unknown, or that were unanswered when their node ended.
+    /// The number of proposals that were reported as unknown, or were in flight when their node exited.
     pub fn unknown(&self) -> u64 {
         self.unknown
     }
 
-    /// How many batches were sent in a group's sessions after an index was committed. Those that are repeated, or whose
-    /// session has expired, are written to the log and add no entry.
+    /// How many session batches were sent to a group after `index` was committed. Retries and batches of expired
+    /// sessions take WAL space without adding an entry.
     pub fn session_batches_after(&self, group: GroupId, index: u64) -> u64 {
         self.session_batches.iter().filter(|(of, length)| *of == group && *length >= index).count() as u64
     }
 
-    /// Takes in what shards have reported since the last call. `applied` returns the last index of a group that the
-    /// reporting node has applied.
+    /// Processes the outcomes reported since the last call. `applied` returns a group's applied index on the reporting
+    /// node.
     pub fn take_outcomes(
         &mut self,
         now_ns: u64,
@@ -366,7 +370,7 @@ impl Load {
         self.clients.iter().flat_map(|client| &client.flying).find(|flying| flying.ticket == ticket)
     }
 
-    /// A node has ended: what it had not answered is unknown.
+    /// Resolves the requests in flight at an exited node as unknown.
     pub fn node_ended(&mut self, node: usize, now_ns: u64, plan: &Plan, dice: &mut Dice, observer: &mut Observer) {
         self.reads.node_ended(node);
         // The callbacks of a shard that is gone are never called.
@@ -386,7 +390,7 @@ impl Load {
         }
     }
 
-    /// A client's request for a session was answered.
+    /// Handles the response to a request to open a session.
     fn seated(&mut self, ticket: u64, outcome: Outcome, leader: Option<NodeId>, plan: &Plan, dice: &mut Dice) {
         let is_asking = |client: &&mut Client| matches!(client.seat, Seat::Opening { ticket: of, .. } if of == ticket);
         let Some(client) = self.clients.iter_mut().find(is_asking) else { return };
@@ -407,8 +411,8 @@ impl Load {
         };
     }
 
-    /// Now and then a client abandons its session silently, or closes it, perhaps without learning the outcome. A client
-    /// with a pending proposal keeps its session.
+    /// Occasionally abandons the client's session, or closes it without waiting for the outcome. A client with a
+    /// pending proposal keeps its session.
     pub fn maybe_leave<'a>(
         &mut self,
         at: usize,
@@ -482,7 +486,7 @@ impl Load {
             }
         }
         if outcome.is_err() {
-            // A client may send more through a handle before it learns that the handle was refused.
+            // A client may send more through an ordered handle before it sees the rejection.
             if flying.way == Way::Ordered && dice.below(3) > 0 {
                 client.handle = None;
             }
@@ -495,7 +499,7 @@ impl Load {
         let is_open = !matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
         let is_repeated = flying.identified_ns.is_some_and(|first_ns| first_ns < flying.since_ns);
         if flying.identified_ns.is_some() && flying.append.is_some() && is_open {
-            // A rejection speaks of one call, so only that of the first settles the request.
+            // A rejection applies to one attempt only, so it is final only for the first attempt.
             if is_repeated || outcome == Err(ProposeError::Unknown) {
                 return client.requests.push(flying);
             }
@@ -511,9 +515,10 @@ impl Load {
             return;
         };
         let settled = matches!(outcome, Ok(_) | Err(ProposeError::Duplicate));
-        // A client that was answered so may still try again: its proposal can no longer take effect.
+        // After `SessionExpired` a client may still retry: the proposal can no longer take effect.
         let gives_up = expired && dice.below(3) == 0;
-        // An entry may always take longer than its client waits. Repeated for ever, it would keep all others from its group.
+        // An entry may always take longer than the client's timeout. Retrying it forever would starve the group's other
+        // clients.
         let is_in_vain = flying.way == Way::Session && client.has_heard_expiry && outcome == Err(ProposeError::Unknown);
         let gives_up = gives_up || is_in_vain;
         if flying.way == Way::Session && !settled && !gives_up {
@@ -533,7 +538,7 @@ impl Load {
 }
 
 /// # Panics
-/// If the answer is not the one that the state machines give.
+/// If the response differs from the one that the state machines compute.
 fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome {
     match submitted {
         Ok(Executed { committed, answer }) => {
@@ -542,7 +547,7 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
         }
         Err(SubmitError::Rejected(rejection)) => Err(rejection.into()),
         Err(SubmitError::AnswerLost(_)) => Err(ProposeError::Duplicate),
-        // A group's first request id waits for all replicas.
+        // A group's first request id needs all replicas to be reachable.
         Err(SubmitError::NeedsUpgrade(_)) => Err(Rejection::Stopping.into()),
         Err(SubmitError::Unknown) => Err(ProposeError::Unknown),
         Err(error) => panic!("{error}"),
@@ -550,7 +555,7 @@ fn as_outcome(entry: &[u8], submitted: Result<Executed, SubmitError>) -> Outcome
 }
 
 impl Client {
-    /// What is wrong with the outcome of a session's batch, or of a repeated request.
+    /// Checks the outcome of a session batch or a retried request, and describes any violation.
     fn wrong(&self, flying: &Flying, outcome: Outcome) -> Option<String> {
         let behind = self.sequence - flying.sequence.min(self.sequence);
         let known = behind < POSITIONS_MAX as u64;

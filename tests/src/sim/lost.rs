@@ -1,10 +1,10 @@
-//! Logs that are lost, that rot, or that come back in an older state; and the replicas that replace theirs.
+//! Storage faults: WALs that are wiped, corrupted or rolled back, and the new replicas that replace them.
 //!
-//! What a cluster survives limits what is drawn (the budget): a log may be lost only while every other node's logs are
-//! sound and have votes in all groups, and something is chosen after the last change of voters in each. A log that ends
-//! earlier than it once did can be found out only by a peer that has kept running and remembers. If there is none, the log
-//! is left alone or removed, as an operator who knows would do; if there is one, the node starts once all others can be
-//! reached, and for a while nothing else goes wrong.
+//! The fault budget keeps these faults survivable. A node may lose a WAL only while all other nodes have intact WALs
+//! and vote in all groups, and each group has chosen a value since its last membership change. A rollback can be
+//! detected only by a peer that kept running and remembers later votes. Without such a peer, the fault is skipped or
+//! the WAL is deleted, as an informed operator would do. With one, the node restarts once all peers are reachable, and
+//! faults pause for a while.
 
 use synod::GroupId;
 use synod::simulation::{SimFiles, SimPlace};
@@ -17,39 +17,38 @@ use super::plan::{MS, around};
 use super::world::{Event, World};
 use crate::disk::{Dice, SECTOR_BYTES, SimDisk};
 
-/// So small that a checkpoint of a few kilobytes comes in several messages.
+/// The chunk size of a checkpoint transfer. Small, so that a checkpoint of a few kilobytes takes several messages.
 const PULL_BYTES: u32 = 700;
-/// How long nothing else goes wrong, so that a spoilt log can be found out. The shard waits one second before it votes.
+/// The fault-free time in which peers can detect a rollback. A restarted shard waits one second before it votes.
 const CALM_NS: u64 = 3000 * MS;
-/// By then it must have been found out.
+/// The deadline for detecting a rollback.
 const NOTICED_NS: u64 = 2500 * MS;
 
-/// What has become of a log.
+/// The fault that was injected into a WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Spoilt {
-    /// It must be refused.
+    /// Corrupt: recovery must reject the WAL.
     Damaged,
-    /// It ends with this frame, although later frames were durable.
+    /// Rolled back: the WAL ends with this frame, although later frames were durable.
     EndsAt(u64),
-    /// It is gone, but its id stays: a planted bug.
+    /// Wiped without a new replica id. Only a planted bug does this.
     Gone,
 }
 
-/// A shard's log on one node, as the simulator knows it.
+/// The simulator's knowledge of one shard's WAL.
 #[derive(Clone, Default)]
 pub(super) struct LogState {
-    /// What is wrong with it.
     pub(super) spoilt: Option<Spoilt>,
-    /// When a process that started with a log that ends too early must have been found out.
+    /// The deadline for detecting the rollback, once a process has started with this WAL.
     notice_by_ns: Option<u64>,
-    /// Its shard does not know who founded the groups.
+    /// The shard does not know the groups' initial members.
     knows_no_founders: bool,
-    /// What a power cut would have left of it at an earlier time.
+    /// A crash image from an earlier time, to roll back to.
     earlier: Option<SimDisk>,
 }
 
-/// What was lost so far. Where the others have trimmed, a checkpoint may be the only copy left besides a log: so a run
-/// loses either logs or checkpoints, and if it loses a checkpoint, no node is given up.
+/// The kinds of data lost so far. After trimming, a checkpoint may be the only other copy of a WAL's data. So a run
+/// loses either WALs or checkpoints, and gives up no node after losing a checkpoint.
 #[derive(Default)]
 pub(super) struct Lost {
     pub(super) checkpoint: bool,
@@ -57,12 +56,12 @@ pub(super) struct Lost {
 }
 
 impl World {
-    /// Whether nothing further may go wrong.
+    /// Whether fault injection is paused.
     pub(super) fn is_calm(&self) -> bool {
         self.now_ns < self.calm_until_ns
     }
 
-    /// What a shard starts with.
+    /// A shard's start parameters.
     pub(super) fn place(&self, node: usize, shard: usize, seed: u64) -> SimPlace {
         let founders = |shard: usize| {
             let founders = self.nodes.iter().enumerate();
@@ -90,22 +89,22 @@ impl World {
         Expect { shard: shard as u32, incarnation, segment_bytes: self.plan.segment_bytes }
     }
 
-    // ---- what happens to logs ----
+    // ---- injection ----
 
-    /// Whether a node may lose a log now.
+    /// Whether the fault budget allows this node to lose a WAL now.
     fn may_lose(&self, node: usize) -> bool {
         let others = || (0..self.plan.nodes).filter(move |other| *other != node);
         let sound = |at: &usize| self.nodes[*at].logs.iter().all(|log| log.spoilt.is_none());
         let group_survives = |group: GroupId| others().all(|other| self.observer.vote(other, group) == (true, true));
         self.nodes[node].process.is_some() && !self.lost.checkpoint
-            // A new replica gets its machine's data from the log or from a checkpoint.
+            // A new replica needs the log or a checkpoint to rebuild its state machine.
             && !self.machines_need_votes()
             && (0..self.plan.nodes).all(|at| sound(&at))
             && (1..=self.plan.groups).all(group_survives)
     }
 
-    /// How many nodes have a replica without a vote, or without a certain one; all of them, when a group's last change may
-    /// still be lost.
+    /// How many nodes lack a vote in some group. Counts all nodes if a checkpoint was lost or a membership change is
+    /// undecided.
     pub(super) fn without_votes(&self) -> usize {
         let votes = |node: usize| (1..=self.plan.groups).map(move |group| self.observer.vote(node, group));
         if self.lost.checkpoint
@@ -117,7 +116,7 @@ impl World {
         (0..self.plan.nodes).filter(|node| votes(*node).any(|(votes, _)| !votes)).count()
     }
 
-    /// A node loses everything it has.
+    /// Wipes all of a node's WALs, and in half of the cases its state machines.
     pub(super) fn wipe(&mut self, node: usize) {
         if !self.may_lose(node) {
             return;
@@ -142,7 +141,7 @@ impl World {
         self.start_later(node);
     }
 
-    /// A few bytes of a node's log rot; in every other plan, those of a checkpoint.
+    /// Corrupts a record in a node's WAL or, for even seeds, a checkpoint.
     pub(super) fn rot(&mut self, node: usize) {
         if self.plan.seed.is_multiple_of(2) {
             self.rot_checkpoint();
@@ -165,7 +164,7 @@ impl World {
         if seen.is_err() || records.is_empty() {
             return;
         }
-        // Every other time near the end, where it looks like a torn frame.
+        // Half of the time near the tail, where corruption looks like a torn frame.
         let from = if self.dice.below(2) == 0 { records.len().saturating_sub(4) } else { 0 };
         let (place, _) = records[from + self.dice.below(records.len() - from)];
         match self.dice.below(4) {
@@ -184,12 +183,12 @@ impl World {
         self.spoil(node, shard, rotten);
     }
 
-    /// The node whose checkpoints rot.
+    /// The only node whose checkpoints are corrupted.
     pub(super) fn rotting_node(&self) -> usize {
         (self.plan.seed / 2) as usize % self.plan.nodes
     }
 
-    /// A few bytes of a checkpoint rot, always on the same node.
+    /// Corrupts a few bytes of a checkpoint.
     fn rot_checkpoint(&mut self) {
         let node = self.rotting_node();
         let shard = self.dice.below(self.plan.shards_of(node));
@@ -198,13 +197,13 @@ impl World {
             self.mark("checkpoint rotten");
             self.lost.checkpoint = true;
             if self.dice.below(4) > 0 {
-                // The restart makes it read the checkpoint.
+                // The restart makes the node read the checkpoint.
                 self.crash_for_a_while(node, false);
             }
         }
     }
 
-    /// Remembers a log as it is now: it may come back like this.
+    /// Saves a crash image of a WAL, and schedules a rollback to that image.
     pub(super) fn remember_log(&mut self, node: usize) {
         let shard = self.dice.below(self.plan.shards_of(node));
         let mut copy = self.nodes[node].disks[shard].clone();
@@ -214,7 +213,8 @@ impl World {
         self.after(after, Event::RollBack { node, shard });
     }
 
-    /// A log comes back in an older state, or partly so: its disk has reported syncs done but ignored them since.
+    /// Rolls a WAL back to the saved image, fully or in part, as if the disk had acknowledged later syncs without
+    /// persisting them.
     pub(super) fn roll_back(&mut self, node: usize, shard: usize) {
         if !self.faults_on || self.is_calm() || !self.may_lose(node) {
             return;
@@ -238,7 +238,7 @@ impl World {
         self.after(down, Event::Start { node });
     }
 
-    /// Replaces a node's log with a spoilt one, unless nobody could tell that it is spoilt.
+    /// Installs a corrupted WAL on a node, unless the corruption would be undetectable.
     fn spoil(&mut self, node: usize, shard: usize, mut disk: SimDisk) {
         let spoilt = match recover(&mut disk.clone(), self.expect(node, shard), &mut |_, _, _, _| ()) {
             Ok(found) if self.nodes[node].acknowledged[shard] < found.next_sequence => None,
@@ -265,9 +265,9 @@ impl World {
         processes.flat_map(|process| &process.shards).any(|sim| sim.seen_of(self.peer(node, shard), replica) > end)
     }
 
-    // ---- and how it goes on ----
+    // ---- recovery ----
 
-    /// A shard gets an empty log: it is another replica.
+    /// Gives a shard an empty WAL and a new replica id.
     pub(super) fn renew(&mut self, node: usize, shard: usize) {
         let replica = ReplicaId(u128::from(self.dice.roll()) << 64 | u128::from(self.dice.roll()));
         let replica = replica.of_kind(self.plan.is_witness(node)).0;
@@ -277,7 +277,7 @@ impl World {
         state.moves.renew(shard, replica);
         state.replicas[shard] = replica;
         state.disks[shard] = SimDisk::new(segment_bytes);
-        // They are next to the log, and go with it.
+        // Checkpoints are stored beside the WAL and are lost with it.
         state.files[shard] = SimFiles::default();
         state.acknowledged[shard] = 0;
         let log = &mut state.logs[shard];
@@ -285,14 +285,14 @@ impl World {
         self.observer.replaced(node, shard, replica, &groups);
     }
 
-    /// Whether a node may start: one whose log ends too early must wait until all others are there to find it out.
+    /// Whether a node may start. A node with a rolled-back WAL waits until all peers are there to detect the rollback.
     pub(super) fn may_start(&mut self, node: usize) -> bool {
         let mut waits = false;
         for shard in 0..self.plan.shards_of(node) {
             let log = &self.nodes[node].logs[shard];
             let Some(Spoilt::EndsAt(end)) = log.spoilt else { continue };
             if log.notice_by_ns.is_some() || !self.is_known(node, shard, end) {
-                // No peer could find it out any more.
+                // No peer can detect the rollback any more.
                 self.mark("older log taken away");
                 self.renew(node, shard);
             } else {
@@ -313,7 +313,7 @@ impl World {
         true
     }
 
-    /// Whether all others are healthy and can connect to a node at once.
+    /// Whether all other nodes are healthy and can connect to this node immediately.
     fn all_can_reach(&self, node: usize) -> bool {
         let is_well = |other: usize| {
             let state = &self.nodes[other];
@@ -330,7 +330,7 @@ impl World {
         (0..self.plan.nodes).all(|other| other == node || is_well(other)) && self.network.links.iter().all(is_unheld)
     }
 
-    /// Whether a shard starts with a log that misstates what it held; it ends with frame `last`.
+    /// Whether a shard is starting with a wiped or rolled-back WAL, whose last frame is `last`.
     pub(super) fn begins_spoilt(&mut self, node: usize, shard: usize, last: u64) -> bool {
         let by_ns = self.now_ns + NOTICED_NS;
         let log = &mut self.nodes[node].logs[shard];
@@ -345,7 +345,7 @@ impl World {
         true
     }
 
-    /// Checks that no node votes with a log that lost what peers have seen.
+    /// Checks that a rolled-back WAL is detected by its deadline.
     pub(super) fn check_noticed(&self, node: usize, shard: usize) -> Result<(), String> {
         match self.nodes[node].logs[shard].notice_by_ns {
             Some(by_ns) if by_ns < self.now_ns => {
@@ -355,7 +355,7 @@ impl World {
         }
     }
 
-    /// Removes all logs that are spoilt and have not been found out.
+    /// Replaces all corrupted WALs that have not been detected yet.
     pub(super) fn replace_spoilt_logs(&mut self) {
         for node in 0..self.plan.nodes {
             for shard in 0..self.plan.shards_of(node) {

@@ -1,7 +1,7 @@
-//! The state machines of a simulated cluster: on disk or in memory, with checkpoints or without.
+//! The state machines of a simulated cluster: on disk or in memory, with or without checkpoints.
 //!
-//! A machine's state is the last index that it has applied and a hash over all entries up to there. A checkpoint holds both
-//! and a run of bytes derived from the hash, so that it has some length and every altered byte is noticed.
+//! The state is the applied index and a hash of all applied entries. A checkpoint holds both, plus padding derived from
+//! the hash, so that it has a realistic size and any altered byte is detected.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -11,12 +11,12 @@ use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::disk::Dice;
 
-/// How far an on-disk machine's own sync lags behind what it applied, in batches.
+/// An on-disk state machine syncs after this many batches.
 pub(crate) const SYNC_EVERY: usize = 4;
-/// The most bytes that a checkpoint has after index and hash.
+/// The largest padding in a checkpoint.
 const FILLING_BYTES_MAX: u64 = 6000;
 
-/// Which machines a plan has.
+/// The kind of state machine in a plan.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// On disk, with checkpoints for replicas that lag.
@@ -48,37 +48,37 @@ pub fn hash_behind(hash: u64, index: u64, entry: &[u8]) -> u64 {
     hasher.finish()
 }
 
-/// What a machine answers to an entry.
+/// The state machine's response to an entry.
 pub fn answer_to(index: u64, entry: &[u8]) -> Vec<u8> {
     hash_behind(0, index, entry).to_le_bytes().to_vec()
 }
 
-/// What a replica's machine holds: one on disk outlives the node's process.
+/// A state machine's data. An on-disk state machine keeps it across restarts.
 #[derive(Debug, Default)]
 pub struct Held {
-    /// After each batch applied since the last sync: the last index and the hash. The first is the synced one.
+    /// The applied index and hash after each batch since the last sync. The first element is the synced state.
     boundaries: Vec<(u64, u64)>,
 }
 
 impl Held {
-    /// The last index that is durable.
+    /// The durable applied index.
     pub fn durable(&self) -> u64 {
         self.boundaries.first().map_or(0, |(index, _)| *index)
     }
 
-    /// The last index that is applied, and the hash.
+    /// The applied index and the hash.
     pub(crate) fn last(&self) -> (u64, u64) {
         self.boundaries.last().copied().unwrap_or_default()
     }
 
-    /// Makes all that is applied durable.
+    /// Makes all applied entries durable.
     pub fn sync(&mut self) {
         if let [_, .., last] = self.boundaries[..] {
             self.boundaries = vec![last];
         }
     }
 
-    /// The process ends: what is not synced may or may not be there.
+    /// Simulates a crash: a random prefix of the unsynced batches survives.
     pub fn crash(&mut self, choose: &mut dyn FnMut(usize) -> usize) {
         if !self.boundaries.is_empty() {
             let kept = choose(self.boundaries.len());
@@ -87,16 +87,16 @@ impl Held {
     }
 }
 
-/// What a machine was given.
+/// An input to a state machine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Given {
-    /// An entry of a group: its index and bytes.
+    /// An applied entry: group, index and bytes.
     Entry(u64, u64, Vec<u8>),
-    /// A checkpoint of a group: index and hash.
+    /// A restored checkpoint: group, index and hash.
     Restored(u64, u64, u64),
 }
 
-/// What a node's machines were given since the observer last looked.
+/// The inputs to a node's state machines that the observer has not checked yet.
 pub type Delivered = Arc<Mutex<Vec<Given>>>;
 
 /// A replica's state machine.
@@ -105,7 +105,7 @@ pub struct Machine {
     pub(crate) group: u64,
     pub(crate) held: Arc<Mutex<Held>>,
     pub(crate) delivered: Delivered,
-    /// How often it was asked to check a proposal.
+    /// The number of `before_propose` calls.
     pub(crate) asked: u64,
 }
 
@@ -149,7 +149,8 @@ impl StateMachine for Machine {
         self.kind == Kind::InMemory
     }
 
-    /// Every other entry is proposed as a copy, and now and then one is refused: what waits for it must be proposed again.
+    /// Rewrites every other entry to a copy, and rejects one in 64, so that the entries queued behind it must be
+    /// proposed again.
     fn before_propose(&mut self, entry: &[u8]) -> Result<Option<Vec<u8>>, MachineError> {
         self.asked += 1;
         if self.asked.is_multiple_of(64) {

@@ -1,8 +1,8 @@
-//! Changes of the voters, and of how many votes it takes to choose, as an operator would order them: votes are taken away
-//! while much goes wrong, and given back later.
+//! Membership changes: an operator removes voters under faults, adds them back later, and changes the phase 2 quorum
+//! size.
 //!
-//! The budget: a vote is taken away only where all other nodes have one and the replica can catch up. While the outcome of
-//! a change is unknown, no node is given up for good: the change may still take effect.
+//! The fault budget: a voter is removed only if all other nodes vote and the replica can catch up again. No node is
+//! given up while a change has an unknown outcome, because the change may still take effect.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,17 +15,17 @@ use super::plan::{RETAIN_ALL_MIB, S};
 use super::world::World;
 use crate::check::oracle::quorum_of;
 
-/// How long an operator waits for a change.
+/// The timeout of a membership change.
 const PATIENCE_NS: u64 = 20 * S;
 
-/// The answer to a change that was asked for at a version.
+/// A membership change with its group, expected configuration version and outcome.
 type Told = (GroupId, u64, MembershipChange, MembershipOutcome);
 
-/// The changes asked for.
+/// The membership changes requested so far.
 #[derive(Default)]
 pub(super) struct Members {
     told: Arc<Mutex<Vec<Told>>>,
-    /// How many changes of unknown outcome were asked for in a group at a version.
+    /// The number of changes with an unknown outcome, by group and configuration version.
     open: BTreeMap<(GroupId, u64), usize>,
 }
 
@@ -37,7 +37,7 @@ impl Members {
 }
 
 impl World {
-    /// Takes a vote away, or gives one back; or changes how many voters choose.
+    /// Removes, adds or replaces a voter, or changes the quorum size.
     pub(super) fn change_voters(&mut self) -> Result<(), String> {
         self.take_changes()?;
         let group = 1 + self.dice.below(self.plan.groups as usize) as GroupId;
@@ -46,7 +46,8 @@ impl World {
         let mut change = missing.map_or(MembershipChange::Remove(node as u64 + 1), |at| self.addition(at));
         if self.plan.resize_percent > self.dice_below_percent() {
             let phase_2 = self.dice.below(self.plan.nodes + 1);
-            // While witnesses have no vote, a quorum as small as their number is allowed, but then they could get none back.
+            // While the witnesses are not voters, a quorum as small as their number is valid, but would prevent adding
+            // them back.
             let phase_2 = if phase_2 <= self.plan.witnesses { 0 } else { phase_2 };
             change = MembershipChange::Quorum(phase_2 as u16);
         }
@@ -65,19 +66,19 @@ impl World {
         Ok(())
     }
 
-    /// Whether a replica without a vote may never catch up: logs are trimmed, and there are no checkpoints.
+    /// Whether a non-voting replica may never catch up, because logs are trimmed and there are no checkpoints.
     pub(super) fn machines_need_votes(&self) -> bool {
         // Plans with pinning readers trim logs, too.
         let trims = self.plan.retain_mib < RETAIN_ALL_MIB || self.plan.full_ns > 0 || self.plan.pin_ns > 0;
         trims && Kind::of(self.plan.machines) == Kind::WithoutCheckpoints
     }
 
-    /// A number from 0 to 99, without using the dice in plans that do not need it.
+    /// A random number from 0 to 99. Plans that never resize quorums draw nothing, so that they replay unchanged.
     fn dice_below_percent(&mut self) -> u64 {
         if self.plan.resize_percent == 0 { 0 } else { self.dice.below(100) as u64 }
     }
 
-    /// Gives all nodes that run their votes back.
+    /// Adds missing voters back, except nodes that were given up.
     pub(super) fn give_votes_back(&mut self) -> Result<(), String> {
         self.take_changes()?;
         for group in 1..=self.plan.groups {
@@ -91,7 +92,7 @@ impl World {
         Ok(())
     }
 
-    /// A node gets its vote back.
+    /// The change that adds a node back as a voter or witness.
     fn addition(&self, node: usize) -> MembershipChange {
         let add = if self.plan.is_witness(node) { MembershipChange::AddWitness } else { MembershipChange::Add };
         add(node as u64 + 1)
@@ -116,13 +117,13 @@ impl World {
         }
     }
 
-    /// Takes in the outcomes of the changes.
+    /// Checks the outcomes of the changes received so far.
     pub(super) fn take_changes(&mut self) -> Result<(), String> {
         let told = std::mem::take(&mut *self.members.told.lock().expect("no holder panics"));
         for (group, version, change, outcome) in told {
             tracing::trace!(group, version, ?change, ?outcome, "a change of voters has ended");
             match outcome {
-                // It may still take effect at any time.
+                // The change may still take effect at any time.
                 Err(MembershipError::Unknown) => {
                     self.mark("change of voters unknown");
                     continue;
@@ -150,11 +151,12 @@ impl World {
                 }
             }
             if let Some(open) = self.members.open.get_mut(&(group, version)) {
-                // A change that was counted as over may be asked for again by a lagging node, and is then answered twice.
+                // Saturates, because a lagging node may request a change at a version that was already counted as
+                // decided.
                 *open = open.saturating_sub(1);
             }
         }
-        // After a later configuration that works, none of an older version can be chosen.
+        // Once a newer configuration has chosen a value, no change at an older version can be chosen.
         let newest = |group: GroupId| {
             let known = (0..self.plan.nodes).filter_map(|node| self.shard(node, group)?.configuration(group));
             known.map(|(version, _)| version).max().unwrap_or(0)

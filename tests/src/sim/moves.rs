@@ -1,4 +1,4 @@
-//! Groups that are moved to other shards by an operator's orders.
+//! Migration: an operator moves groups between the shards of a node.
 
 use synod::GroupId;
 use synod::simulation::SimShard;
@@ -7,11 +7,11 @@ use super::groups::NUMBERS;
 use super::plan::{S, US};
 use super::world::{Event, World};
 
-/// How long an operator waits for an order.
+/// The timeout of an admin command.
 const PATIENCE_NS: u64 = 10 * S;
 
 impl World {
-    /// Orders any group to any shard. Whichever node leads its directory takes the order.
+    /// Migrates a random group to a random shard. All nodes get the command; the catalog's leader accepts it.
     pub(super) fn place_a_group(&mut self) {
         let made = if self.plan.groups_ns > 0 { NUMBERS } else { 0 };
         let group = 1 + self.dice.below(self.plan.groups as usize + made) as GroupId;
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    /// What a shard tells the others of its node arrives soon, in order.
+    /// Schedules a shard's messages to the other shards of its node. They arrive in order, after a short delay.
     pub(super) fn send_passes(&mut self, node: usize, shard: usize) {
         let life = self.nodes[node].life;
         let Some(process) = &mut self.nodes[node].process else { return };
@@ -39,7 +39,7 @@ impl World {
         }
     }
 
-    /// The next of these messages arrives.
+    /// Delivers the next message between a node's shards.
     pub(super) fn pass(&mut self, node: usize) {
         let Some(process) = &mut self.nodes[node].process else { return };
         if let Some((to, pass)) = process.passes.pop_front() {
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// Whether all nodes that are not given up have the groups on the same shards as others with as many.
+    /// Checks that healthy nodes with equal shard counts have each group on the same shard.
     pub(super) fn places_agree(&self) -> Result<(), String> {
         let nodes = || (0..self.plan.nodes).filter(|node| !self.nodes[*node].given_up);
         let places = |group: GroupId| nodes().map(move |node| self.shard_of(node, group)).collect::<Vec<_>>();

@@ -1,42 +1,42 @@
-//! A network of TCP connections: bytes arrive in order, but may be late, held back by partitions, or lost when a connection
-//! ends. Next to them there are datagrams, each of which may be lost, arrive twice, or be overtaken.
+//! The simulated network. TCP bytes arrive in order, but may be delayed, held back by a partition, or lost when the
+//! connection closes. UDP datagrams may also be duplicated or reordered.
 //!
-//! Invariants: while a connection lives, nothing on it is lost, duplicated or reordered; each end learns by itself that it
-//! has ended, the other perhaps much later or never.
+//! Invariants: an open connection loses, duplicates and reorders nothing; each end detects a close independently,
+//! perhaps much later than the other or never.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use synod_transport::frame::Decoder;
 
-/// A connection, unique over the run.
+/// A connection id, unique within a run.
 pub type ConnId = u64;
 
-/// Bytes that a direction holds before the socket takes no more.
+/// The socket buffer size of each direction.
 const SOCKET_BYTES: usize = 256 << 10;
 
-/// The link between shards of two nodes that may have groups in common. The second end dials.
+/// A pair of shards on two nodes that may share groups. The second end dials.
 #[derive(Debug)]
 pub struct Link {
-    /// The nodes, by place; the first has the lower number.
+    /// The node indexes, lower first.
     pub nodes: [usize; 2],
     /// Their shards.
     pub shards: [usize; 2],
-    /// The connection that each end believes in.
+    /// The connection that each end considers open.
     pub believes: [Option<ConnId>; 2],
-    /// Whether a dial is under way or due.
+    /// Whether a dial is in progress or scheduled.
     pub dialing: bool,
 }
 
 /// One direction of a connection.
 #[derive(Debug, Default)]
 pub struct Direction {
-    /// When the last of the bytes under way arrive.
+    /// The arrival time of the last chunk sent.
     pub last_ns: u64,
-    /// Bytes under way, or held back.
+    /// Bytes in flight.
     pub bytes: usize,
-    /// Pieces under way, or held back by a partition or a paused node, in order: when each arrives.
+    /// The chunks in flight with their arrival times, in order. A partition or a paused node holds them back.
     pub pieces: VecDeque<(u64, Vec<u8>)>,
-    /// Whatever goes in is lost, without an error at either end.
+    /// A black hole: all bytes are lost, without an error at either end.
     pub dead: bool,
 }
 
@@ -56,22 +56,22 @@ pub struct Conn {
 pub struct Network {
     /// By pair of nodes and shard.
     pub links: Vec<Link>,
-    /// The connections that are still alive at one end at least.
+    /// The connections that at least one end considers open.
     pub conns: BTreeMap<ConnId, Conn>,
-    /// From node to node: nothing gets through.
+    /// Partitioned directions, as (from, to).
     blocked: BTreeSet<(usize, usize)>,
-    /// From node to node: no datagram gets through.
+    /// Directions that lose all datagrams.
     drowned: BTreeSet<(usize, usize)>,
-    /// From node to node: additional delay of bytes.
+    /// The extra latency of each direction.
     lag_ns: BTreeMap<(usize, usize), u64>,
     next: ConnId,
-    /// Per node and shard its links, each with this node's end of it.
+    /// By node and shard: its links, and which end of each it is.
     ends: Vec<Vec<(usize, usize)>>,
     shards: usize,
 }
 
 impl Network {
-    /// A network of nodes with so many shards each, without connections.
+    /// A network without connections. `counts` has each node's shard count.
     pub fn new(counts: &[usize]) -> Self {
         let (nodes, shards) = (counts.len(), counts.iter().copied().max().unwrap_or(0));
         let mut links = Vec::new();
@@ -153,7 +153,7 @@ impl Network {
         }
     }
 
-    /// A new connection of a link; neither end believes in it yet.
+    /// Creates a connection that neither end has accepted yet.
     pub fn connect(&mut self, link: usize) -> ConnId {
         let id = self.next;
         self.next += 1;
@@ -167,7 +167,7 @@ impl Network {
         id
     }
 
-    /// How many bytes an end's socket takes now.
+    /// The free space in an end's socket buffer.
     pub fn room(&self, conn: ConnId, end: usize) -> usize {
         self.conns.get(&conn).map_or(0, |conn| SOCKET_BYTES.saturating_sub(conn.directions[end].bytes))
     }
@@ -177,7 +177,7 @@ impl Network {
         self.conns.get(&conn).map(|conn| self.links[conn.link].nodes[end])
     }
 
-    /// Forgets a connection that neither end believes in any more.
+    /// Removes a connection if neither end considers it open.
     pub fn forget_dead(&mut self, conn: ConnId) {
         if let Some(state) = self.conns.get(&conn)
             && !self.links[state.link].believes.contains(&Some(conn))

@@ -1,4 +1,4 @@
-//! What is watched while a cluster runs, and judged: durable votes, delivered entries, clients' operations.
+//! Feeds the checkers during a run: durable votes, applied entries and client operations.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use crate::check::oracle::{Member, Oracle, Restarted, Vote, quorum_of};
 use crate::check::stream::Streams;
 use crate::disk::Dice;
 
-/// All that is known about the run from outside.
+/// The checkers of a run and their shared view of the agreed logs.
 pub struct Observer {
     oracle: Oracle,
     streams: Streams,
@@ -26,28 +26,27 @@ pub struct Observer {
     kind: Kind,
     held: BTreeMap<(usize, u64), Arc<Mutex<Held>>>,
     delivered: Vec<Delivered>,
-    /// By node.
+    /// The shard count of each node.
     shards: Vec<usize>,
-    /// The voter that each node's shard is: a new one for each new log.
+    /// The oracle's member id for each (node, shard). A replaced WAL gets a new id.
     voters: BTreeMap<(usize, usize), Member>,
-    /// By node and group: the voters that differ from the one that the log of the group's home shard is now.
+    /// By (node, group): overrides `voters`, because a migrated group does not share its home shard's WAL.
     moved: BTreeMap<(usize, u64), Member>,
-    /// The voters by the ids of their logs.
+    /// The member ids, by replica id.
     by_replica: BTreeMap<u128, Member>,
-    /// Appends whose proposers were told that the session had ended, by group and payload, with the length of the log at
-    /// that time.
+    /// By (group, payload): the log length when an append failed with `SessionExpired`.
     expired: BTreeMap<(u64, u64), u64>,
-    /// The first answer that was wrong.
+    /// The first invalid response.
     wrong: Option<String>,
 }
 
-/// A vote as a replica holds it: (slot, ballot, origin, checksum). What was learned as chosen beats any vote.
+/// Converts a replica's (slot, ballot, origin, checksum) to a vote. A value learned as chosen gets the highest ballot.
 fn vote_held((slot, ballot, origin, crc): &(u64, u64, u64, u32)) -> Vote {
     let ballot = if *ballot == 0 { u64::MAX } else { *ballot };
     Vote { slot: *slot, ballot, value: value(*origin, *crc) }
 }
 
-/// The name of a value, derived from its origin: a ballot proposes at most one value per slot.
+/// Identifies a value by its origin ballot, which proposes at most one value per slot, and its checksum.
 fn value(origin: u64, crc: u32) -> u64 {
     origin.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(crc)
 }
@@ -57,7 +56,7 @@ pub fn payload(entry: &[u8]) -> u64 {
     entry.first_chunk::<8>().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// The entry of this size with this payload: no two parts of it are alike, nor are those of entries with another length.
+/// The entry with this payload and size. The padding is pseudo-random, so swapped parts and wrong lengths are detected.
 pub fn entry_of(payload: u64, bytes: usize) -> Vec<u8> {
     let mut entry = payload.to_le_bytes().to_vec();
     let mut dice = Dice::new(payload ^ bytes as u64);
@@ -69,7 +68,7 @@ pub fn entry_of(payload: u64, bytes: usize) -> Vec<u8> {
 }
 
 impl Observer {
-    /// An observer of `groups` groups, on nodes with these replicas, by shard.
+    /// An observer of `groups` groups. `replicas` has the replica ids, by node and shard.
     pub fn new(replicas: &[Vec<u128>], groups: u64, kind: Kind) -> Self {
         let (nodes, shards) = (replicas.len(), replicas.iter().map(Vec::len).collect());
         let witnesses = (0..nodes).filter(|node| ReplicaId(replicas[*node][0]).is_witness()).map(|node| node as Member);
@@ -94,26 +93,26 @@ impl Observer {
         }
     }
 
-    /// The machines that a starting node has for all its groups.
+    /// The state machine factory for a starting node.
     pub fn machines(&mut self, node: usize) -> MachineFactory {
         let groups = self.logs.len() as u64;
         let held: BTreeMap<u64, _> = (1..=groups).map(|group| (group, self.held(node, group))).collect();
         let delivered = Arc::clone(&self.delivered[node]);
         let kind = self.kind;
         Arc::new(move |group| {
-            // Groups made at run time have none.
+            // Dynamic groups have no state machine.
             let Some(held) = held.get(&group) else { return Ok(None) };
             let (held, delivered) = (Arc::clone(held), Arc::clone(&delivered));
             Ok(Some(Box::new(Machine { kind, group, held, delivered, asked: 0 })))
         })
     }
 
-    /// What a replica's machine holds.
     fn held(&mut self, node: usize, group: u64) -> Arc<Mutex<Held>> {
         Arc::clone(self.held.entry((node, group)).or_default())
     }
 
-    /// A node's shard has a new log, so it is another voter.
+    /// Records that a shard has a new WAL, and so is a new member. `groups` says for each group whether it is on that
+    /// shard.
     pub fn replaced(&mut self, node: usize, shard: usize, replica: u128, groups: &[(u64, bool)]) {
         let number = 1000 + self.by_replica.len() as Member;
         if ReplicaId(replica).is_witness() {
@@ -127,7 +126,7 @@ impl Observer {
         self.voters.insert((node, shard), number);
     }
 
-    /// The voter that a node is in a group.
+    /// A node's member id in a group.
     fn member(&self, node: usize, group: u64) -> Member {
         let at_home = || self.voters[&(node, group as usize % self.shards[node])];
         self.moved.get(&(node, group)).copied().unwrap_or_else(at_home)
@@ -138,23 +137,23 @@ impl Observer {
         self.oracle.has_promised(group, self.member(node, group))
     }
 
-    /// A group in which this many of the founders choose a value.
+    /// Sets a group's initial phase 2 quorum size.
     pub fn begins_with(&mut self, group: u64, quorum: usize) {
         self.oracle.begins_with(group, quorum);
     }
 
-    /// How many votes choose a value in a group.
+    /// A group's current phase 2 quorum size.
     pub fn quorum(&self, group: u64) -> usize {
         self.oracle.quorum(group)
     }
 
-    /// Whether a node votes in a group, and whether something is chosen after the last change of the voters.
+    /// Whether a node votes in a group, and whether the group has chosen a value since its last membership change.
     pub fn vote(&self, node: usize, group: u64) -> (bool, bool) {
         let (voters, works) = self.oracle.voters(group);
         (voters.contains(&self.member(node, group)), works)
     }
 
-    /// A value is a configuration.
+    /// Records that a proposed value is a configuration.
     pub fn configuration(&mut self, group: u64, proposed: &ProposedConfiguration) -> Result<(), String> {
         let number = |replica: &u128| {
             let number = self.by_replica.get(replica).copied();
@@ -167,12 +166,12 @@ impl Observer {
         Ok(())
     }
 
-    /// A machine's data is lost.
+    /// Discards a state machine's data.
     pub fn machine_lost(&mut self, node: usize, group: u64) {
         *self.held(node, group).lock().expect("no holder panics") = Held::default();
     }
 
-    /// A vote has become durable.
+    /// Records and checks a vote that has become durable.
     pub fn voted(&mut self, node: usize, group: u64, vote: Voted) -> Result<(), String> {
         let member = self.member(node, group);
         let judged = match vote {
@@ -185,8 +184,8 @@ impl Observer {
         judged.map_err(|violation| violation.to_string())
     }
 
-    /// A replica has come back from its log: its promise, its chosen prefix, and what it holds above that: (slot, ballot,
-    /// origin, checksum).
+    /// Checks a replica's recovered promise, chosen prefix, and votes above that prefix: (slot, ballot, origin,
+    /// checksum).
     pub fn restarted(
         &mut self,
         node: usize,
@@ -200,14 +199,14 @@ impl Observer {
         self.oracle.restarted(group, self.member(node, group), &now).map_err(|violation| violation.to_string())
     }
 
-    /// What a running replica holds must cover all its durable votes.
+    /// Checks that a running replica's in-memory state covers all its durable votes.
     pub fn holds(&self, node: usize, group: u64, held: &HeldVotes) -> Result<(), String> {
         let accepted: Vec<Vote> = held.values.iter().map(vote_held).collect();
         let now = Restarted { promised: held.promised, chosen_to: held.chosen, accepted: &accepted };
         self.oracle.holds(group, self.member(node, group), &now).map_err(|violation| violation.to_string())
     }
 
-    /// Whether everything that a witness holds and knows as chosen is also held by some of `others`.
+    /// Whether `others` have the payload of every value that a witness has accepted or knows as chosen.
     pub fn is_borne(&self, group: u64, witness: &HeldVotes, others: &[HeldVotes]) -> bool {
         let has = |of: &HeldVotes, slot: u64, named: u64| {
             let held = of.values.iter().find(|(at, ..)| *at == slot);
@@ -223,24 +222,24 @@ impl Observer {
         others.iter().any(knows) && witness.values.iter().all(accepted)
     }
 
-    /// All replicas know everything up to this slot as chosen.
+    /// Lets the oracle forget the slots up to `slot`, which all replicas know as chosen.
     pub fn settle(&mut self, group: u64, slot: u64) -> Result<(), String> {
         self.oracle.settle(group, slot).map_err(|violation| violation.to_string())
     }
 
-    /// The last slot that is settled.
+    /// The last slot that the oracle has forgotten.
     pub fn settled(&self, group: u64) -> u64 {
         self.oracle.settled(group)
     }
 
-    /// Lets every machine sync now and then, even when no more entries come.
+    /// Syncs every state machine, as a periodic sync would when no entries arrive.
     pub fn sync_machines(&mut self) {
         for held in self.held.values() {
             held.lock().expect("no holder panics").sync();
         }
     }
 
-    /// A node's process ends. What its machines hold beyond their last sync may or may not be there.
+    /// Crashes a node's state machines: unsynced batches may be lost.
     pub fn crashed(&mut self, node: usize, mut choose: impl FnMut(usize) -> usize) {
         self.delivered[node].lock().expect("no holder panics").clear();
         for ((_, _), held) in self.held.range((node, 0)..(node + 1, 0)) {
@@ -252,14 +251,13 @@ impl Observer {
         }
     }
 
-    /// A replica's machine starts to receive entries.
+    /// Records that a state machine starts, and resumes after its durable index.
     pub fn starts(&mut self, node: usize, group: u64) -> Result<(), String> {
         let next = self.held(node, group).lock().expect("no holder panics").durable() + 1;
         self.streams.start(group, node as u64, next).map_err(|violation| violation.to_string())
     }
 
-    /// A node's shard starts again, with new machines: what the previous ones were restored to no longer counts, except for
-    /// what is on disk.
+    /// Records that a shard recreates these groups' state machines. Only their on-disk state survives.
     pub fn made_again(&mut self, node: usize, groups: &[u64]) {
         self.delivered[node].lock().expect("no holder panics").retain(|given| match given {
             Given::Entry(group, ..) | Given::Restored(group, ..) => !groups.contains(group),
@@ -269,7 +267,7 @@ impl Observer {
         }
     }
 
-    /// Takes in what a node's machines were given.
+    /// Checks the entries and checkpoints that a node's state machines have received since the last call.
     pub fn delivered(&mut self, node: usize) -> Result<(), String> {
         if let Some(wrong) = &self.wrong {
             return Err(wrong.clone());
@@ -311,22 +309,22 @@ impl Observer {
         &mut self.histories[group as usize - 1]
     }
 
-    /// An operation returns.
+    /// Records the outcome of an append.
     pub fn appended(&mut self, group: u64, now_ns: u64, id: AppendId, outcome: Outcome) {
         self.history(group).appended(now_ns, id, outcome);
     }
 
-    /// A proposer was told that its session has ended, by a node that had applied this many entries.
+    /// Records that an append failed with `SessionExpired` at a node that had applied `length` entries.
     pub fn expired(&mut self, group: u64, payload: u64, length: u64) {
         self.expired.entry((group, payload)).or_insert(length);
     }
 
-    /// An answer is wrong.
+    /// Records an invalid response, which fails the run.
     pub fn wrong(&mut self, what: String) {
         self.wrong.get_or_insert(what);
     }
 
-    /// Checks that whatever takes effect in a session does so before any client is told that the session has ended.
+    /// Checks that no append commits after its client was told that the session had expired.
     fn check_expired(&self) -> Result<(), String> {
         for ((group, payload), length) in &self.expired {
             let log = &self.logs[*group as usize - 1];
@@ -339,22 +337,22 @@ impl Observer {
         Ok(())
     }
 
-    /// The payload at an index of the agreed log, if any machine was given it.
+    /// The payload at an index of the agreed log, if any state machine has applied it.
     pub fn entry(&self, group: u64, index: u64) -> Option<u64> {
         self.logs[group as usize - 1].get(index as usize - 1).copied()
     }
 
-    /// Entries of a group in the agreed log.
+    /// The length of a group's agreed log.
     pub fn log_len(&self, group: u64) -> u64 {
         self.logs[group as usize - 1].len() as u64
     }
 
-    /// The last index that a replica's machine was given.
+    /// The applied index of a node's state machine.
     pub fn position(&self, node: usize, group: u64) -> u64 {
         self.streams.positions(group).get(&(node as u64)).copied().unwrap_or(0)
     }
 
-    /// Judges all operations against the final logs; returns how many entries are known by their proposers to be committed.
+    /// Checks all client histories against the final logs. Returns the number of acknowledged appends.
     pub fn judge(&self) -> Result<u64, String> {
         self.check_expired()?;
         let mut committed = 0;

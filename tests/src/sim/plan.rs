@@ -1,8 +1,8 @@
-//! What a seed draws: the cluster, its load, and its faults. Every seed has its own mix (swarm testing), so that no kind of
-//! fault always masks another.
+//! Generates a run's cluster, workload and faults from a seed. Each seed enables a different mix (swarm testing), so
+//! that no fault kind always masks another.
 //!
-//! A plan is also a line of text, `name=value` for each field, so that a failing plan can be kept even if its seed later
-//! draws something else.
+//! A plan also has a text form, `name=value` for each field, which still replays a failure after the generator has
+//! changed. Each `with_*` step has its own random stream, so that adding a step does not change what the others draw.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,17 +10,17 @@ use std::str::FromStr;
 use crate::check::oracle::quorum_of;
 use crate::disk::Dice;
 
-/// Nanoseconds of a microsecond, a millisecond and a second.
+/// A microsecond, in nanoseconds.
 pub const US: u64 = 1_000;
 /// A millisecond.
 pub const MS: u64 = 1_000_000;
 /// A second.
 pub const S: u64 = 1_000_000_000;
 
-/// Defines the struct, and its form as a line.
+/// Defines `Plan` and its text form.
 macro_rules! plan {
     ($($(#[doc = $doc:literal])+ $name:ident: $type:ty,)+) => {
-        /// A run, as its seed draws it. Means of 0 switch a fault off.
+        /// The parameters of one run. A mean interval of 0 disables that fault.
         #[derive(Clone, PartialEq, Eq, Debug, Default)]
         pub struct Plan {
             $($(#[doc = $doc])+ pub $name: $type,)+
@@ -36,7 +36,7 @@ macro_rules! plan {
         impl FromStr for Plan {
             type Err = String;
 
-            /// Fields that are not named are 0: faults that were added later are off in older plans.
+            /// Omitted fields are 0, so faults that were added later are disabled in older plans.
             fn from_str(line: &str) -> Result<Self, String> {
                 let mut plan = Self::default();
                 for field in line.split_whitespace() {
@@ -55,51 +55,51 @@ macro_rules! plan {
 }
 
 plan! {
-    /// The seed of all choices.
+    /// The seed of all random choices.
     seed: u64,
-    /// Nodes of the cluster.
+    /// The number of nodes.
     nodes: usize,
-    /// Shards that the cluster began with.
+    /// The initial shard count.
     shards: usize,
-    /// Shards of each node now, one digit each, with node 1 last; 0: as at the beginning.
+    /// The current shard count of each node, one decimal digit each, node 1 last; 0: the initial count.
     shards_now: u64,
-    /// Groups, numbered from 1.
+    /// The number of static groups, numbered from 1.
     groups: u64,
-    /// Size of a segment of the log, in bytes.
+    /// The WAL segment size.
     segment_bytes: u64,
-    /// Log that is kept although nobody needs it, in MiB.
+    /// How much WAL is retained beyond what is needed, in MiB.
     retain_mib: u64,
-    /// Values that a shard keeps in memory, in MiB; 0: as few as possible.
+    /// A shard's value cache, in MiB; 0: minimal.
     cache_mib: usize,
-    /// The log that a shard should not exceed, in MiB; 0: as usual.
+    /// A shard's WAL size limit, in MiB; 0: the default.
     wal_mib_max: u64,
-    /// Clients.
+    /// The number of clients.
     clients: usize,
     /// Proposals that a client without a session keeps in flight.
     window: usize,
     /// The largest entry, in bytes.
     entry_bytes_max: usize,
-    /// Entries of more than twice this many bytes are cut into parts of this size; 0: as in production, so none is cut.
+    /// Entries larger than twice this size are split into parts of this size; 0: the production size, so none is split.
     part_bytes: usize,
-    /// How many of 100 entries are so large that they are cut.
+    /// The percentage of entries that are large enough to be split.
     large_percent: u64,
-    /// A client's mean pause between operations.
+    /// A client's mean think time.
     think_ns: u64,
-    /// How long everything may fail.
+    /// The duration of the safety phase, in which faults are injected.
     safety_ns: u64,
-    /// How long of that, in its middle, the clients are silent.
+    /// How long the clients idle in the middle of the safety phase.
     quiet_ns: u64,
     /// Mean one-way delay of the network.
     delay_ns: u64,
     /// Mean duration of a durable write.
     disk_ns: u64,
-    /// Clocks drift by at most this many millionths.
+    /// The largest clock drift, in parts per million.
     drift_ppm: u64,
     /// Time between ticks.
     tick_ns: u64,
     /// Mean time between crashes of some node.
     crash_ns: u64,
-    /// How many of 100 crashes are power cuts; the others only end the process.
+    /// The percentage of crashes that are power failures; the others only kill the process.
     power_percent: u64,
     /// Mean time that a node is down.
     down_ns: u64,
@@ -107,45 +107,45 @@ plan! {
     partition_ns: u64,
     /// Mean duration of a partition.
     partition_for_ns: u64,
-    /// Mean time between the nodes being cut off one by one, and healed in another order.
+    /// Mean time between swizzles: nodes are isolated one by one, and reconnected in another order.
     swizzle_ns: u64,
     /// Mean time between broken connections.
     break_ns: u64,
     /// Mean time between connections that die silently, at one end or both.
     half_open_ns: u64,
-    /// Mean time between directions that become very slow.
+    /// Mean time between latency spikes in one direction.
     lag_ns: u64,
     /// Mean time between pauses of some node.
     pause_ns: u64,
-    /// Mean time between disks that hang.
+    /// Mean time between disk hangs.
     hang_ns: u64,
-    /// Mean time between disks that get very slow.
+    /// Mean time between slow-disk periods.
     slow_disk_ns: u64,
     /// Mean duration of pauses, hangs, lags, slow disks and frozen clocks.
     stall_ns: u64,
     /// Mean time between failures of a single disk operation.
     disk_error_ns: u64,
-    /// Mean time between disks that are full for a while.
+    /// Mean time between full-disk periods.
     full_ns: u64,
-    /// Mean time between clocks that stop, jump ahead, or change their drift.
+    /// Mean time between clock faults: freezes, forward jumps and drift changes.
     clock_ns: u64,
-    /// Mean time between nodes that lose all their logs in a crash.
+    /// Mean time between crashes that wipe all of a node's WALs.
     wipe_ns: u64,
-    /// Mean time between logs that rot in a crash.
+    /// Mean time between corruptions of a WAL or checkpoint.
     rot_ns: u64,
-    /// Mean time between logs that come back in an older state.
+    /// Mean time between rollbacks of a WAL to an older state.
     rollback_ns: u64,
-    /// Mean time between changes of the voters of some group.
+    /// Mean time between membership changes.
     members_ns: u64,
-    /// Mean time between groups being created, written to and dropped.
+    /// Mean time between operations on dynamic groups: create, append, drop.
     groups_ns: u64,
-    /// Sessions per group; 0: as many as usual.
+    /// The session limit per group; 0: the default.
     sessions_max: usize,
     /// How long a session may be idle, in seconds; 0: as in production.
     session_idle_s: u64,
-    /// How many of 100 steps of a client are reads; these never use a lease if clocks may do anything.
+    /// The percentage of client steps that are reads. Plans with clock faults use no lease reads.
     read_percent: u64,
-    /// How many of 1000 steps of a client transfer a group or make its leader resign.
+    /// How many of 1000 client steps transfer leadership or make a leader resign.
     transfer_permille: u64,
     /// The state machines: 0 on disk with checkpoints, 1 in memory, 2 on disk without checkpoints, 3 with
     /// checkpoints on demand.
@@ -154,54 +154,53 @@ plan! {
     checkpoint_entries: u64,
     /// Entries kept in the log before a checkpoint.
     hold_entries: u64,
-    /// How fast a shard fetches what others chose, in MiB per second; 0: without a limit.
+    /// A shard's catch-up rate limit, in MiB per second; 0: unlimited.
     learn_mib: u64,
-    /// How long readers pin a group's log, on average; 0: none does.
+    /// The mean lifetime of a reader's pin; 0: no pins.
     pin_ns: u64,
     /// How long a proposal may wait for its slot, in milliseconds; 0: as in production.
     queue_ms: u64,
-    /// How many votes choose a value in the groups at the start; 0: a majority.
+    /// The initial phase 2 quorum size; 0: a majority.
     phase_2: u16,
     /// How many nodes are witnesses: the last ones.
     witnesses: usize,
-    /// How many of 100 changes of voters change the number of votes that choose.
+    /// The percentage of membership changes that change the quorum size.
     resize_percent: u64,
-    /// Mean time between moves of a group to another shard.
+    /// Mean time between migrations of a group to another shard.
     moves_ns: u64,
-    /// How many nodes take heartbeats as datagrams: the first ones.
+    /// How many nodes use UDP heartbeats: the first ones.
     lane_nodes: usize,
-    /// How many of 100 datagrams are lost.
+    /// The percentage of datagrams that are lost.
     datagram_loss_percent: u64,
-    /// How many of 100 others arrive twice.
+    /// The percentage of the remaining datagrams that are duplicated.
     datagram_twice_percent: u64,
-    /// The mean additional delay of a datagram, compared with bytes on a connection; each has its own, so they overtake
-    /// each other.
+    /// The mean extra delay of a datagram over TCP. Each draws its own delay, so datagrams are reordered.
     datagram_delay_ns: u64,
-    /// Mean time between directions in which every datagram is lost for a while.
+    /// Mean time between periods in which one direction loses all datagrams.
     drown_ns: u64,
-    /// How long after the start the first node is introduced to the others; 0: their configurations name it.
+    /// When the first node is registered at the others; 0: their configs list it from the start.
     introduce_ns: u64,
-    /// What the groups promise to keep: 1 all entries until they are trimmed, 2 those of a window; 0: nothing.
+    /// The retention policy: 1 until trimmed, 2 a window; 0: none.
     keep: u64,
-    /// Mean time between clean stops of some node, or of all.
+    /// Mean time between graceful shutdowns of one node or of all.
     stop_ns: u64,
-    /// Mean time between steps of some node's time of day.
+    /// Mean time between wall clock steps on some node.
     time_of_day_ns: u64,
     /// The drill at the end: 1 a leader's disk turns slow, 2 a leader stops, 3 all nodes stop; 0: none.
     drill: u64,
-    /// Mean time that a job takes on an apply thread; 0: the machines run on their shards.
+    /// Mean duration of a job on an apply thread; 0: state machines run on their shards.
     apply_ns: u64,
-    /// Bytes that may wait for a machine on an apply thread.
+    /// The size limit of a state machine's apply queue.
     apply_queue_bytes: usize,
-    /// How many of 100 independent appends are submitted at any node.
+    /// The percentage of independent appends that are submitted at a random node.
     submit_percent: u64,
     /// By how many milliseconds each node's `leader_timeout_ms` is longer than that of the node before it.
     timeout_step_ms: u64,
-    /// How many of 100 submissions have a request id, and may be repeated.
+    /// The percentage of submissions that have a request id and may be retried.
     id_percent: u64,
 }
 
-/// Kinds of faults, by the names used to switch them off.
+/// The fault kinds, as `sim --without` names them.
 pub const FAULTS: [&str; 21] = [
     "crash",
     "partition",
@@ -226,7 +225,7 @@ pub const FAULTS: [&str; 21] = [
     "time-of-day",
 ];
 
-/// This many MiB of log, kept although nobody needs it, hold everything that a run writes.
+/// A retention, in MiB, that exceeds what any run writes.
 pub const RETAIN_ALL_MIB: u64 = 1024;
 
 /// How fast time passes in a run.
@@ -238,8 +237,8 @@ struct Pace {
 }
 
 impl Pace {
-    /// Quick runs tick as production does, and are short. The others tick less often, with the same timeouts, and last for
-    /// simulated minutes: they test what happens over a long time, not within a millisecond.
+    /// Quick runs use the production tick and are short. The others tick less often, with the same timeouts, and last
+    /// simulated minutes to test long-term behaviour.
     fn draw(dice: &mut Dice, nodes: usize, shards: usize, large: bool) -> Self {
         let (tick_ns, safety_ns, scale) = match dice.below(10) {
             _ if large => (5 * MS, S, 1),
@@ -247,36 +246,36 @@ impl Pace {
             2..4 => (pick(dice, &[10 * MS, 20 * MS]), pick(dice, &[5 * S, 10 * S, 20 * S]), 2),
             _ => (pick(dice, &[150 * MS, 250 * MS, 300 * MS]), pick(dice, &[120 * S, 240 * S, 400 * S]), 12),
         };
-        // Every tick sends heartbeats to all nodes, which answer: this bounds the cost of that.
+        // Each tick sends heartbeats to all nodes, which respond. Bounds the number of those events.
         let events_per_tick = (nodes * shards * (2 + 4 * (nodes - 1))) as u64;
         let ticks_max = TICK_EVENTS_MAX / events_per_tick;
         Self { tick_ns, safety_ns: safety_ns.min(ticks_max * tick_ns), scale }
     }
 }
 
-/// About how many events of a run may come from ticks.
+/// The approximate limit on tick-driven events per run.
 const TICK_EVENTS_MAX: u64 = 27_000;
-/// The most slots that plans with witnesses may write while all nodes are healthy, before some are given up.
+/// The most slots that a plan with witnesses may write during the warm-up before the liveness phase.
 const WARM_UP_WRITES_MAX: u64 = 50_000;
 
 impl Plan {
-    /// The plan of a seed.
+    /// Generates the plan of a seed.
     pub fn draw(seed: u64) -> Self {
         let mut dice = Dice::new(seed);
         let d = &mut dice;
         let nodes = pick(d, &[3, 3, 3, 3, 3, 5, 5, 1, 2, 4, 7]);
         let shards = pick(d, &[1, 1, 1, 2, 3]);
         let groups = pick(d, &[1, 1, 2, 4, 8, 24]).max(shards as u64);
-        // Now and then large entries at a high rate, which fill what small ones never do.
+        // A few plans write large entries at a high rate, to fill buffers that small entries never fill.
         let large = d.below(32) == 0;
         let Pace { tick_ns, safety_ns, scale } = Pace::draw(d, nodes, shards, large);
-        // Each kind of fault occurs in two of five runs, from once or twice to relentlessly.
+        // Each fault kind occurs in two of five runs, 2 to 25 times on average.
         let mut mean = || if d.below(5) < 3 { 0 } else { safety_ns / pick(d, &[2, 4, 10, 25]) };
         let [crash_ns, partition_ns, swizzle_ns, break_ns] = [mean(), mean(), mean() * 2, mean()];
         let [half_open_ns, lag_ns, pause_ns, hang_ns] = [mean(), mean(), mean(), mean()];
         let [slow_disk_ns, disk_error_ns, full_ns, clock_ns] = [mean(), mean() * 2, mean() * 2, mean()];
         let clients = 1 + d.below(6);
-        // Enough operations to matter, but not so many that the run takes for ever.
+        // Enough operations for coverage, but few enough for a short run.
         let operations = pick(d, &[150, 300, 300, 900]);
         let think_ns = pick(d, &[100 * US, MS, 10 * MS]).max(safety_ns * clients as u64 / operations);
         let lag_ns = if large { safety_ns / 4 } else { lag_ns };
@@ -338,8 +337,8 @@ impl Plan {
         .with_embedding()
     }
 
-    /// Of the plans without a drill, one in four has apply threads, one in four submits, and one in twelve has nodes with different
-    /// timeouts. It has its own dice.
+    /// Of the plans without a drill, 1 in 4 uses apply threads, 1 in 4 uses `submit`, and 1 in 12 has unequal leader
+    /// timeouts.
     fn with_embedding(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0e3b_edd1);
         let d = &mut dice;
@@ -362,7 +361,7 @@ impl Plan {
         self
     }
 
-    /// In one of three plans nodes stop cleanly, and in one of eight the time of day steps. It has its own dice.
+    /// 1 plan in 3 has graceful shutdowns, and 1 in 8 has wall clock steps.
     fn with_stops(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0570_95ed);
         let mut mean = |of| if dice.below(of) > 0 { 0 } else { self.safety_ns / pick(&mut dice, &[2, 4, 10, 25]) };
@@ -370,8 +369,8 @@ impl Plan {
         self
     }
 
-    /// One of three plans ends with a drill, if its ticks are short enough to judge timing, and its load and logs leave room
-    /// for it. It has its own dice.
+    /// 1 plan in 3 ends with a drill, if its ticks are short enough to check deadlines and its load and retention allow
+    /// one.
     fn with_drill(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0d21_1150);
         let is_light = self.entry_bytes_max <= 1000 && self.nodes * self.shards <= 7;
@@ -383,8 +382,7 @@ impl Plan {
         self
     }
 
-    /// In one of four plans heartbeats go as datagrams, between all nodes or all but one. Some networks lose few of them,
-    /// some lose all, for the whole run. It has its own dice.
+    /// 1 plan in 4 uses UDP heartbeats, on all nodes or all but one, with a loss rate of up to 100 %.
     fn with_lanes(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x00d9_7a9e);
         if self.nodes > 1 && dice.below(4) == 0 {
@@ -398,7 +396,7 @@ impl Plan {
         self
     }
 
-    /// In two of five plans some entries are cut into parts. It has its own dice.
+    /// 2 plans in 5 have multi-part entries.
     fn with_large_entries(mut self, large: bool) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1a26_e000);
         if !large && dice.below(5) < 2 {
@@ -408,14 +406,14 @@ impl Plan {
         self
     }
 
-    /// In some plans proposals may wait only for a short while.
+    /// Some plans have a short queueing timeout for proposals.
     fn with_short_queues(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x40e0_e0e0);
         self.queue_ms = pick(&mut dice, &[0, 0, 1, 50, 400]);
         self
     }
 
-    /// In some plans sessions are few and short-lived. It has its own dice too.
+    /// Some plans have few, short-lived sessions.
     fn with_sessions(mut self, rough: bool) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x5e55_1045);
         self.sessions_max = pick(&mut dice, &[0, 0, 1, 2, 3]);
@@ -423,7 +421,7 @@ impl Plan {
         self
     }
 
-    /// Most plans have reads and transfers. It has its own dice too.
+    /// Most plans have reads and leadership transfers.
     fn with_reads(mut self, large: bool) -> Self {
         if large {
             // These plans only propose, at a high rate.
@@ -435,12 +433,12 @@ impl Plan {
         self
     }
 
-    /// Whether clocks drift apart by no more than leases allow.
+    /// Whether clock drift stays within the bound that leases assume.
     pub fn leases(&self) -> bool {
         self.clock_ns == 0
     }
 
-    /// In one of four plans logs are lost. It has its own dice, so that the other plans stay what they are.
+    /// 1 plan in 4 wipes, corrupts or rolls back WALs.
     fn with_lost_logs(mut self, large: bool) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1057_1065);
         if self.nodes < 3 || large || dice.below(4) > 0 {
@@ -449,26 +447,26 @@ impl Plan {
         let mut mean = || if dice.below(3) == 0 { 0 } else { self.safety_ns / pick(&mut dice, &[2, 4, 10]) };
         [self.wipe_ns, self.rot_ns, self.rollback_ns] = [mean(), mean(), mean()];
         self.wal_mib_max = 0;
-        // On a full disk even the log that should be kept is trimmed.
+        // A full disk overrides the retention setting.
         if dice.below(4) == 0 && self.full_ns == 0 {
             self.retain_mib = RETAIN_ALL_MIB;
         }
         self
     }
 
-    /// In one of four of the others votes are taken away and given back. It has its own dice, as above.
+    /// 1 in 4 of the plans that lose no WAL has membership changes.
     fn with_changes_of_voters(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0070_7e55);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
         if self.nodes > 2 && !loses && self.wal_mib_max == 0 && dice.below(4) == 0 {
-            // Trimming does not wait for a replica that only learns.
+            // Trimming does not wait for learners.
             self.retain_mib = RETAIN_ALL_MIB;
             self.members_ns = self.safety_ns / pick(&mut dice, &[4, 10, 40]);
         }
         self
     }
 
-    /// In one of four plans groups are created and dropped. It has its own dice.
+    /// 1 in 4 of the plans that lose no WAL has dynamic groups.
     fn with_groups(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x06e0_0b5e);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
@@ -478,7 +476,7 @@ impl Plan {
         self
     }
 
-    /// In one of three plans with several shards groups move between them. It has its own dice.
+    /// 1 in 3 of the plans with several shards has migrations.
     fn with_moves(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0b0c_e551);
         if self.shards > 1 && dice.below(3) == 0 {
@@ -487,7 +485,7 @@ impl Plan {
         self
     }
 
-    /// In one of six plans the nodes have different numbers of shards. It has its own dice.
+    /// In 1 plan in 6 the nodes have different shard counts.
     fn with_mixed_shards(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0d1f_fe25);
         if self.groups > 1 && self.nodes <= 5 && dice.below(6) == 0 {
@@ -505,8 +503,8 @@ impl Plan {
         }
     }
 
-    /// In one of three plans the quorums of the two phases differ in size, from the start or later. Where logs are lost,
-    /// either quorum can do with one log less. It has its own dice.
+    /// 1 plan in 3 uses flexible quorums, from the start or later. If WALs are lost, both quorums tolerate one lost
+    /// WAL.
     fn with_quorums(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0f1e_c51b);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
@@ -518,7 +516,8 @@ impl Plan {
         self
     }
 
-    /// A short and rough plan for hunting planted bugs: few groups and small segments, so that much happens to each.
+    /// Generates a short, fault-heavy plan for finding planted bugs: few groups and small segments, so that each sees
+    /// many events.
     pub fn draw_rough(seed: u64) -> Self {
         let mut dice = Dice::new(!seed);
         let d = &mut dice;
@@ -573,14 +572,14 @@ impl Plan {
         .with_promises(4)
     }
 
-    /// In one of `of` plans some nodes are witnesses, fewer than it takes to choose; not where logs are lost, since the
-    /// lost log may be the only one with a payload. It has its own dice.
+    /// 1 plan in `of` has witnesses, fewer than a quorum. Not if WALs are lost: the lost WAL may hold the only copy of
+    /// a payload.
     fn with_witnesses(mut self, of: usize) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0017_4e55);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
-        // The directory of each shard always needs a majority.
+        // Catalogs always use a majority.
         let most = quorum_of(self.nodes, self.phase_2).min(quorum_of(self.nodes, 0)) - 1;
-        // Nor at a high rate of proposals: too much would be written before nodes are given up.
+        // Not at a high proposal rate either: the warm-up would write too much.
         let parts = 1 + self.entry_bytes_max.checked_div(self.part_bytes).unwrap_or(0);
         let written = self.clients as u64 * super::world::WARM_UP_NS / self.think_ns.max(1) * parts as u64;
         let in_a_hurry = self.entry_bytes_max > 1000 || written > WARM_UP_WRITES_MAX;
@@ -590,8 +589,7 @@ impl Plan {
         self
     }
 
-    /// In one of four of the plans in which no logs are lost and all nodes keep entries, a node is introduced to the others
-    /// in the first half. It has its own dice.
+    /// 1 in 4 of the plans without lost WALs or witnesses registers a node in the first half of the safety phase.
     fn with_introduction(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x1274_0d0c);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
@@ -601,22 +599,21 @@ impl Plan {
         self
     }
 
-    /// In half of the plans, nodes that lack much fetch it slowly. It has its own dice.
+    /// Half of the plans limit the catch-up rate.
     fn with_pace(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x00b0_77ed);
         self.learn_mib = pick(&mut dice, &[0, 0, 32, 1]);
         self
     }
 
-    /// In one of `of` of the plans in which no logs are lost, the groups' logs keep entries for later readers, and are
-    /// short of room. It has its own dice.
+    /// 1 in `of` of the plans that lose no WAL has a retention guarantee and small segments.
     fn with_promises(mut self, of: usize) -> Self {
         let mut dice = Dice::new(self.seed ^ 0x0bee_9a11);
         let loses = self.wipe_ns + self.rot_ns + self.rollback_ns > 0;
         let is_plain = self.members_ns + self.groups_ns == 0 && self.wal_mib_max == 0 && self.entry_bytes_max <= 1000;
         if !loses && is_plain && dice.below(of) == 0 {
             self.keep = 1 + dice.below(2) as u64;
-            // What a checkpoint covers would not be kept.
+            // Retention does not apply to entries that a checkpoint covers.
             self.machines = 2;
             self.groups = self.groups.max(2);
             self.retain_mib = if self.keep == 2 { 1 } else { pick(&mut dice, &[0, 1]) };
@@ -631,7 +628,7 @@ impl Plan {
         self.nodes - self.witnesses <= node
     }
 
-    /// Chooses the state machines, and when they take checkpoints. It has its own dice.
+    /// Chooses the kind of state machine and the checkpoint policy.
     fn with_machines(mut self) -> Self {
         let mut dice = Dice::new(self.seed ^ 0xc4ec_2901);
         let d = &mut dice;
@@ -642,7 +639,7 @@ impl Plan {
         self
     }
 
-    /// Refuses plans that no cluster can have.
+    /// Rejects invalid plans.
     fn check(self) -> Result<Self, String> {
         let counts = [self.nodes as u64, self.shards as u64, self.groups, self.clients as u64, self.window as u64];
         let times = [self.think_ns, self.safety_ns, self.delay_ns, self.disk_ns, self.tick_ns, self.segment_bytes];
@@ -672,7 +669,7 @@ impl Plan {
         Ok(self)
     }
 
-    /// The mean time between faults of a kind of [`FAULTS`].
+    /// The field that holds the mean interval of one of the [`FAULTS`].
     pub fn mean_ns(&mut self, fault: &str) -> Option<&mut u64> {
         Some(match fault {
             "crash" => &mut self.crash_ns,
@@ -701,14 +698,13 @@ impl Plan {
     }
 }
 
-/// One of `choices`.
+/// A random element of `choices`.
 pub fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
     choices[dice.below(choices.len())]
 }
 
-/// A duration around `mean`, from nearly nothing to many times as much.
+/// An exponentially distributed duration, capped at 20 times its mean.
 pub fn around(dice: &mut Dice, mean_ns: u64) -> u64 {
-    // Exponential: minus the logarithm of a number between 0 and 1.
     let unit = ((dice.roll() >> 11) as f64 + 1.0) / (1u64 << 53) as f64;
     ((mean_ns as f64 * -unit.ln()) as u64).clamp(1, mean_ns.saturating_mul(20).max(1))
 }

@@ -1,5 +1,4 @@
-//! The processes of the nodes, and their disks: started from what recovery finds, driven turn by turn, ended by kills and
-//! power cuts.
+//! Simulated processes and their disks: recovery, event loop turns, disk completions, kills and power failures.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,19 +12,18 @@ use super::plan::{MS, S, US, around, pick};
 use super::world::{Event, Process, World};
 use crate::disk::{Dice, OpId, OpKind, Outcome};
 
-/// The most operations that a store takes on before it reports the first one.
+/// The largest batch of operations that the checkpoint store executes at once.
 const STORE_OPS_AT_ONCE: usize = 6;
-/// One in this many times, a node that stores or serves a piece of a checkpoint ends there: a fetch is too short to be hit
-/// by chance.
+/// One checkpoint transfer step in this many crashes its node. Transfers are too short for random crashes to hit them.
 const CRASHES_WHILE_FETCHING: usize = 12;
 
 impl World {
-    /// What a node's clock shows.
+    /// The reading of a node's clock.
     pub(super) fn local_ns(&self, node: usize) -> u64 {
         self.nodes[node].clock.now_ns(self.now_ns)
     }
 
-    /// Passes something to a shard and schedules a turn.
+    /// Calls `event` on a shard and schedules a turn. Returns `None` if the node is down.
     pub(super) fn with_shard<R>(
         &mut self,
         node: usize,
@@ -65,7 +63,7 @@ impl World {
                 return Ok(());
             }
             if self.lost.checkpoint && node == self.rotting_node() && reason.contains("restored from a checkpoint") {
-                // It has rotted since it was checked: the process ends with an error, and is started again.
+                // The checkpoint was corrupted after it was verified. The process exits with an error and restarts.
                 self.crash_for_a_while(node, false);
                 return Ok(());
             }
@@ -113,7 +111,7 @@ impl World {
         self.check_votes(node, shard)
     }
 
-    /// Checks one group at a time: what its replica holds in memory must cover all its durable votes.
+    /// Checks, for one group per tick, that the replica's in-memory state covers all its durable votes.
     fn check_votes(&self, node: usize, shard: usize) -> Result<(), String> {
         let state = &self.nodes[node];
         let group = 1 + self.now_ns / self.plan.tick_ns % self.plan.groups;
@@ -235,14 +233,14 @@ impl World {
         Ok(())
     }
 
-    /// Compares what a shard has recovered with the votes that were durable.
+    /// Compares a shard's recovered state with its durable votes.
     pub(super) fn restarted(&mut self, node: usize, shard: usize, sim: &SimShard, last: u64) -> Result<(), String> {
         let groups = (1..=self.plan.groups).filter(|group| self.shard_of(node, *group) == shard);
         let names: BTreeMap<u128, GroupId> =
             groups.map(|group| (sim.uid(group).expect("it is there"), group)).collect();
         self.uids.extend(&names);
         self.check_made_groups(node, shard, sim)?;
-        // What was under way when the process ended may have become durable all the same.
+        // Writes that were in flight at the crash may have become durable.
         let state = &mut self.nodes[node];
         let expect =
             Expect { shard: shard as u32, incarnation: state.replicas[shard], segment_bytes: self.plan.segment_bytes };
@@ -287,7 +285,7 @@ impl World {
         state.fail_next = false;
         let mut dice = Dice::new(self.dice.roll());
         for (shard, (mut store, ops)) in process.stores.into_iter().enumerate() {
-            // The first operations were under way: some of their steps are done.
+            // The first operations were in progress, so some of their steps take effect.
             let first = ops.into_iter().take_while(|op| op.name() != "restore");
             state.files[shard].end_after(dice.below(20));
             drop(store.carry_out(first.take(1 + dice.below(STORE_OPS_AT_ONCE))));
@@ -298,7 +296,7 @@ impl World {
         }
         self.observer.crashed(node, |kept| dice.below(kept));
         self.load.node_ended(node, self.now_ns, &self.plan, &mut self.dice, &mut self.observer);
-        // The other nodes learn of it from the system, or not at all.
+        // After a kill, the kernel closes the connections. After a power failure, peers get no notification.
         for link in 0..self.network.links.len() {
             let Some(end) = self.network.links[link].nodes.iter().position(|at| *at == node) else { continue };
             self.network.links[link].dialing &= end == 0;
@@ -329,9 +327,9 @@ impl World {
         {
             let header = FrameHeader::decode(data.bytes(), *generation).expect("it is sealed");
             let records = &data.bytes()[FRAME_HEADER_BYTES..];
-            // While a log misstates what it held, nothing written to it counts as a vote.
+            // Votes written to a corrupted WAL do not count.
             let judged = self.nodes[node].logs[shard].spoilt.is_none();
-            // And what a group brings with it from another shard was reported there.
+            // The votes that a migrating group brings along were already reported on its old shard.
             let is_here = |uid: u128| judged && self.is_on(node, uid, shard);
             let votes = votes(records).filter(|(uid, _)| is_here(*uid)).collect();
             let proposed: Vec<_> = configurations(records).filter(|of| is_here(of.uid)).collect();
@@ -367,7 +365,7 @@ impl World {
         }
     }
 
-    /// The disks of a node are fast again: operations under way take no longer than they should.
+    /// Ends a slow-disk fault, and reschedules the operations in flight with the normal latency.
     pub(super) fn quicken(&mut self, node: usize) {
         self.nodes[node].slow_ns = 0;
         for shard in 0..self.plan.shards_of(node) {
@@ -397,7 +395,7 @@ impl World {
         }
     }
 
-    /// The store carries out its next operations, unless its disk hangs.
+    /// Schedules the checkpoint store's next operations, unless the disk hangs.
     pub(super) fn schedule_store(&mut self, node: usize, shard: usize) {
         let state = &self.nodes[node];
         let Some(process) = state.process.as_ref().filter(|_| !state.hung) else { return };
@@ -445,7 +443,8 @@ impl World {
     pub(super) fn disk_done(&mut self, node: usize, shard: usize, op: OpId) -> Result<(), String> {
         let state = &mut self.nodes[node];
         let Some(process) = &mut state.process else { return Ok(()) };
-        // An operation of a hung disk continues when the disk does; one of a slow disk may already be done.
+        // A hung disk reschedules its operations when it recovers. After a slow-disk fault an operation may be
+        // scheduled twice.
         if !process.scheduled[shard].remove(&op) || state.hung {
             return Ok(());
         }
@@ -481,9 +480,9 @@ impl World {
                 self.became_durable(node, shard, durable)
             }
             Some((Err(_), _)) if outcome != Outcome::Done => {
-                // The process ends with an error, and is started again.
+                // The process exits with an error and restarts.
                 self.mark(if dropped { "sync failed" } else { "disk failed" });
-                // The log is written and read past the page cache, so what a failed sync has dropped is not seen again.
+                // The WAL bypasses the page cache, so data that a failed sync dropped is lost, as in a power failure.
                 self.crash(node, dropped);
                 let down = around(&mut self.dice, self.plan.down_ns);
                 self.after(down, Event::Start { node });
@@ -502,7 +501,7 @@ impl World {
         }
     }
 
-    /// Shows the observer the votes that are durable now.
+    /// Reports the votes in frames up to `through` to the observer as durable.
     pub(super) fn became_durable(&mut self, node: usize, shard: usize, through: u64) -> Result<(), String> {
         loop {
             let process = self.nodes[node].process.as_mut().expect("it runs");

@@ -1,7 +1,7 @@
-//! Reads of a known age, and what they must have seen.
+//! The read workload and its consistency checks.
 //!
-//! A linearizable read that begins after an entry was reported committed, or after another such read has ended, has at
-//! least that index; and no read returns what no state machine was given yet.
+//! A linearizable read must reach every index that an append or another linearizable read returned before the read
+//! began. No read may return an index that no state machine has applied.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
@@ -14,13 +14,13 @@ use super::observe::{Observer, entry_of, payload};
 use super::plan::{MS, Plan, S, pick};
 use crate::disk::Dice;
 
-/// Answers from the shards, by ticket.
+/// Responses from the shards, by ticket.
 type Told = Arc<Mutex<Vec<(u64, Result<ReadPoint, ReadError>)>>>;
 
-/// Reads of logs: the group, the index that was asked for, and the answer.
+/// Log reads: the group, the requested index, and the response.
 type Logs = Arc<Mutex<Vec<(GroupId, u64, Result<CommittedEntries, ReadError>)>>>;
 
-/// A read that waits.
+/// A read in flight.
 #[derive(Clone, Debug)]
 struct Flying {
     ticket: u64,
@@ -38,7 +38,7 @@ pub struct Reads {
     told: Told,
     logs: Logs,
     next_ticket: u64,
-    /// By group, the highest index that any client has learned of.
+    /// By group, the highest index that any client has seen.
     told_to: Vec<u64>,
 }
 
@@ -54,7 +54,7 @@ impl Reads {
         }
     }
 
-    /// A client has learned that the entry with this index is committed.
+    /// Records that a client has seen this index committed.
     pub fn acknowledged(&mut self, group: GroupId, index: u64) {
         let told = &mut self.told_to[group as usize - 1];
         *told = (*told).max(index);
@@ -95,7 +95,7 @@ impl Reads {
         }
     }
 
-    /// Reads the log of a group on a shard of a node, from somewhere on.
+    /// Reads a group's log on a shard, from a random index.
     pub fn begin_log(&mut self, group: GroupId, dice: &mut Dice, shard: &mut SimShard) {
         let Some(info) = shard.info(group) else { return };
         let from = info.first_index + dice.below((info.next_index - info.first_index) as usize + 1) as u64;
@@ -103,7 +103,7 @@ impl Reads {
         shard.read(group, from, move |answer| logs.lock().expect("no holder panics").push((group, from, answer)));
     }
 
-    /// Checks what was read of logs: exactly the entries that were proposed, as the state machines have them.
+    /// Checks that log reads return the proposed bytes and agree with the applied entries.
     fn check_logs(&self, observer: &Observer) -> Result<Option<&'static str>, String> {
         let read = std::mem::take(&mut *self.logs.lock().expect("no holder panics"));
         let name = (!read.is_empty()).then_some("log read");
@@ -131,13 +131,13 @@ impl Reads {
         Ok(name)
     }
 
-    /// A node has ended: its reads will not be answered.
+    /// Forgets the reads in flight at an exited node.
     pub fn node_ended(&mut self, node: usize) {
         self.told.lock().expect("no holder panics").clear();
         self.flying.retain(|read| read.node != node);
     }
 
-    /// Judges the answers since the last call, and returns a name for each.
+    /// Checks the responses since the last call, and returns a coverage mark for each.
     pub fn take_answers(&mut self, observer: &Observer) -> Result<Vec<&'static str>, String> {
         let mut names: Vec<&'static str> = self.check_logs(observer)?.into_iter().collect();
         let told = std::mem::take(&mut *self.told.lock().expect("no holder panics"));

@@ -1,4 +1,4 @@
-//! Clean stops, in the steps that a node takes: its shards leave, then they stop, then the process ends.
+//! Graceful shutdown, in the same steps as a real node: transfer leadership, redirect clients, stop the shards, exit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,13 +8,13 @@ use synod::simulation::SimShard;
 use super::plan::{MS, S, around};
 use super::world::{Event, World};
 
-/// The longest that shards may take to leave, and to stop, on their node's clock.
+/// The timeouts for transferring leadership and for stopping the shards, on the node's clock.
 const LEAVE_NS: u64 = 10 * S;
 const STOP_NS: u64 = S;
-/// How long a node still redirects its clients after its shards have left.
+/// How long a node keeps redirecting clients after it has transferred leadership.
 const REDIRECT_NS: u64 = 50 * MS;
 
-/// How far a process has come with its stop. Times are on its node's clock.
+/// The phase of a shutdown. Times are on the node's clock.
 pub(super) enum Stop {
     Leaving { shards_left: Arc<AtomicUsize>, groups: Arc<AtomicUsize>, since_ns: u64 },
     Redirecting { until_ns: u64 },
@@ -22,7 +22,7 @@ pub(super) enum Stop {
 }
 
 impl World {
-    /// A node gets the signal to stop. It is started again later.
+    /// Starts a node's graceful shutdown. The node restarts later.
     pub(super) fn begin_stop(&mut self, node: usize) {
         let (state, since_ns) = (&self.nodes[node], self.local_ns(node));
         if state.paused || state.process.as_ref().is_none_or(|process| process.stop.is_some()) {
@@ -41,7 +41,7 @@ impl World {
             Some(Stop::Leaving { shards_left, groups, since_ns });
     }
 
-    /// Takes the next step of a node's stop, after a turn of one of its shards.
+    /// Advances a node's shutdown, after a turn of one of its shards.
     pub(super) fn step_stop(&mut self, node: usize) -> Result<(), String> {
         let (now_ns, shards) = (self.local_ns(node), self.plan.shards_of(node));
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
@@ -52,7 +52,7 @@ impl World {
                 self.mark(if has_transferred { "stop after a handover" } else { "stop without a handover" });
                 return self.step_stop(node);
             }
-            // With a clock that jumps, the other shards have had no turn since.
+            // No deadline with clock faults or pauses: the other shards may have had no turn since the jump.
             Some(Stop::Leaving { since_ns, .. })
                 if self.plan.clock_ns + self.plan.pause_ns == 0
                     && now_ns > since_ns + LEAVE_NS + 2 * self.plan.tick_ns =>

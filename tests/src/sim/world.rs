@@ -1,7 +1,7 @@
-//! One run: nodes, disks and network in one thread, on one clock that only events move.
+//! The discrete-event loop of one run: nodes, disks and network in one thread, on simulated time.
 //!
-//! Invariants: everything that happens is an event in the queue, ordered by (time, number); all choices come from the
-//! plan's seed; events of a process that has ended are dropped.
+//! Invariants: all activity is an event in the queue, ordered by (time, sequence number); all randomness comes from the
+//! plan's seed; the events of an exited process are dropped.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -25,20 +25,20 @@ use super::plan::{MS, Plan, S, around, pick};
 use super::stops::Stop;
 use crate::disk::{Dice, OpId, SimDisk};
 
-/// Appends that the clients plan to make once a quorum is healthy, besides two for each group.
+/// The target number of appends in the liveness phase, plus two per group.
 const PLANNED_MIN: u64 = 40;
-/// The percentage of the planned ones that must be acknowledged.
+/// The percentage of that target that must be acknowledged.
 const TRAFFIC_PERCENT_MIN: u64 = 80;
-/// The longest pause between a client's operations once a quorum is healthy: what is still to do must be done soon.
+/// The largest mean think time in the liveness phase, which keeps that phase short.
 const THINK_WELL_NS: u64 = 10 * MS;
-/// How often, in events, the run looks for settled slots that can be forgotten.
+/// The interval, in events, at which the oracle forgets slots that all replicas know as chosen.
 const SETTLE_EVENTS: u64 = 4096;
-/// How long all nodes are healthy before some are given up, where witnesses have stood in for nodes that were away.
+/// With witnesses: how long all nodes are healthy before the liveness phase, so that full replicas can catch up.
 pub(super) const WARM_UP_NS: u64 = 20 * S;
 /// How long a healed quorum may take to commit again.
 const LIVENESS_NS: u64 = 60 * S;
 
-/// What happens.
+/// A simulator event. `sim --print` shows its `Debug` form.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     Turn { node: usize, shard: usize, life: u64 },
@@ -70,91 +70,91 @@ pub(super) enum Event {
     Introduce,
 }
 
-/// A frame's sequence, and its votes by group uid.
+/// A WAL frame's sequence number, and its votes by group uid.
 pub(super) type FrameVotes = (u64, Vec<(u128, Voted)>);
 
-/// A process, while it runs.
+/// A running process.
 pub(super) struct Process {
     pub(super) shards: Vec<SimShard>,
-    /// Per shard the store of its checkpoints, and what it was asked for.
+    /// Per shard, the checkpoint store and its pending operations.
     pub(super) stores: Vec<(SimStore, VecDeque<SimStoreOp>)>,
-    /// The jobs that apply threads have, by group.
+    /// The jobs in progress on apply threads, by group.
     pub(super) jobs: BTreeMap<GroupId, synod::simulation::SimJob>,
     pub(super) turn_due: Vec<bool>,
     pub(super) scheduled: Vec<BTreeSet<OpId>>,
     /// Per shard the votes in frames that are not durable yet, in log order.
     pub(super) votes: Vec<VecDeque<FrameVotes>>,
-    /// Shards whose queues are counted after their next turn.
+    /// Per shard, whether to check the queue bounds after the next turn.
     pub(super) count_due: Vec<bool>,
-    /// Messages between the node's shards about groups that move, each with its receiver.
+    /// Migration messages between the node's shards, each with its destination shard.
     pub(super) passes: VecDeque<(usize, SimPass)>,
-    /// Per shard the port at which it takes datagrams; 0: it takes none.
+    /// Per shard, the UDP heartbeat port; 0: none.
     pub(super) ports: Vec<u16>,
-    /// Set once it was told to stop.
+    /// Set during a graceful shutdown.
     pub(super) stop: Option<Stop>,
 }
 
 pub(super) struct Node {
     pub(super) config: Config,
-    /// The introduced nodes that it durably knows.
+    /// The node registrations that this node has persisted.
     pub(super) known: Introductions,
-    /// The ids of its logs, by shard: the ones it began with, and the current ones.
+    /// The initial and the current replica ids, by shard.
     pub(super) founders: Vec<u128>,
     pub(super) replicas: Vec<u128>,
     pub(super) logs: Vec<LogState>,
     pub(super) disks: Vec<SimDisk>,
-    /// Their checkpoints.
+    /// The checkpoint files, by shard.
     pub(super) files: Vec<SimFiles>,
     pub(super) process: Option<Process>,
-    /// Counts starts and ends, so that events of an earlier life are dropped.
+    /// Incremented at each start and exit, so that the events of an earlier process are dropped.
     pub(super) life: u64,
     pub(super) boot: u64,
-    /// Frames up to here were reported durable, per shard.
+    /// Per shard, the last WAL frame that was reported durable.
     pub(super) acknowledged: Vec<u64>,
     pub(super) clock: Clock,
     pub(super) paused: bool,
     /// Events that fell due while it was paused.
     pub(super) waiting: Vec<Event>,
     pub(super) hung: bool,
-    /// How much longer each operation takes while its disk is slow.
+    /// The extra latency of each disk operation during a slow-disk fault.
     pub(super) slow_ns: u64,
-    /// How many more times it crashes, each soon after its next start.
+    /// The crashes left in a crash loop.
     pub(super) crash_again: usize,
     pub(super) full: bool,
     pub(super) fail_next: bool,
-    /// Down or cut off for good: the liveness phase must do without it.
+    /// Stays faulty throughout the liveness phase.
     pub(super) given_up: bool,
     /// The chosen prefix of each group, as last seen.
     pub(super) chosen: Vec<u64>,
-    /// Where its groups are.
+    /// The shard of each group.
     pub(super) moves: SimMoves,
 }
 
-/// What a run has seen.
+/// The statistics of a run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Report {
-    /// Events that happened.
+    /// The number of events.
     pub events: u64,
     /// Simulated nanoseconds.
     pub simulated_ns: u64,
     /// A hash over all events: equal for equal runs.
     pub trace: u64,
-    /// Entries whose proposers know that they are committed.
+    /// The number of appends acknowledged as committed.
     pub committed: u64,
-    /// How often each thing happened.
+    /// The count of each coverage mark.
     pub marks: BTreeMap<&'static str, u64>,
     /// The peak of each bounded quantity, with its bound.
     pub peaks: BTreeMap<&'static str, (u64, u64)>,
 }
 
-/// A cluster that is carrying out a plan.
+/// A simulated cluster that runs a plan.
 pub struct World {
     pub(super) plan: Plan,
     pub(super) dice: Dice,
     pub(super) now_ns: u64,
     pub(super) agenda: Agenda,
     pub(super) nodes: Vec<Node>,
-    /// The groups by their uids, once a node has started.
+    /// The observer's group ids, by uid. Filled as nodes start.
     pub(super) uids: HashMap<u128, GroupId>,
     pub(super) network: Network,
     pub(super) load: Load,
@@ -167,9 +167,9 @@ pub struct World {
     pub(super) print: bool,
     pub(super) faults_on: bool,
     pub(super) load_on: bool,
-    /// Until then no new fault occurs: a log that was rolled back is being found out.
+    /// No new fault is injected until then, so that peers can detect a rolled-back WAL.
     pub(super) calm_until_ns: u64,
-    /// By group, the highest index before which a log was asked to be trimmed.
+    /// By group, the highest requested trim index.
     pub(super) trimmed: Vec<u64>,
 }
 
@@ -284,7 +284,7 @@ impl World {
     /// Runs the plan to its end.
     ///
     /// # Errors
-    /// What went wrong, and when.
+    /// The violation and its simulated time.
     pub fn run(mut self) -> Result<Report, String> {
         let result = self.phases();
         self.report.simulated_ns = self.now_ns;
@@ -298,16 +298,16 @@ impl World {
     }
 
     fn phases(&mut self) -> Result<(), String> {
-        // Everything may fail.
+        // Safety phase: any fault may occur.
         self.run_for(self.plan.safety_ns)?;
         self.introduce_to_all();
         if self.plan.witnesses > 0 {
-            // Nodes that were away come back, before others go for good.
+            // Full replicas must catch up before other nodes are given up.
             self.calm_until_ns = self.now_ns + WARM_UP_NS;
             self.heal_all();
             self.run_for(WARM_UP_NS)?;
         }
-        // A quorum is healed, the rest stays broken for good: the quorum must commit again.
+        // Liveness phase: a quorum is healed and must commit again, while the other nodes stay faulty.
         self.give_up_a_minority()?;
         self.load.probe(&self.plan);
         let acknowledged = self.load.acknowledged();
@@ -341,7 +341,7 @@ impl World {
                 ));
             }
         }
-        // Everything is healed: all replicas must agree on everything.
+        // Convergence phase: all nodes are healed, and all replicas must agree.
         self.load_on = false;
         self.heal_all();
         self.converge()?;
@@ -391,10 +391,10 @@ impl World {
             && (0..self.plan.nodes).all(|node| self.position(node, group) == log && self.votes(node, group))
     }
 
-    /// The last index that a node has received.
+    /// A node's applied index.
     fn position(&self, node: usize, group: GroupId) -> u64 {
         if self.plan.is_witness(node) {
-            // A witness applies nothing, but knows how far it has come.
+            // A witness applies nothing, but tracks the index.
             return self.shard(node, group).and_then(|shard| shard.info(group)).map_or(0, |info| info.next_index - 1);
         }
         self.observer.position(node, group)
@@ -458,7 +458,7 @@ impl World {
         self.agenda.put(self.now_ns + ns, event);
     }
 
-    /// Runs on, and now and then forgets what is settled.
+    /// Runs for `ns`, then lets the oracle forget the slots that all replicas know as chosen.
     pub(super) fn run_for(&mut self, ns: u64) -> Result<(), String> {
         let end = self.now_ns + ns;
         self.run_until(end)?;
@@ -606,7 +606,7 @@ impl World {
             Event::Start { node } => self.start(node),
             Event::Fault { kind } => self.fault(kind),
             Event::Heal { blocked } => {
-                // What is broken for good stays broken.
+                // Partitions of the liveness phase are permanent.
                 let healed = if self.faults_on { blocked } else { Vec::new() };
                 healed.into_iter().for_each(|(from, to)| self.unblock(from, to));
                 Ok(())
@@ -667,7 +667,7 @@ impl World {
         }
     }
 
-    /// Now and then a reader pins the log of a group for a while, or releases it, or the log is asked to be trimmed.
+    /// Occasionally pins a group's log, releases the pin, or requests a trim.
     fn pin(&mut self, node: usize, shard: usize) {
         if self.plan.pin_ns == 0 || !self.faults_on || self.dice.below(20) > 0 {
             return;
@@ -680,12 +680,12 @@ impl World {
             let info = sim.info(group)?;
             let index = info.first_index + ahead;
             if ahead.is_multiple_of(5) {
-                // Trimming what a reader has pinned is refused; that nothing else needed is lost is asserted where segments
-                // are released.
+                // A trim past a pin is rejected. The shard asserts that it keeps all needed data when it reclaims
+                // segments.
                 trimmed = (info.first_index + info.next_index) / 2;
                 sim.trim(group, trimmed, age_ns);
             }
-            // A pin on trimmed entries is refused, and nothing else is.
+            // Only a pin on trimmed entries may be rejected.
             Some(sim.pin(group, "reader", (!lets_go).then_some((index, age_ns))).is_ok())
         });
         self.note_trim(group, trimmed);
@@ -695,7 +695,7 @@ impl World {
         }
     }
 
-    /// In plans with large entries, or with entries that are kept for readers, the log is read now and then.
+    /// Occasionally reads a log, in plans with multi-part entries or a retention guarantee.
     fn read_log(&mut self, node: usize, shard: usize) {
         if self.plan.part_bytes == 0 && self.plan.keep == 0 || self.dice.below(10) > 0 {
             return;
@@ -710,13 +710,13 @@ impl World {
 
     // ---- load ----
 
-    /// Whether this step changes a leader instead; seldom once a quorum must show that it commits.
+    /// Whether this client step changes a leader instead of proposing. Rare after the safety phase.
     fn changes_leader(&mut self) -> bool {
         let of = if self.faults_on { 1000 } else { 100_000 };
         self.plan.transfer_permille > 0 && (self.dice.below(of) as u64) < self.plan.transfer_permille
     }
 
-    /// The leader of a group hands it over to any node, or resigns.
+    /// Makes a random group's leader transfer leadership to a random node, or resign.
     fn change_leader(&mut self) {
         let group = 1 + self.dice.below(self.plan.groups as usize) as u64;
         let to = 1 + self.dice.below(self.plan.nodes) as u64;
@@ -735,7 +735,7 @@ impl World {
         self.shard(node, group).and_then(|shard| shard.epoch(group)).is_some()
     }
 
-    /// A client reads, on any node.
+    /// Starts a read of a random group on a random node.
     fn read(&mut self) {
         let node = self.dice.below(self.plan.nodes);
         let group = 1 + self.dice.below(self.plan.groups as usize) as u64;
@@ -775,14 +775,14 @@ impl World {
             for (node, group) in left.into_iter().chain(proposed) {
                 self.with_shard(node, self.shard_of(node, group), |_| ());
             }
-            // An outcome that is reported before a turn never says that a session has ended.
+            // An outcome that is reported before a turn is never `SessionExpired`, so the applied index is unused.
             self.load.take_outcomes(self.now_ns, &self.plan, &mut self.dice, &mut self.observer, |_| 0);
         }
         let mean = if self.faults_on { self.plan.think_ns } else { self.plan.think_ns.min(THINK_WELL_NS) };
         let pause = around(&mut self.dice, mean);
         let quiet = self.plan.safety_ns / 4..self.plan.safety_ns / 4 + self.plan.quiet_ns;
         let next = if quiet.contains(&self.now_ns) { quiet.end - self.now_ns + pause } else { pause };
-        // No client may sleep through the time in which a quorum must show that it commits.
+        // No client may sleep through the liveness phase.
         let warm_up_ns = if self.plan.witnesses > 0 { WARM_UP_NS } else { 0 };
         let well_in_ns = (self.plan.safety_ns + warm_up_ns).saturating_sub(self.now_ns) + THINK_WELL_NS;
         let next = if self.faults_on { next.min(well_in_ns) } else { next };
