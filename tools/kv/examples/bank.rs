@@ -1,4 +1,4 @@
-//! Moves money between accounts in different groups, from several threads at once. Whatever they do, none is made or lost.
+//! Transfers money between accounts in different groups, from several threads at once. The total never changes.
 //!
 //! ```sh
 //! cargo run --release -p synod-kv --example bank
@@ -24,7 +24,7 @@ fn balance(reply: &Reply) -> Result<i64, Box<dyn Error>> {
     }
 }
 
-/// Moves an amount if there is as much. Returns whether it did.
+/// Transfers `amount` if the balance covers it. Returns whether it did.
 fn transfer(server: &Server, from: &str, to: &str, amount: i64) -> Result<bool, Box<dyn Error>> {
     loop {
         // The account must still have this version when the money moves.

@@ -1,5 +1,5 @@
-//! A file that several processes write, one at a time, under a lock. Each write bears the lock's token, and the file takes none with
-//! a smaller one than it has seen. So a writer that was paused for longer than its lease, and does not know it yet, does no harm.
+//! Fencing tokens: several processes write a file under a lock. Each write carries the lock's token, and the file
+//! rejects a token below the highest it has seen. So a writer that was paused beyond its lease does no harm.
 //!
 //! ```sh
 //! synod kv local --nodes 3 --dir /tmp/synod-kv                                   # leave it running
@@ -15,7 +15,7 @@ use std::time::Duration;
 use rustix::fs::{FlockOperation, flock};
 use synod_kv::LockClient;
 
-/// What the lock protects. Its first line is the greatest token that it has seen.
+/// The resource that the lock protects. Its first line is the highest token seen.
 struct FencedFile(File);
 
 impl FencedFile {
@@ -23,7 +23,7 @@ impl FencedFile {
         OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path).map(Self)
     }
 
-    /// Adds a line. The check and the write are one step, under the operating system's own lock on the file.
+    /// Appends a line. An OS file lock makes the token check and the write atomic.
     fn append(&mut self, token: u64, line: &str) -> Result<(), Box<dyn Error>> {
         flock(&self.0, FlockOperation::LockExclusive)?;
         let mut text = String::new();

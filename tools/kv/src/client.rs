@@ -1,6 +1,6 @@
 //! Tools that connect to a running store: [`backup`], [`restore`] and [`copy`].
 //!
-//! They need the role `admin`, and one node of the store, with or without forwarding.
+//! They need the `admin` role and the address of any one node, with or without forwarding.
 
 mod backup_file;
 mod copy;
@@ -18,14 +18,14 @@ pub use copy::{CopyOptions, copy};
 pub use endpoint::Endpoint;
 use loader::{Loader, MARKER};
 
-/// Why a tool has not done its job.
+/// Why a backup, restore or copy failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A server cannot be reached, or refuses a command.
+    /// A server is unreachable, or rejected a command.
     #[error("{server}: {why}")]
     Server {
-        /// Its address.
+        /// The server's address.
         server: String,
         /// The reason.
         why: String,
@@ -38,44 +38,44 @@ pub enum Error {
         /// The reason.
         error: io::Error,
     },
-    /// A file is not a whole backup.
+    /// A backup file is truncated or corrupt.
     #[error("{}: at byte {offset}: {why}", .file.display())]
     Damaged {
         /// The file.
         file: PathBuf,
-        /// Where the first bad block begins.
+        /// The offset of the first bad block.
         offset: u64,
-        /// What is wrong with it.
+        /// The reason.
         why: &'static str,
     },
-    /// The source of a copy has keys that the store cannot hold. Nothing has changed.
+    /// The source of a copy has keys of an unsupported type or size. Nothing was written.
     #[error("{server} has keys that the store cannot hold: {keys}")]
     Unsupported {
         /// The source's address.
         server: String,
-        /// How many there are of each type, with an example.
+        /// The number of such keys per type, each with an example.
         keys: String,
     },
-    /// The job was not begun, and nothing has changed.
+    /// A precondition failed. Nothing was written.
     #[error("{0}")]
     Refused(String),
 }
 
-/// How far a tool has come.
+/// The progress of a backup, restore or copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// It is still checking its input, and has written nothing.
+    /// The input is still being validated, and nothing has been written.
     pub is_checking: bool,
-    /// The keys that are done.
+    /// The number of keys processed.
     pub keys: u64,
-    /// About how many there are in all; 0 if that is not known yet.
+    /// The approximate total number of keys; 0 if not known yet.
     pub keys_total: u64,
-    /// The keys that were left out.
+    /// The number of keys skipped.
     pub skipped: u64,
-    /// The keys in the other databases of a Redis, which a copy does not take.
+    /// The number of keys in the source's other Redis databases, which are not copied.
     pub in_other_databases: u64,
-    /// When the backup was taken, in milliseconds since 1970; 0 for a copy.
+    /// When the backup was taken, in Unix milliseconds; 0 for a copy.
     pub time_ms: u64,
 }
 
@@ -83,8 +83,8 @@ fn whole_keys(pieces: &[Piece<'_>]) -> u64 {
     pieces.iter().filter(|piece| piece.is_last).count() as u64
 }
 
-/// Writes all keys of a running store into one file, as they were at one moment during this call. The file appears, or is
-/// replaced, only once it is whole and durable. Locks are not in it.
+/// Writes a consistent snapshot of all keys of a running store to a file. The file is created or replaced atomically,
+/// once it is complete and durable. Locks are not included.
 ///
 /// # Errors
 /// If the store or one of the nodes that send its keys fails, or the file cannot be written.
@@ -101,7 +101,7 @@ pub fn backup(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progres
     writer.finish(progress.keys).map(|()| progress)
 }
 
-/// Reads a whole backup, and checks it.
+/// Reads a backup file to the end, and verifies its checksums and structure.
 ///
 /// # Errors
 /// If the file cannot be read, or is damaged.
@@ -115,12 +115,12 @@ pub fn verify(file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Prog
     Ok(Progress { keys_total: progress.keys, ..progress })
 }
 
-/// Fills a store without keys from a backup, after [checking](verify) all of it. The store may have another number of groups.
+/// Restores a backup into an empty store, after [verifying](verify) the file. The number of groups may differ.
 ///
-/// Until the end, the key `synod:loading` says how far it has come: after an interruption, the same call continues from there.
+/// The key `synod:loading` records the progress until the end, so that the same call resumes after an interruption.
 ///
 /// # Errors
-/// If the file is damaged, the store has other keys, or it refuses a command, as when its memory is full.
+/// If the file is corrupt, or the store has other keys or rejects a command, for example at its memory limit.
 pub fn restore(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Progress, Error> {
     let mut reader = Reader::open(file)?;
     let mut loader = Loader::connect(store, format!("backup {:016x}", reader.id()))?;
@@ -128,7 +128,7 @@ pub fn restore(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progre
     let (done, mut chunks) = (loader.begin()?, 0);
     while let Some(mut pieces) = reader.next()? {
         let ends_with_a_key = pieces.last().is_some_and(|piece| piece.is_last);
-        // The backup of a store that was itself being filled.
+        // The backup may be of a store that was itself being restored.
         pieces.retain(|piece| piece.key != MARKER);
         chunks += 1;
         if chunks > done {

@@ -1,18 +1,18 @@
-//! A node's part in the store: all that lies between a client's command and the groups.
+//! The cluster layer: routes clients' commands to their groups, and coordinates this node with the others.
 //!
 //! | | |
 //! |---|---|
-//! | `open`, `topology`, `peers` | how many groups there are, where they are, and the heartbeats that say so |
-//! | `write`, `read`, `batcher` | entries and queries, wherever the group is |
-//! | `requests` | what nodes ask each other outside the log |
-//! | `legacy` | all that nodes of 3b0b169 need during an upgrade |
-//! | `coordinator`, `transaction` | transactions across groups |
-//! | `runner`, `lanes`, `holds` | scripts, from snapshot to commit |
-//! | `blocking`, `channels`, `backup` | pops that wait, publish and subscribe, consistent dumps |
-//! | `clock`, `upkeep` | the time of day that most nodes agree on, and a leader's work as time passes |
-//! | `waits` | timers and threads |
+//! | `open`, `topology`, `peers` | the number of groups, their locations, and the heartbeats that report them |
+//! | `write`, `read`, `batcher` | writes and reads, for local and remote groups |
+//! | `requests` | RPCs between nodes, outside the log |
+//! | `legacy` | compatibility with nodes of release 3b0b169 during a rolling upgrade |
+//! | `coordinator`, `transaction` | cross-group transactions |
+//! | `runner`, `script_queues`, `holds` | script execution, from snapshot to commit |
+//! | `blocking`, `channels`, `backup` | blocking pops, pub/sub, consistent backups |
+//! | `clock`, `maintenance` | the wall-clock time that a majority agrees on; a leader's periodic tasks |
+//! | `runtime` | timers and threads |
 //!
-//! The futures here run on any thread, also on a shard's. So they never block, and use no runtime but through [`Waits`].
+//! These futures may run on a shard's thread, so they never block, and use Tokio only through [`RuntimeHandle`].
 
 pub(crate) mod backup;
 mod batcher;
@@ -63,14 +63,13 @@ use waits::Waits;
 
 /// How long a command waits for a leader, or for a locked key.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a locked key is tried again.
+/// The delay before retrying a command on a locked key.
 pub(crate) const LOCKED_PAUSE: Duration = Duration::from_millis(1);
-/// The pause before anything else is tried again.
+/// The delay before any other retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) const LOCKED_TOO_LONG: Error = Error::new("TRYAGAIN a transaction has locked the key");
 
-/// A random number.
 pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
@@ -82,7 +81,7 @@ pub(crate) struct Cluster {
     pub(crate) clock: Clock,
     pub(crate) channels: Channels,
     pub(crate) running: Running,
-    /// How many groups the store has, once it is open.
+    /// The number of groups, set when the store opens.
     groups: OnceLock<u64>,
     is_stopping: AtomicBool,
     keeper: Keeper,
@@ -94,7 +93,7 @@ pub(crate) struct Cluster {
     legacy: Legacy,
 }
 
-/// The threads of a [`Cluster`]. Dropping this ends them.
+/// The background threads of a [`Cluster`]. Dropping this stops and joins them.
 pub(crate) struct Threads(Arc<Cluster>, Vec<JoinHandle<()>>);
 
 impl Drop for Threads {
@@ -106,7 +105,7 @@ impl Drop for Threads {
 }
 
 impl Threads {
-    /// Runs a loop that parks between its rounds and ends when the cluster [stops](Cluster::is_stopping).
+    /// Spawns a thread. `run` must park between iterations, and return once the cluster [stops](Cluster::is_stopping).
     pub(crate) fn spawn(&mut self, name: &str, run: impl FnOnce(Arc<Cluster>) + Send + 'static) -> io::Result<()> {
         let cluster = Arc::clone(&self.0);
         self.1.push(thread::Builder::new().name(name.into()).spawn(move || run(cluster))?);
@@ -115,7 +114,7 @@ impl Threads {
 }
 
 impl Cluster {
-    /// `address` is where clients reach this node. A new store gets `groups`.
+    /// `address` is this node's client address. `groups` applies only to a new store.
     pub(crate) fn start(
         handle: Handle,
         waits: Waits,
@@ -150,7 +149,7 @@ impl Cluster {
         Ok((cluster, threads))
     }
 
-    /// No further command may begin.
+    /// Begins the shutdown: no new command may start.
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);
     }
@@ -159,7 +158,7 @@ impl Cluster {
         self.is_stopping.load(Ordering::SeqCst)
     }
 
-    /// Whether it is known which group has which keys.
+    /// Whether the mapping from keys to groups is known.
     pub(crate) fn is_open(&self) -> bool {
         self.groups.get().is_some()
     }
@@ -179,18 +178,18 @@ impl Cluster {
         self.wait_until(|| self.is_open(), since, error).await
     }
 
-    /// Waits until entries can get their time.
+    /// Waits until the cluster clock can timestamp entries.
     async fn wait_clock(&self, since: Instant) -> Result<(), Error> {
         let error = "CLUSTERDOWN this node has not heard from most nodes yet: see `synod status`";
         self.wait_until(|| self.clock.is_ready(), since, error).await
     }
 
-    /// How many groups the store has: none until it is open.
+    /// The number of groups; 0 until the store is open.
     pub(crate) fn groups(&self) -> u64 {
         self.groups.get().copied().unwrap_or(0)
     }
 
-    /// The group that has a slot.
+    /// The group that owns a hash slot.
     pub(crate) fn group_of(&self, slot: u16) -> GroupId {
         debug_assert!(self.is_open());
         1 + u64::from(slot) * self.groups() / u64::from(SLOTS)
@@ -204,14 +203,14 @@ impl Cluster {
         slots_of(group, self.groups())
     }
 
-    /// Keys by their groups, each group's in the given order.
+    /// Partitions keys by group, preserving their order.
     fn by_group<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> BTreeMap<GroupId, Vec<Vec<u8>>> {
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         keys.into_iter().for_each(|key| groups.entry(self.group_of_key(key)).or_default().push(key.to_vec()));
         groups
     }
 
-    /// The node that leads a group, as this node's replica knows it now, or else as the heartbeats say.
+    /// The group's leader according to the local replica, or else according to the heartbeats.
     async fn leader(&self, group: GroupId) -> Option<NodeId> {
         match self.handle.info_async(group).await {
             Some(info) if info.votes || info.leader != 0 => Some(info.leader).filter(|leader| *leader != 0),
@@ -219,8 +218,8 @@ impl Cluster {
         }
     }
 
-    /// Sends a client of Redis Cluster to the leader of a slot's group, if that is another node. While there is no leader, a
-    /// node with a replica keeps the client.
+    /// Returns a `MOVED` error if another node leads the slot's group. While there is no leader, a node with a replica
+    /// does not redirect.
     pub(crate) async fn redirect(&self, slot: u16) -> Result<(), Error> {
         let group = self.group_of(slot);
         if self.topology.leads(group) {

@@ -1,9 +1,9 @@
-//! The commands: what they are called, how many arguments they take, which of these are keys, and what they do.
+//! The command table: each command's name, arity, key positions and implementation.
 //!
-//! Names, arguments, replies and errors are Redis's. A command of this store works within one group.
+//! Names, arguments, replies and errors follow Redis. These implementations operate on a single group.
 //!
-//! What a command does in the log is a stored format: it never changes, and no command is added, since replicas of earlier
-//! releases must come to the same state. Newer commands are [unlogged](UNLOGGED).
+//! The behavior of logged commands is a persistent format. It never changes, and no command is added, because replicas
+//! of earlier releases must reach the same state. Newer commands are [unlogged](UNLOGGED).
 
 use std::sync::LazyLock;
 
@@ -28,7 +28,7 @@ mod sets;
 mod sorted;
 mod strings;
 
-/// The most bytes in a reply that may have the same thing often.
+/// The size limit of a reply that can repeat the same value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
 pub(crate) type Answer = Result<Reply, Error>;
@@ -37,21 +37,19 @@ pub(crate) type Args<'a, 'b> = &'a [&'b [u8]];
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
     Read(fn(&Store, Args<'_, '_>) -> Answer),
-    /// Reads, and needs the time in milliseconds: outside of the log, that goes on while nobody writes.
+    /// A read that needs the current time in milliseconds, because the group's time stands still between writes.
     ReadAt(fn(&Store, u64, Args<'_, '_>) -> Answer),
     Write(fn(&mut Store, Args<'_, '_>) -> Answer),
 }
 
-/// Which arguments are keys: the first one, the last one (counted from the end if negative; 0 if the argument before the first one
-/// says how many there are), and the step between them.
-/// Arguments count from 1, as in the answer to `COMMAND`.
+/// The positions of a command's keys, as in the reply to `COMMAND`. The command's name is at position 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// The first key; 0 if there is none.
+    /// The position of the first key; 0 if there is none.
     pub first: usize,
-    /// The last key.
+    /// The position of the last key: from the end if negative; 0 if the argument before `first` is the key count.
     pub last: isize,
-    /// From one key to the next.
+    /// The distance between keys.
     pub step: usize,
 }
 
@@ -60,36 +58,36 @@ const ONE: Keys = Keys { first: 1, last: 1, step: 1 };
 const TWO: Keys = Keys { first: 1, last: 2, step: 1 };
 const ALL: Keys = Keys { first: 1, last: -1, step: 1 };
 const PAIRS: Keys = Keys { first: 1, last: -1, step: 2 };
-/// The word before the first one says how many there are.
+/// The argument before the first key is the number of keys.
 const COUNTED: Keys = Keys { first: 3, last: 0, step: 1 };
 
-/// A command.
+/// A Redis command that the store implements.
 #[derive(Debug)]
 pub struct Command {
-    /// Its name in small letters.
+    /// The name, in lowercase.
     pub name: &'static str,
-    /// How many words it takes, its name included; negative: at least so many.
+    /// The number of arguments, including the name. If negative, the absolute value is the minimum.
     pub arity: isize,
-    /// Its keys.
+    /// The positions of the keys.
     pub keys: Keys,
     pub(crate) run: Run,
-    /// Whether it is refused when the memory is full.
+    /// Whether the command is rejected at the memory limit.
     pub(crate) needs_room: bool,
     is_unlogged: bool,
 }
 
 impl Command {
-    /// Whether it may change something, and so must go through the log.
+    /// Whether the command may modify the store, and so must go through the log.
     pub fn writes(&self) -> bool {
         matches!(self.run, Run::Write(_))
     }
 
-    /// Whether its reply depends on its words alone.
+    /// Whether the reply depends only on the arguments.
     pub(crate) fn is_constant(&self) -> bool {
         constant::COMMANDS.iter().any(|command| command.name == self.name)
     }
 
-    /// Whether servers never propose the command itself.
+    /// Whether servers log only the command's effects, never the command itself.
     pub(crate) fn is_unlogged(&self) -> bool {
         self.is_unlogged
     }
@@ -98,17 +96,17 @@ impl Command {
         self.name == "publish"
     }
 
-    /// Whether it is told which keys it has, and may have none.
+    /// Whether an argument gives the number of keys, which may be 0, as for `EVAL`.
     pub(crate) fn may_lack_keys(&self) -> bool {
         self.keys == COUNTED
     }
 
-    /// The keys among its words, the first of which is its name.
+    /// The keys in `argv`, which starts with the command's name.
     pub fn keys_of<'a>(&self, words: &[&'a [u8]]) -> Vec<&'a [u8]> {
         self.places_of(words).map(|at| words[at]).collect()
     }
 
-    /// Where the keys stand among so many words.
+    /// The indexes of the keys in `argv`.
     pub(crate) fn places_of(&self, words: &[&[u8]]) -> impl Iterator<Item = usize> + use<> {
         let Keys { first, last, step } = self.keys;
         let counted =
@@ -123,12 +121,12 @@ impl Command {
         (first..end).step_by(step.max(1))
     }
 
-    /// The command that these words ask for in the log, if there are as many as it needs.
+    /// Looks up the command of a log entry, and checks its arity.
     pub(crate) fn of(words: &[&[u8]]) -> Result<&'static Self, Error> {
         Self::found_by(find, words)
     }
 
-    /// Like [`of`](Self::of), for the words of a client or a script.
+    /// Like [`of`](Self::of), for a command from a client or a script, which may be unlogged.
     pub(crate) fn for_client(words: &[&[u8]]) -> Result<&'static Self, Error> {
         Self::found_by(find_for_client, words)
     }
@@ -138,7 +136,7 @@ impl Command {
         command.check(words.len()).map(|()| command)
     }
 
-    /// Executes it. If the store is full, it has no effect if it needs room.
+    /// Executes the command. Fails with `OOM` if it needs memory and the store is full.
     pub(crate) fn execute(&self, store: &mut Store, args: Args<'_, '_>) -> Answer {
         match self.run {
             Run::Write(_) if self.needs_room && store.is_full => Err(Error::OUT_OF_MEMORY),
@@ -166,7 +164,7 @@ const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store,
     Command { name, arity, keys, run: Run::Write(run), needs_room: true, is_unlogged: false }
 }
 
-/// A command that writes, and takes up no more room than before.
+/// A write command that is allowed at the memory limit.
 const fn free(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {
     Command { needs_room: false, ..write(name, arity, keys, run) }
 }
@@ -194,8 +192,8 @@ const TABLES: [&[Command]; 9] = [
     scripts::COMMANDS,
 ];
 
-/// Commands that run only on a node's state or in a [sandbox](crate::script::sandbox), which records their effects as commands
-/// of the log. For clients, they take the place of those with the same names.
+/// Commands that are never logged. They read a node's state or run in a [sandbox](crate::script::sandbox), which
+/// records their effects as logged commands. For clients, they override logged commands of the same name.
 const UNLOGGED: [&[Command]; 3] = [blocking::COMMANDS, sets::UNLOGGED, constant::UNLOGGED];
 
 type ByName = FxHashMap<&'static [u8], &'static Command>;
@@ -207,12 +205,12 @@ fn by_name(tables: impl Iterator<Item = &'static [Command]>) -> ByName {
 static OF_LOG: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter()));
 static OF_CLIENTS: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter().chain(UNLOGGED)));
 
-/// All commands for clients.
+/// All commands available to clients.
 pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     OF_CLIENTS.values().copied()
 }
 
-/// Looks a name up, in letters of any size, in a table whose names have at most 16 bytes.
+/// Case-insensitive lookup in a table of lowercase names of at most 16 bytes.
 pub(crate) fn look_up<T: Copy>(table: &FxHashMap<&[u8], T>, name: &[u8]) -> Option<T> {
     let mut small = [0; 16];
     let small = small.get_mut(..name.len())?;
@@ -221,7 +219,7 @@ pub(crate) fn look_up<T: Copy>(table: &FxHashMap<&[u8], T>, name: &[u8]) -> Opti
     table.get(&*small).copied()
 }
 
-/// The command with this name, in letters of any size, that [`Machine`](crate::Machine) executes.
+/// Looks up a command that [`Machine`](crate::Machine) executes, by its case-insensitive name.
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     look_up(&OF_LOG, name)
 }
@@ -236,7 +234,7 @@ fn whole(text: &[u8]) -> Result<i64, Error> {
     number::whole(text).ok_or(Error::NO_WHOLE)
 }
 
-/// How many there shall be.
+/// Parses a non-negative count.
 fn count(text: &[u8]) -> Result<usize, Error> {
     let count = whole(text).ok().and_then(|count| usize::try_from(count).ok());
     count.ok_or(Error::new("ERR value is out of range, must be positive"))
@@ -250,7 +248,7 @@ pub(crate) fn is(word: &[u8], option: &str) -> bool {
     word.eq_ignore_ascii_case(option.as_bytes())
 }
 
-/// The ranks from `first` to `last`, which count from the end if they are negative, in a list of this length.
+/// Converts inclusive indexes, which count from the end if negative, to a range within `0..len`.
 fn span(first: i64, last: i64, len: usize) -> std::ops::Range<usize> {
     let len = len as i64;
     let from_start = |rank: i64| if rank < 0 { rank.saturating_add(len) } else { rank };

@@ -1,26 +1,26 @@
 //! A key-value store with Redis's commands, replicated by Synod.
 //!
-//! [`Machine`] is the state machine of a group. A command that changes something is an entry of the group's log
-//! ([`Machine::entry`]), and its reply is the answer of [`Handle::execute`](synod::Handle::execute); one that only reads goes
-//! to [`Machine::read`] within [`Handle::query`](synod::Handle::query).
+//! [`Machine`] is a group's state machine. A write command is a log entry ([`Machine::entry`]), and
+//! [`Handle::execute`](synod::Handle::execute) returns its reply. A read-only command runs through [`Machine::read`]
+//! inside [`Handle::query`](synod::Handle::query).
 //!
-//! [`Server`] serves clients on a node whose groups have such machines. [`client`] makes backups, and takes locks.
+//! [`Server`] serves Redis clients on a node that runs this state machine. [`client`] has backups and locks.
 //!
-//! Each folder uses only those above it:
+//! Each module depends only on the modules above it:
 //!
 //! | | |
 //! |---|---|
-//! | `resp` | Redis's protocol |
-//! | `store` | keys and their values in memory |
-//! | `lua`, `command` | what can be done with them |
-//! | `machine` | a group's replicated state, its entries and its checkpoints |
-//! | `script` | Lua on a snapshot of some keys |
-//! | `cluster` | from a command to its groups, wherever they are |
+//! | `resp` | the Redis protocol |
+//! | `store` | in-memory keys and values |
+//! | `lua`, `command` | command implementations |
+//! | `machine` | a group's state machine, log entries and checkpoints |
+//! | `script` | Lua scripts, run on a snapshot of their keys |
+//! | `cluster` | routes commands to their groups, on any node |
 //! | `server` | connections, users and TLS |
 //! | `client` | tools that connect to a server |
 //!
-//! Invariants: all replicas execute the same commands in the same order and come to the same state. So nothing that is applied
-//! looks at a clock, a random number or the order of a hash map: the time is part of the entry, and so is expiry.
+//! Invariant: applying an entry is deterministic. It never depends on a clock, on real randomness or on hash map
+//! iteration order. Each entry carries a timestamp, which also drives key expiry.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! What both ways of running a script share: [on one node](crate::script), and [from the log](crate::command::replay).
+//! Code shared by both ways of running a script: [on one node](crate::script), and [from the
+//! log](crate::command::replay).
 
 pub(crate) mod values;
 
@@ -9,7 +10,7 @@ pub(crate) fn name_of(text: &[u8]) -> String {
     sha1_smol::Sha1::from(text).digest().to_string()
 }
 
-/// Lua nests up to 200 calls of C, some with large buffers: more than a thread's default stack is sure to hold.
+/// Lua nests up to 200 C calls, some with large buffers, which could overflow a default thread stack.
 pub(crate) const STACK_BYTES: usize = 8 << 20;
 
 /// The arguments of `EVAL`.
@@ -31,10 +32,8 @@ impl<'a, 'b> Script<'a, 'b> {
     }
 }
 
-/// Runs Lua on a stack that is deep enough. `None` if the bindings panic, as they do beyond 8,000 references.
-///
-/// # Errors
-/// If the system has no thread to spare.
+/// Runs Lua on a thread with a large stack. `None` if mlua panics, as it does beyond 8,000 references. Fails if the
+/// thread cannot be spawned.
 pub(crate) fn on_deep_stack<T: Send>(run: impl FnOnce() -> T + Send) -> std::io::Result<Option<T>> {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("synod-kv-lua".into()).stack_size(STACK_BYTES);

@@ -1,12 +1,12 @@
-//! The store as a state machine of a group.
+//! The replicated state machine of one group of the store.
 //!
 //! | | |
 //! |---|---|
-//! | `entry`, `checkpoint` | the stored formats |
-//! | `ledger` | transactions across groups |
-//! | `receipts` | entries that a server may repeat by itself |
-//! | `reads`, `dump` | clients' reads, and the keys for a backup |
-//! | `memory`, `waiters`, `parked` | state of this replica alone: it is in no checkpoint, and no entry depends on it |
+//! | `entry`, `checkpoint` | persistent formats |
+//! | `two_phase` | two-phase commit for cross-group transactions |
+//! | `dedup` | deduplication of entries that a server retries |
+//! | `reads`, `dump` | batched client reads; snapshots for backups |
+//! | `memory`, `waiters`, `parked` | replica-local state: not checkpointed, and never affects an entry's result |
 
 mod checkpoint;
 pub(crate) mod dump;
@@ -45,27 +45,26 @@ use parked::Parked;
 use receipts::{Receipts, Seen};
 use waiters::Waiters;
 
-/// The error of a read if a transaction across groups has locked a key.
+/// The error for a read of a key that a cross-group transaction has locked.
 pub(crate) const LOCKED: &str = "LOCKED";
-/// The answer to an entry then: it has no effect, and a later try may have one. No reply begins like this.
+/// The response to a write of a locked key: no effect, and safe to retry. No RESP reply starts with this byte.
 pub(crate) const LOCKED_ANSWER: &[u8] = &[0xff];
-/// The most bytes of replies to a transaction. Reads beyond it fail.
+/// Limit on the total size of a transaction's replies. Reads beyond it fail.
 pub(crate) const REPLIES_BYTES_MAX: usize = 64 << 20;
 
-/// How many commands' keys are fetched into the processor's cache at a time.
+/// How many commands have their keys prefetched into the CPU cache at a time.
 pub(crate) const PREFETCHED: usize = 64;
 
-/// Whether an answer says that a key is locked.
 pub(crate) fn is_locked(answer: &[u8]) -> bool {
     answer == LOCKED_ANSWER
 }
 
-/// Microseconds since 1970, by this node's own clock.
+/// Unix time in microseconds, from this node's system clock.
 pub(crate) fn system_us() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64
 }
 
-/// Some keys of a group, at one index of its log.
+/// A copy of some of a group's keys, as of one log index.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(crate) now_ms: u64,
@@ -73,19 +72,19 @@ pub(crate) struct Snapshot {
     pub(crate) items: Vec<(Vec<u8>, Option<Item>)>,
 }
 
-/// How much a replica holds.
+/// A replica's key counts and memory usage.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
     pub(crate) keys: usize,
     pub(crate) expiring: usize,
     pub(crate) bytes: usize,
     pub(crate) bytes_max: usize,
-    /// The limit is reached, perhaps together with other groups.
+    /// The memory limit, which other groups may share, is reached.
     pub(crate) is_full: bool,
 }
 
 impl Usage {
-    /// Of groups that share their limit.
+    /// Sums the usage of groups that share a memory limit.
     pub(crate) fn total(groups: impl Iterator<Item = Self>) -> Self {
         groups.fold(Self::default(), |sum, group| Self {
             keys: sum.keys + group.keys,
@@ -97,30 +96,30 @@ impl Usage {
     }
 }
 
-/// All keys of a group.
+/// The state machine of one group: holds the keys in the group's hash slots.
 #[derive(Debug)]
 pub struct Machine {
     store: Store,
     pub(crate) ledger: Ledger,
     receipts: Receipts,
     memory: Share,
-    /// Queries change them.
+    /// In a `RefCell` because queries, which only get `&self`, modify this and `parked`.
     waiters: RefCell<Waiters>,
     parked: RefCell<Parked>,
 }
 
-/// Why an entry is not proposed.
+/// The error for a proposal that is not a valid entry of the key-value store.
 #[derive(Debug, thiserror::Error)]
 #[error("this is no command of a key-value store: the entry was not made with `Machine::entry`")]
 pub struct Refusal;
 
 impl Machine {
-    /// An empty store. Once its keys take up so many bytes of memory, about, commands that need more are refused.
+    /// Creates an empty store. Once its keys use about `bytes_max` of memory, commands that need more are rejected.
     pub fn new(bytes_max: usize) -> Self {
         Self::with_limit(&MemoryLimit::new(bytes_max))
     }
 
-    /// An empty store that shares its limit with the node's other groups.
+    /// Creates an empty store that shares a memory limit with the node's other groups.
     pub fn with_limit(limit: &MemoryLimit) -> Self {
         Self {
             store: Store::default(),
@@ -132,7 +131,7 @@ impl Machine {
         }
     }
 
-    /// What changes whenever a key does; 0 if it is not there.
+    /// The key's version, which changes whenever the key does; 0 if the key does not exist.
     pub fn version(&self, key: &[u8]) -> u64 {
         self.store.version(key)
     }
@@ -145,17 +144,18 @@ impl Machine {
         self.store.layout
     }
 
-    /// Who holds locks or waits for them.
+    /// The holders and waiters of all locks, by lock name.
     pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Turn)> {
         self.store.locks.leases()
     }
 
-    /// Executes a command that only reads. The error is `LOCKED` for as long as a transaction across groups has locked a key.
+    /// Executes a read-only command. Replies with the error `LOCKED` while a cross-group transaction has locked one of
+    /// its keys.
     pub fn read(&self, words: &[&[u8]]) -> Reply {
         self.read_at(words, system_us() / 1000)
     }
 
-    /// Like [`read`](Self::read), by another clock than this node's own.
+    /// Like [`read`](Self::read), but uses `now_ms` instead of the system clock.
     pub(crate) fn read_at(&self, words: &[&[u8]], now_ms: u64) -> Reply {
         let read = |command: &Command| match command.run {
             _ if self.ledger.has_locks() && self.ledger.locks_any(command.keys_of(words)) => Err(Error::new(LOCKED)),
@@ -166,14 +166,14 @@ impl Machine {
         Command::for_client(words).and_then(read).unwrap_or_else(Reply::from)
     }
 
-    /// Also gives the version of the command's first key. `None` while a transaction has locked a key.
+    /// Also returns the version of the command's first key. `None` while a transaction has locked a key.
     pub(crate) fn read_with_version(&self, words: &[&[u8]], now_ms: u64) -> Option<(Reply, u64)> {
         let keys = Command::for_client(words).map(|command| command.keys_of(words)).unwrap_or_default();
         let version = keys.first().map_or(0, |key| self.version(key));
         (!self.ledger.locks_any(keys)).then(|| (self.read_at(words, now_ms), version))
     }
 
-    /// `None` while a transaction across groups has locked one of the keys.
+    /// Copies `keys`. `None` while a cross-group transaction has locked one of them.
     pub(crate) fn snapshot(&self, keys: Vec<Vec<u8>>) -> Option<Snapshot> {
         let with_item = |key: Vec<u8>| {
             let item = self.store.item(&key).map(ItemRef::to_item);
@@ -195,28 +195,28 @@ impl Machine {
         Usage { keys, expiring, bytes, bytes_max: self.memory.bytes_max(), is_full: self.is_full() }
     }
 
-    /// How many keys are to be removed by this time.
+    /// The number of keys that have expired by `now_ms` but are not removed yet.
     pub(crate) fn due(&self, now_ms: u64) -> usize {
         self.store.due(now_ms)
     }
 
-    /// Forgets waiters and parked answers that nobody has come for. The time is that of a monotonic clock.
+    /// Drops expired waiter registrations and parked replies. `now_ms` is monotonic time.
     pub(crate) fn sweep(&self, now_ms: u64) {
         self.waiters.borrow_mut().sweep(&self.store, now_ms);
         self.parked.borrow_mut().sweep(now_ms);
     }
 
-    /// The time by which keys expire, and that by which transactions do.
+    /// The group's time for key expiry, and its time for transaction deadlines.
     pub(crate) fn times(&self) -> (u64, u64) {
         (self.store.now_ms(), self.store.latest_ms())
     }
 
-    /// Prepares for the first [`PREFETCHED`] of these commands, whose words are [joined](crate::resp::words::join). Most have a key after their name.
+    /// Prefetches the first argument, usually the key, of the first [`PREFETCHED`] length-prefixed `commands`.
     pub(crate) fn prefetch<'c>(&self, commands: impl Iterator<Item = &'c [u8]>) {
         self.store.prefetch(commands.take(PREFETCHED).filter_map(|words| split(words).nth(1)));
     }
 
-    /// When the next key expires, in milliseconds since 1970. Keys are gone once an entry has a later time.
+    /// The next key expiry, in Unix milliseconds. A key expires once an entry's timestamp reaches its deadline.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.store.next_deadline_ms()
     }
@@ -240,7 +240,7 @@ impl Machine {
             Seen::Late => Some(b"-ERR nobody waits for this command any more: it has no effect\r\n".to_vec()),
             Seen::New => {
                 let reply = self.execute_words(flags, &words)?;
-                // What had no effect may be tried again.
+                // Not cached: the entry had no effect, so a retry must execute it.
                 if !is_locked(&reply) {
                     self.receipts.keep(receipt, &reply);
                 }
@@ -249,7 +249,7 @@ impl Machine {
         }
     }
 
-    /// The replies to the commands of a transaction. Once there is too much, those that only read fail.
+    /// Executes a transaction's commands and yields their replies. Reads fail beyond [`REPLIES_BYTES_MAX`].
     fn run_part(&mut self, part: &Part<'_>, protocol: Protocol) -> impl Iterator<Item = Vec<u8>> {
         let mut bytes = 0;
         part.commands.iter().map(move |words| {
@@ -302,13 +302,13 @@ impl Machine {
         &self.receipts
     }
 
-    // ---- transactions across groups ----
+    // ---- cross-group transactions ----
 
     fn is_locked(&self, words: &[&[u8]]) -> bool {
         if !self.ledger.has_locks() {
             return false;
         }
-        // One that writes and names no key may change any of them.
+        // A write without key arguments, such as `FLUSHALL`, may change any key.
         Command::of(words).is_ok_and(|command| {
             let concerns_all = command.writes() && command.keys.first == 0;
             concerns_all || self.ledger.locks_any(command.keys_of(words))
@@ -371,7 +371,7 @@ impl Machine {
         }
     }
 
-    /// Executes a part of a transaction, or has no effect. Returns what its keys held before.
+    /// Executes this group's part of a transaction atomically. Also returns the undo log.
     fn attempt(&mut self, part: &Part<'_>, is_strict: bool, protocol: Protocol) -> (Told, Before) {
         let keys: BTreeSet<&[u8]> = part.keys().collect();
         if self.ledger.locks_any(keys.iter().copied()) {
@@ -398,7 +398,7 @@ impl Machine {
     }
 }
 
-/// Keys with what they held.
+/// Keys with their previous values.
 type Before = Vec<(Vec<u8>, Option<Item>)>;
 
 impl StateMachine for Machine {
@@ -413,7 +413,7 @@ impl StateMachine for Machine {
             if number.is_multiple_of(PREFETCHED) {
                 self.prefetch(&mut ahead);
             }
-            // What is no command has no effect, on all nodes.
+            // Every replica skips a malformed entry.
             let Some(reply) = self.execute(index, entry) else { continue };
             batch.answer(index, || match entry[1] & FLAG_REMOTE {
                 0 => reply,
@@ -436,7 +436,7 @@ impl StateMachine for Machine {
         let Some((_, time, _)) = decode(entry) else {
             return decode_set_back(entry).map(|_| None).ok_or_else(|| Refusal.into());
         };
-        // A server has written its [time](crate::cluster::clock) into the entry. Without one, there is only this node's clock.
+        // Servers stamp entries with the cluster time (see `cluster::clock`). Other entries get the system time.
         let mut entry = Self::at(entry.to_vec(), if time == 0 { system_us() / 1000 } else { time });
         if self.is_full() {
             Self::mark_full(&mut entry);
@@ -471,7 +471,7 @@ impl StateMachine for Machine {
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
-        // There may be no memory for both states.
+        // Free the old state first: both may not fit in memory.
         self.store = Store::default();
         (self.store, self.ledger, self.receipts) = checkpoint::read(&mut BufReader::new(input))?;
         self.store.begin(index);

@@ -1,4 +1,4 @@
-//! Redis's protocol: commands and replies as bytes.
+//! RESP, the Redis protocol: parses commands and encodes replies.
 
 pub(crate) mod frames;
 pub(crate) mod number;
@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a command has no effect, as the client reads it.
+/// The text of an error reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Error(pub(crate) Cow<'static, str>);
 

@@ -1,8 +1,9 @@
-//! Scripts in Lua, as `EVAL` runs them.
+//! Lua scripts (`EVAL`).
 //!
-//! Lua is neither deterministic nor bounded, so replicas do not run it. A script runs on one node, off the shards, in a
-//! [`sandbox`] with a snapshot of its keys. Its writes are [proposed](crate::cluster::runner) as an ordinary transaction, on the
-//! condition that those keys are unchanged; otherwise it runs again. So it takes effect at one index of the log, once.
+//! Lua is neither deterministic nor bounded, so replicas do not run scripts. A script runs on one node, off the shards,
+//! in a [`sandbox`] with a snapshot of its keys. Its writes are [proposed](crate::cluster::runner) as an ordinary
+//! transaction, on the condition that those keys are unchanged; otherwise it runs again. So it takes effect once, at
+//! one log index.
 //!
 //! | | |
 //! |---|---|

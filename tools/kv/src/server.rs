@@ -1,11 +1,11 @@
-//! The server for clients of Redis.
+//! The server for Redis clients.
 //!
 //! | | |
 //! |---|---|
-//! | `socket`, `wire`, `tls` | a connection's bytes |
-//! | `connection`, `session` | its commands, and its state |
-//! | `own`, `info`, `view`, `everywhere`, `subscriptions` | commands without keys |
-//! | `service`, `users`, `files` | what all connections share |
+//! | `socket`, `wire`, `tls` | a connection's I/O |
+//! | `connection`, `session` | a connection's command loop and state |
+//! | `builtin`, `info`, `view`, `all_keys`, `subscriptions` | commands without keys |
+//! | `service`, `users`, `files` | state shared by all connections |
 
 mod connection;
 mod everywhere;
@@ -55,47 +55,46 @@ pub use users::NewUser;
 use users::Users;
 use wire::Wire;
 
-/// How long a server that is dropped waits for the commands in progress.
+/// How long dropping the server waits for commands in progress.
 const DRAIN: Duration = Duration::from_secs(1);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where clients find the store.
+/// The required settings of a [`Server`].
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where this node listens for clients.
+    /// The address on which this node listens for clients.
     pub listen: SocketAddr,
-    /// Where clients reach this node, and the others until those have said so themselves. During an upgrade, the nodes of
-    /// 3b0b169 must be here.
+    /// The client address of each node. A peer's entry is used until the peer reports its own address. During an
+    /// upgrade, all nodes of release 3b0b169 must be listed.
     pub nodes: BTreeMap<NodeId, SocketAddr>,
-    /// The groups with keys are those from 1 to this one. The servers make those that the nodes' configs lack. This counts
-    /// only for a new store: its log keeps the number, and all servers go by that.
+    /// Keys are sharded over groups `1..=groups`. The servers create any groups that the nodes' configs lack. Applies
+    /// only to a new store: the number is then fixed in the log, and all servers use that.
     pub groups: u64,
-    /// Serves every key, instead of telling the client to ask the node that leads the key's group: for clients that know no
-    /// cluster.
+    /// Serves every key by forwarding commands to the group's leader, instead of redirecting the client with `MOVED`.
+    /// For clients that are not cluster-aware.
     pub forwards: bool,
-    /// The most clients at a time.
+    /// The maximum number of connected clients.
     pub clients_max: usize,
-    /// How many threads serve clients. With 0, the shards' own threads do, which saves waking another one. `None`: 0,
-    /// unless the shards leave two cores or more; then as many as they leave, but at most half of all, and at most 8.
+    /// The number of threads that serve clients. With 0, the shards' threads do, which saves a wake-up. `None` means 0,
+    /// unless the shards leave two or more cores idle; then one per idle core, up to half of all cores and at most 8.
     pub threads: Option<usize>,
 }
 
-/// What a server can be given besides its [`Settings`]. It may gain fields: end it with `..Options::default()`.
+/// The optional settings of a [`Server`]. May gain fields: construct it with `..Options::default()`.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Where clients reach this node, as `HOST:PORT`, in place of its entry in [`Settings::nodes`]. The host may be a name.
+    /// This node's client address as `HOST:PORT`, where the host may be a name. Overrides [`Settings::nodes`].
     pub announce: Option<String>,
-    /// A file with a line of [`NewUser`] for each password. With it, clients must log in. It is read again within a second when
-    /// it changes.
+    /// A file with one [`NewUser`] line per password. If set, clients must authenticate. Reloaded within a second of a
+    /// change.
     pub users: Option<PathBuf>,
-    /// With this, clients must use TLS.
+    /// If set, clients must use TLS.
     pub tls: Option<TlsFiles>,
 }
 
-/// The socket that clients connect to.
 struct Listening {
     listener: TcpListener,
-    /// Dropped after it: then the address is free.
+    /// Dropped after `listener`, which signals that the address is free.
     _open: mpsc::Sender<()>,
 }
 
@@ -115,14 +114,14 @@ async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool)
             }
             Err(error) => {
                 tracing::warn!(%error, "a client is not served");
-                // With too many open files, the next one would fail at once too.
+                // Back off: if file descriptors are exhausted, the next `accept` would fail at once too.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
     }
 }
 
-/// Returns when the client has gone. Dropping the future ends the connection.
+/// Serves a client until it disconnects. Dropping the future closes the connection.
 async fn admit(
     service: Arc<Service>,
     id: u64,
@@ -134,7 +133,7 @@ async fn admit(
         return stream.write_all(b"-ERR max number of clients reached\r\n").await;
     }
     stream.set_nodelay(true)?;
-    // Here, so that no shard spends its time on handshakes.
+    // Handshake here, to keep that CPU cost off the shards.
     let tls = match &service.tls {
         Some(config) => Some(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(&mut stream, config.get())).await??),
         None => None,
@@ -164,7 +163,7 @@ fn default_threads(cores: usize, shards: usize) -> usize {
     }
 }
 
-/// Why commands were not executed together, or why nobody knows: as a client of Redis would read it.
+/// Why [`Server::read`] or [`Server::execute`] failed or has an unknown outcome, as a Redis error message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ExecuteError(String);
@@ -175,8 +174,8 @@ impl From<Error> for ExecuteError {
     }
 }
 
-/// A server for clients of Redis. Dropping it lets commands in progress finish, for up to a second, ends the connections, and frees
-/// its address.
+/// A server for Redis clients. Dropping it waits up to a second for commands in progress, closes the connections, and
+/// frees the listening address.
 pub struct Server {
     service: Arc<Service>,
     address: SocketAddr,
@@ -189,11 +188,11 @@ fn invalid(text: String) -> io::Error {
 }
 
 impl Server {
-    /// Listens for clients, without passwords or TLS. The node's groups must have [`Machine`](crate::Machine)s, also those that
-    /// are made later. The server takes the node's [calls](Handle::on_call).
+    /// Starts listening for clients, without authentication or TLS. All groups of the node, including dynamic ones,
+    /// must run a [`Machine`](crate::Machine). The server installs the node's [call handler](Handle::on_call).
     ///
     /// # Errors
-    /// If it cannot listen at the address, or there are more groups than hash slots.
+    /// If the address cannot be bound, or the number of groups is 0 or exceeds the number of hash slots.
     pub fn start(handle: Handle, settings: Settings) -> io::Result<Self> {
         Self::start_with(handle, settings, Options::default())
     }
@@ -201,7 +200,7 @@ impl Server {
     /// Like [`start`](Self::start), with options.
     ///
     /// # Errors
-    /// Also if one of the files cannot be used.
+    /// As for `start`, and if the announced address, the users file or a TLS file is invalid.
     pub fn start_with(handle: Handle, settings: Settings, options: Options) -> io::Result<Self> {
         if !(1..=u64::from(SLOTS)).contains(&settings.groups) {
             return Err(invalid(format!("a store has 1 to {SLOTS} groups, not {}", settings.groups)));
@@ -233,20 +232,20 @@ impl Server {
         let watched = Arc::clone(&service);
         threads.spawn("synod-kv-watch", move |_| {
             watched.watch();
-            // Whoever drops the server waits for this thread, and may then listen at the same address.
+            // Dropping the server joins this thread. Wait for the listener to close, so that the address can be reused.
             let _ = closed.recv();
         })?;
         runtime.spawn(accept(Arc::clone(&service), Listening { listener, _open: open }, workers == 0));
         Ok(Self { service, address, threads: Some(threads), runtime: Some(runtime) })
     }
 
-    /// For how long a script may run; at first, 5 seconds. One that takes longer fails and has no effect.
+    /// Sets the time limit for scripts, 5 seconds by default. A script that exceeds it fails and has no effect.
     pub fn set_script_time_limit(&self, limit: Duration) {
         self.service.cluster.running.set_time_limit(limit);
     }
 
-    /// Executes a command that only reads and whose keys are in one group. Sees everything that was answered before. Returns its
-    /// reply, and the [version](crate::Machine::version) of its first key, for [`execute`](Self::execute).
+    /// Executes a linearizable read-only command whose keys are in one group. Returns the reply, and the
+    /// [version](crate::Machine::version) of the first key, for use with [`execute`](Self::execute).
     ///
     /// # Errors
     /// If the keys are in several groups or stay locked, or the group cannot be read now.
@@ -259,13 +258,14 @@ impl Server {
         Ok(block_on(read::with_version(cluster, group, owned(words)))?)
     }
 
-    /// Executes commands together, whatever groups their keys are in: all of them take effect, or none does if a `watched` key has
-    /// another [version](crate::Machine::version) by then. This call waits for the outcome, and returns the replies, or `None` if
-    /// a key had changed. A command that fails has no effect, and its reply says why.
+    /// Executes commands as one transaction, across any groups, and blocks until the outcome is known. Returns the
+    /// replies, or `None`, with no effect, if a `watched` key no longer has the given
+    /// [version](crate::Machine::version). A command that fails has no effect and gets an error reply; the other
+    /// commands still commit.
     ///
     /// # Errors
-    /// If a command is unknown or cannot be divided among groups, or keys stay locked: then nothing has happened. If nobody
-    /// answers, the outcome may be unknown, and the text says so.
+    /// With no effect, if a command is unknown or cannot be split among groups, or keys stay locked. After a timeout,
+    /// the outcome may be unknown; the message then says so.
     pub fn execute(&self, commands: &[&[&[u8]]], watched: &[(&[u8], u64)]) -> Result<Option<Vec<Reply>>, ExecuteError> {
         let cluster = &self.service.cluster;
         block_on(cluster.wait_open(Instant::now()))?;
@@ -285,7 +285,7 @@ impl Server {
         }
     }
 
-    /// Where it listens.
+    /// The address on which the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -298,7 +298,7 @@ impl Drop for Server {
         while self.service.stats.busy.get() > 0 && begin.elapsed() < DRAIN {
             thread::sleep(Duration::from_millis(1));
         }
-        // Whoever drops this may be a task itself, and must not wait for others then.
+        // The caller may be an async task, where a blocking shutdown is not allowed.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
         self.threads = None;
     }

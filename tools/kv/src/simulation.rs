@@ -1,6 +1,7 @@
-//! The store on simulated nodes: the production shards and logs, under kills, power cuts, partitions, pauses, stalled disks and wrong clocks.
+//! Simulates the store on the production shards and logs, under kills, power cuts, partitions, pauses, stalled disks
+//! and clock skew.
 //!
-//! Clients are futures that are polled once per simulated millisecond. A seed gives the same run again.
+//! Clients are futures that are polled once per simulated millisecond. Runs are deterministic for a given seed.
 
 mod backup;
 mod clients;
@@ -24,44 +25,44 @@ use crate::machine::Machine;
 use clients::Seen;
 use time::Clocks;
 
-/// Every other run has this many nodes, and moves three copies of each group among them. The others have three.
+/// Every other run has this many nodes, and moves each group's three replicas among them. The rest have three nodes.
 const NODES_MAX: usize = 5;
 const GROUPS: GroupId = 3;
-/// How long there are faults, and how long the run goes on without any.
+/// The duration of the fault phase, and of the fault-free phase after it.
 const STORM_MS: u64 = 8_000;
 const CALM_MS: u64 = 4_000;
-/// How long a client waits for an answer.
+/// A client's request timeout.
 const PATIENCE_MS: u64 = 200;
 
 thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Bugs that the checks must find.
+/// Injected bugs that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flaw {
     None,
-    /// Reads take what their node has.
+    /// Reads are served from the local state.
     StaleReads,
-    /// Commands are repeated without a number.
+    /// Commands are retried without a request id.
     NoReceipts,
-    /// The parts of a transaction are transactions of their own.
+    /// Each part of a transaction commits independently.
     PartsAlone,
     /// The leader's clock runs much too fast.
     ShortLeases,
-    /// A script's writes take effect whatever has happened to its keys.
+    /// A script's writes commit even if its keys have changed.
     BlindScripts,
-    /// A leader believes its own clock.
+    /// A leader trusts its own clock.
     OwnClock,
     /// A group's time stays ahead.
     NeverSetBack,
-    /// A pop without an answer is repeated as a new one.
+    /// A pop without a reply is retried as a new request.
     PopsAgain,
-    /// Waiters whose node is gone stay in the queue.
+    /// Waiters on a failed node stay in the queue.
     WaitersStay,
     /// A backup takes the first dumps that it gets.
     UncheckedCut,
-    /// A backup keeps the parts of transactions that are not committed.
+    /// A backup includes the parts of uncommitted transactions.
     NothingUndone,
 }
 
@@ -79,7 +80,7 @@ async fn sleep(ms: u64) {
     poll_fn(|_| if NOW_MS.get() < end { Poll::Pending } else { Poll::Ready(()) }).await;
 }
 
-/// An answer, unless it takes too long.
+/// Awaits a response, with a timeout.
 async fn hear<T>(told: Told<Option<T>>) -> Option<T> {
     for _ in 0..PATIENCE_MS {
         sleep(1).await;
@@ -99,14 +100,14 @@ impl World {
         self.below(self.nodes as u64) as usize
     }
 
-    /// The first node that passes a test, from a random one on; or else that one.
+    /// The first node that satisfies a predicate, starting at a random node, which is also the fallback.
     fn any_such(&self, is_such: impl Fn(&mut Shards, usize) -> bool) -> usize {
         let (first, mut shards) = (self.any_node(), self.shards.borrow_mut());
         let mut nodes = (first..first + self.nodes).map(|at| at % self.nodes);
         nodes.find(|at| shards.nodes[*at].is_up() && is_such(&mut shards, *at)).unwrap_or(first)
     }
 
-    /// A node that takes itself for the leader.
+    /// A node that believes it is the leader.
     fn leader(&self, group: GroupId) -> usize {
         self.any_such(|shards, at| shards.leads_in(group, at))
     }
@@ -131,7 +132,7 @@ impl World {
         told
     }
 
-    /// Moves groups to other nodes for as long as there are faults.
+    /// Moves replicas between nodes during the fault phase.
     async fn place(&self) {
         for turn in (0..).take_while(|_| NOW_MS.get() < STORM_MS - 1000) {
             let (first, at) = (self.any_node(), self.leader(directory_group(0)));

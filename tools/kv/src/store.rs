@@ -1,7 +1,7 @@
-//! All keys of a group, their deadlines, and the store's own time.
+//! A group's in-memory keys, their deadlines, and the group's time.
 //!
-//! Invariants: time comes only with commands from the log, and goes back only by an entry that says so, so every replica
-//! finds the same keys expired. No collection is empty.
+//! Invariants: only log entries move the time, and only a set-back entry moves it backwards, so all replicas expire the
+//! same keys. No stored collection is empty.
 
 pub(crate) mod keyspace;
 pub(crate) mod layout;
@@ -27,29 +27,28 @@ use locks::Locks;
 use tree::Tree;
 use value::{Kind, Value};
 
-/// The most keys that one entry removes because their time is over. The others are already as good as gone.
+/// The most expired keys that one entry removes. Any others are already invisible to commands.
 pub(crate) const EXPIRED_MAX: usize = 64;
 
-/// Keys and what they hold.
 #[derive(Debug, Default)]
 pub(crate) struct Store {
     keys: Keyspace,
-    /// The keys that have one, by deadline.
+    /// The keys that have a deadline, sorted by deadline.
     deadlines: Tree<8>,
-    /// These are no keys: only their own commands know them.
+    /// A separate namespace, visible only to the `LOCK.*` commands.
     pub(crate) locks: Locks,
-    /// Only the first group has one.
+    /// Set only in group 1.
     pub(crate) layout: Layout,
     now_ms: u64,
-    /// The latest time from which it was set back.
+    /// The highest time from which `now_ms` was set back.
     set_back_from_ms: u64,
-    /// The entry that is being executed may take up no more room.
+    /// The current entry may not run commands that need more memory.
     pub(crate) is_full: bool,
-    /// It gives new versions only to keys that it really changes.
+    /// The current entry updates a key's version only if it really changes the key.
     pub(crate) has_exact_versions: bool,
-    /// The index of the entry that is being executed.
+    /// The log index of the current entry.
     index: u64,
-    /// The last number that was drawn.
+    /// The state of the deterministic random number generator.
     drawn: Cell<u64>,
 }
 
@@ -59,12 +58,12 @@ impl Store {
         self.now_ms
     }
 
-    /// The latest time that it ever had. Transactions go by this: the ledger forgets them as it passes, and must not meet them again.
+    /// The highest time so far. Transaction deadlines use it: a transaction whose record has expired must stay expired.
     pub(crate) fn latest_ms(&self) -> u64 {
         self.now_ms.max(self.set_back_from_ms)
     }
 
-    /// Undoes the time of a wrong clock. Keys that have expired stay away, and the others keep their deadlines.
+    /// Sets the time back after a wrong clock. Expired keys stay deleted, and the other keys keep their deadlines.
     pub(crate) fn set_back(&mut self, now_ms: u64) {
         while self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
             self.advance(0);
@@ -72,7 +71,7 @@ impl Store {
         (self.set_back_from_ms, self.now_ms) = (self.latest_ms(), self.now_ms.min(now_ms));
     }
 
-    /// A store with only these keys, in which commands on them do the same.
+    /// A copy with only `keys`, on which commands for those keys behave identically.
     pub(crate) fn copy_of(&self, keys: &[&[u8]]) -> Self {
         let (deadlines, locks, drawn) = (Tree::default(), Locks::default(), self.drawn.clone());
         let mut copy = Self { keys: Keyspace::default(), deadlines, locks, drawn, ..*self };
@@ -85,18 +84,18 @@ impl Store {
         self.keys.has_any_from(slot)
     }
 
-    /// The entry with this index is executed from here on. It draws the same numbers on all replicas.
+    /// Starts the entry at `index`, which also seeds the random number generator identically on all replicas.
     pub(crate) fn begin(&mut self, index: u64) {
         self.index = index;
         self.drawn.set(index);
     }
 
-    /// The index of the entry that has changed a key last; 0 if it is not there.
+    /// The index of the entry that last changed the key; 0 if the key does not exist.
     pub(crate) fn version(&self, key: &[u8]) -> u64 {
         self.item(key).map_or(0, |item| item.version)
     }
 
-    /// A number that looks random.
+    /// A deterministic pseudo-random number.
     pub(crate) fn draw(&self) -> u64 {
         // SplitMix64.
         let next = self.drawn.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
@@ -106,12 +105,12 @@ impl Store {
         mixed ^ mixed >> 31
     }
 
-    /// A number below `end`, each as likely as any other.
+    /// A uniformly distributed pseudo-random number below `end`.
     pub(crate) fn below(&self, end: usize) -> usize {
         ((u128::from(self.draw()) * end as u128) >> 64) as usize
     }
 
-    /// A command came at this time. Removes some of what is expired.
+    /// Advances the time to an entry's timestamp, and removes up to [`EXPIRED_MAX`] expired keys.
     pub(crate) fn advance(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         if self.next_deadline_ms().is_some_and(|deadline_ms| deadline_ms <= self.now_ms) {
@@ -144,18 +143,12 @@ impl Store {
         self.keys.get(key).filter(|item| self.is_live(item.deadline_ms))
     }
 
-    /// The string that a key holds, if it is there.
-    ///
-    /// # Errors
-    /// If it holds another type.
+    /// The key's string value, if the key exists. Fails with `WRONGTYPE` for another type.
     pub(crate) fn text(&self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
         self.item(key).map(|item| item.text().ok_or(Error::WRONG_TYPE)).transpose()
     }
 
-    /// The collection that a key holds: an empty one if the key is not there.
-    ///
-    /// # Errors
-    /// If it holds another type.
+    /// The key's collection, or an empty one if the key does not exist. Fails with `WRONGTYPE` for another type.
     pub(crate) fn read<T: Kind>(&self, key: &[u8]) -> Result<Cow<'_, T>, Error> {
         let collection = match self.item(key).map(|item| item.value()) {
             None => Some(Cow::Owned(T::default())),
@@ -165,15 +158,13 @@ impl Store {
         collection.ok_or(Error::WRONG_TYPE)
     }
 
-    /// Changes what a key holds, which is empty at first if the key is not there. It goes if it is empty afterwards.
-    ///
-    /// # Errors
-    /// If it holds another type.
+    /// Modifies a key's value, which starts empty for a missing key. Deletes a collection that ends up empty. Fails
+    /// with `WRONGTYPE` for another type.
     pub(crate) fn edit<T: Kind, R>(&mut self, key: &[u8], edit: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
         self.edit_if(key, edit, |_| true)
     }
 
-    /// Like [`edit`](Self::edit), for what returns how many elements it has added or removed.
+    /// Like [`edit`](Self::edit), for a closure that returns the number of elements added or removed.
     pub(crate) fn edit_some<T: Kind>(
         &mut self,
         key: &[u8],
@@ -182,7 +173,7 @@ impl Store {
         self.edit_if(key, edit, |count| *count > 0)
     }
 
-    /// Like [`edit`](Self::edit), but the key keeps its version unless the result `is_change`.
+    /// Like [`edit`](Self::edit), but the key keeps its version unless `is_change` accepts the result.
     pub(crate) fn edit_if<T: Kind, R>(
         &mut self,
         key: &[u8],
@@ -199,7 +190,7 @@ impl Store {
         result
     }
 
-    /// Sets what a key holds, and until when.
+    /// Sets a key's value and deadline.
     pub(crate) fn set(&mut self, key: &[u8], value: impl Into<Arc<Value>>, deadline_ms: Option<u64>) {
         self.put(key, Some(Item { value: value.into(), deadline_ms, version: self.index }));
     }
@@ -210,7 +201,7 @@ impl Store {
         self.move_deadline(key, old, deadline_ms);
     }
 
-    /// Gives a key back what it held at some time.
+    /// Stores an item with its existing version, or deletes the key if there is no item or its collection is empty.
     pub(crate) fn put(&mut self, key: &[u8], item: Option<Item>) {
         let Some(item) = item.filter(|item| !item.value.is_empty()) else {
             self.remove(key);
@@ -229,7 +220,7 @@ impl Store {
         }
     }
 
-    /// Sets until when a key is there. The key must exist.
+    /// Sets or clears a key's deadline. The key must exist.
     pub(crate) fn keep_until(&mut self, key: &[u8], deadline_ms: Option<u64>) {
         let item = self.item(key).expect("the command has found the key");
         if !self.has_exact_versions || deadline_ms.is_some() || item.deadline_ms.is_some() {
@@ -237,7 +228,7 @@ impl Store {
         }
     }
 
-    /// Removes a key. Returns whether it was there.
+    /// Removes a key. Returns whether it existed and had not expired.
     pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
         let Some(deadline_ms) = self.keys.remove(key) else { return false };
         self.move_deadline(key, deadline_ms, None);
@@ -248,7 +239,7 @@ impl Store {
         reclaim::discard(self.bytes(), (std::mem::take(&mut self.keys), std::mem::take(&mut self.deadlines)));
     }
 
-    /// Takes a lock or a turn: how many are before this owner, and the holder's token.
+    /// See [`Locks::take`]. Returns the owner's queue position, and the holder's fencing token.
     pub(crate) fn take_lock(&mut self, name: &[u8], owner: &[u8], lease_ms: u64, waits: bool) -> (Option<usize>, u64) {
         let place = self.locks.take(name, owner, lease_ms, waits, self.index);
         (place, self.locks.0.get(name).map_or(0, |lock| lock.token))
@@ -258,7 +249,7 @@ impl Store {
         self.locks.leave(name, owner, renewed, self.index)
     }
 
-    /// How many keys there are. As in Redis, some may be expired.
+    /// The number of keys. As in Redis, this may include expired keys.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
@@ -268,7 +259,7 @@ impl Store {
         self.deadlines.len()
     }
 
-    /// The memory of all keys. Branches and the allocator's size classes add about a quarter to the size of the records.
+    /// Estimated memory usage. Tree branches and the allocator's size classes add about a quarter to the records.
     pub(crate) fn bytes(&self) -> usize {
         (self.keys.bytes() + self.deadlines.bytes()) / 4 * 5
     }
@@ -278,17 +269,17 @@ impl Store {
         self.index
     }
 
-    /// All keys as they are now, whatever happens to them later.
+    /// A copy-on-write snapshot of all keys.
     pub(crate) fn freeze(&self) -> Keyspace {
         self.keys.clone()
     }
 
-    /// The keys that are not expired, from a rank on.
+    /// The unexpired keys, starting at `rank`.
     pub(crate) fn keys_from(&self, rank: usize) -> impl Iterator<Item = &[u8]> {
         self.keys.iter_from(rank).filter(|(_, item)| self.is_live(item.deadline_ms)).map(|(key, _)| key)
     }
 
-    /// Some keys from a cursor on, and the next cursor; 0 at the end.
+    /// One page of keys from the cursor `from`, and the next cursor, which is 0 at the end.
     pub(crate) fn scan(&self, from: u64, count: usize) -> (u64, impl Iterator<Item = (&[u8], ItemRef<'_>)>) {
         let (next, found) = self.keys.scan(from, count);
         (next, found.filter(|(_, item)| self.is_live(item.deadline_ms)))

@@ -1,6 +1,6 @@
 //! A server that is dropped frees its address.
 //!
-//! This test has a process to itself: a program that another test starts would hold all sockets for a moment.
+//! This test has its own process: a child process spawned by another test would briefly inherit the socket.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

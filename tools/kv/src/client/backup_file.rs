@@ -1,16 +1,16 @@
-//! The file of a backup.
+//! The backup file format.
 //!
-//! It begins with `SYNODKVB` and the version (4). Blocks follow, each with its length (4), a checksum (4), and that many bytes:
-//! a kind (1), and then
+//! The file starts with `SYNODKVB` and the version (4 bytes). Blocks follow, each with its length (4), a checksum (4),
+//! and a body of that length: a kind (1), and then
 //!
 //! | kind | |
 //! |---|---|
-//! | 0, first | a random id (8), and the time in milliseconds since 1970 (8) |
+//! | 0, first | a random id (8), and the Unix time in milliseconds (8) |
 //! | 1 | a chunk of [pieces](Piece) |
 //! | 2, last | the number of keys (8) |
 //!
-//! The checksum is the CRC32C of the bytes of this block and all before it, so blocks cannot be lost or swapped unnoticed. Integers
-//! are little-endian.
+//! The checksum is a running CRC32C over the bodies of this and all earlier blocks, so it detects lost and reordered
+//! blocks. Integers are little-endian.
 
 use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Write};
@@ -28,14 +28,14 @@ const VERSION: u32 = 1;
 const FIRST: u8 = 0;
 const CHUNK: u8 = 1;
 const LAST: u8 = 2;
-/// A chunk may end with a piece as long as the longest command.
+/// A chunk's last piece may be as large as the largest command.
 const BLOCK_BYTES_MAX: u32 = 128 << 20;
 
 fn at(file: &Path) -> impl Fn(io::Error) -> Error {
     move |error| Error::Io { file: file.to_owned(), error }
 }
 
-/// Writes to `FILE.partial`. Dropping it leaves nothing behind, and the next one overwrites what a killed one has left.
+/// Writes to `FILE.partial`, which is deleted on drop unless finished. A killed writer's file is overwritten.
 pub(super) struct Writer {
     file: PathBuf,
     partial: PathBuf,
@@ -101,7 +101,7 @@ impl Writer {
 pub(super) struct Reader {
     file: PathBuf,
     input: BufReader<File>,
-    /// The last block, and where it begins.
+    /// The last block read, and its offset in the file.
     block: Vec<u8>,
     offset: u64,
     next_offset: u64,
@@ -150,7 +150,7 @@ impl Reader {
         Error::Damaged { file: self.file.clone(), offset: self.offset, why }
     }
 
-    /// Returns whether there were so many bytes.
+    /// Reads `len` bytes into `block`. Returns false if the file ends first.
     fn read(&mut self, len: u32) -> Result<bool, Error> {
         self.block.clear();
         self.next_offset +=
@@ -203,7 +203,7 @@ mod tests {
 
     const GOLDEN: &[u8] = include_bytes!("backup-1");
 
-    /// Backups of this version must be read by all later ones.
+    /// All later releases must be able to read backups of this version.
     #[test]
     fn a_backup_keeps_its_bytes() {
         let mut machine = Machine::new(usize::MAX);

@@ -1,4 +1,4 @@
-//! Copies the keys of a running Redis, or of a Redis Cluster.
+//! Imports the keys of a running Redis or Redis Cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,31 +13,31 @@ use crate::resp::words::{Words, slices};
 use crate::server::own::FORWARD;
 use crate::store::value::Type;
 
-/// How many keys, and how many elements of a key, are asked for at a time.
+/// The batch sizes for reading keys, and for reading one key's elements.
 const KEYS_AT_ONCE: usize = 256;
 const ELEMENTS_AT_ONCE: u64 = 512;
 
-/// How to [`copy`]. It may gain fields: end it with `..CopyOptions::default()`.
+/// Options for [`copy`]. May gain fields: construct it with `..CopyOptions::default()`.
 #[derive(Clone, Debug, Default)]
 pub struct CopyOptions {
-    /// Leaves out the keys that the store cannot hold, instead of refusing the whole copy.
+    /// Skips keys of an unsupported type or size, instead of failing the copy.
     pub skip_unsupported: bool,
 }
 
 /// A key of the source.
 struct Key {
     name: Vec<u8>,
-    /// Or else what it is.
+    /// The key's type, or a description if the store does not support the key.
     kind: Result<Type, String>,
 }
 
-/// The servers that have the source's keys: itself, or its cluster's primaries.
+/// Connects to the servers that hold the source's keys: the source itself, or its cluster's primaries.
 fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
     let mut link = source.connect()?;
     if !link.query::<String>(redis::cmd("info").arg("cluster"))?.contains("cluster_enabled:1") {
         return Ok(vec![link]);
     }
-    // A store's node scans the groups that it leads, and leaders move at any time: so one node has to serve all groups.
+    // A Synod node scans only the groups it leads, and leadership can move at any time. So scan all through one node.
     if link.knows(FORWARD).unwrap_or(false) {
         return Ok(vec![source.connect_to_store()?]);
     }
@@ -53,7 +53,7 @@ fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
     addresses.into_iter().map(|(host, port)| source.at(host, port).connect()).collect()
 }
 
-/// How many keys a server has outside this database.
+/// The number of keys in the server's other databases.
 fn keys_beside(link: &mut Link, database: i64) -> Result<u64, Error> {
     let (info, own): (String, _) = (link.query(redis::cmd("info").arg("keyspace"))?, format!("db{database}"));
     let others = info.lines().filter_map(|line| line.split_once(":keys=")).filter(|(name, _)| *name != own);
@@ -70,7 +70,7 @@ fn on_key(command: &str, key: &[u8]) -> Cmd {
     redis::cmd(command).arg(key).take()
 }
 
-/// Passes all keys of a server on, some at a time.
+/// Scans all keys of a server, and passes them to `on_keys` in batches.
 fn scan(link: &mut Link, mut on_keys: impl FnMut(&mut Link, Vec<Key>) -> Result<(), Error>) -> Result<(), Error> {
     let mut cursor = Some(0_u64);
     while let Some(from) = cursor {
@@ -96,7 +96,7 @@ fn scan(link: &mut Link, mut on_keys: impl FnMut(&mut Link, Vec<Key>) -> Result<
     Ok(())
 }
 
-/// The command for a key's elements from a cursor on.
+/// The command that reads a key's elements, starting at `cursor`.
 fn read(key: &[u8], kind: Type, cursor: u64) -> Cmd {
     let mut command = on_key(["get", "hscan", "lrange", "sscan", "zscan"][kind as usize], key);
     match kind {
@@ -107,7 +107,7 @@ fn read(key: &[u8], kind: Type, cursor: u64) -> Cmd {
     .take()
 }
 
-/// The next cursor, or 0, and the words of a [`Piece`].
+/// Parses the reply to [`read`]: the next cursor (0 at the end), and the elements for a [`Piece`].
 fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, Words), Error> {
     let (next, mut words): (u64, Words) = match kind {
         Type::Text => (0, Vec::from_iter(link.parse::<Option<Vec<u8>>>(reply)?)),
@@ -123,9 +123,9 @@ fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, 
     Ok((next, words))
 }
 
-/// Copies some keys.
+/// Copies a batch of keys.
 fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_deadlines: bool) -> Result<(), Error> {
-    // Before 7.0, Redis tells only the time that is left.
+    // Before 7.0, Redis reports only the remaining TTL, not the deadline.
     let (seconds, micros): (u64, u64) = if has_deadlines { (0, 0) } else { link.query(&redis::cmd("time"))? };
     let ask_deadline = if has_deadlines { "pexpiretime" } else { "pttl" };
     let deadlines = ask_each(link, keys.iter().map(|(key, _)| on_key(ask_deadline, key)))?;
@@ -139,7 +139,7 @@ fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_de
         while cursor != 0 {
             let reply = link.query(&read(key, kind, cursor))?;
             let (next, more) = elements(link, kind, cursor, reply)?;
-            // A piece goes out once it is known not to be the last.
+            // Write a piece only once it is known not to be the last.
             if !more.is_empty() && !words.is_empty() {
                 loader.load(&[Piece { words: slices(&words), ..piece.clone() }])?;
                 piece.offset += std::mem::take(&mut words).len() as u64;
@@ -153,13 +153,13 @@ fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_de
     loader.load(&last.collect::<Vec<_>>())
 }
 
-/// Copies all keys of a running Redis into a store without keys, with their types and deadlines. The source is only read. Keys
-/// that change meanwhile may be copied in any state or be missed: stop the writers first.
+/// Copies all keys of a running Redis, with their types and deadlines, into an empty store. The source is only read.
+/// Keys that change during the copy may be missed or inconsistent, so stop the writers first.
 ///
 /// After an interruption, the same call copies everything again.
 ///
 /// # Errors
-/// If the store has other keys, the source has keys that the store cannot hold, or either of them fails.
+/// If the store has other keys, the source has unsupported keys, or either server fails.
 pub fn copy(
     source: &Endpoint,
     store: &Endpoint,
@@ -169,7 +169,7 @@ pub fn copy(
     let database = source.info().redis_settings().db();
     let mut loader = Loader::connect(store, format!("{source}/{database}"))?;
     let (mut links, mut progress) = (primaries(source)?, Progress { is_checking: true, ..Progress::default() });
-    // By kind: how many, and one of them.
+    // By type: the number of keys, and an example.
     let mut unsupported = BTreeMap::<String, (u64, Vec<u8>)>::new();
     for link in &mut links {
         scan(link, |_, keys| {

@@ -1,4 +1,4 @@
-//! Where a server is, and how to get in.
+//! A server's address and credentials.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -14,10 +14,10 @@ use crate::server::files::read_text;
 use crate::server::own::FORWARD;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// A backup may wait a minute for its cut.
+/// A backup may take a minute to find a consistent cut.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A node of a store, or a Redis. It shows as its address, without the password.
+/// The address and credentials of a store node or a Redis server. `Display` and `Debug` print only the address.
 #[derive(Clone)]
 pub struct Endpoint {
     info: ConnectionInfo,
@@ -28,7 +28,7 @@ pub struct Endpoint {
 impl std::str::FromStr for Endpoint {
     type Err = Error;
 
-    /// `HOST:PORT`, or `redis://USER:PASSWORD@HOST:PORT/DATABASE` with any of its parts, or `rediss://…` for TLS.
+    /// Parses `HOST:PORT`, `redis://USER:PASSWORD@HOST:PORT/DATABASE` with optional parts, or `rediss://…` for TLS.
     fn from_str(text: &str) -> Result<Self, Error> {
         let url = if text.contains("://") { text.to_owned() } else { format!("redis://{text}") };
         let info = url.into_connection_info().map_err(|_| {
@@ -53,7 +53,7 @@ impl fmt::Debug for Endpoint {
 }
 
 impl Endpoint {
-    /// Logs in with this password, unless the address has one.
+    /// Sets the password, unless the URL has one.
     #[must_use]
     pub fn password(self, password: &str) -> Self {
         let settings = self.info.redis_settings().clone();
@@ -61,13 +61,13 @@ impl Endpoint {
         Self { info: self.info.set_redis_settings(settings), ..self }
     }
 
-    /// With TLS, trusts the CAs in this file in place of the system's.
+    /// With TLS, trusts the CAs in this file instead of the system's.
     #[must_use]
     pub fn ca(self, file: impl Into<PathBuf>) -> Self {
         Self { ca: Some(file.into()), ..self }
     }
 
-    /// With TLS, shows this certificate.
+    /// With TLS, presents this client certificate.
     #[must_use]
     pub fn certificate(self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self { certificate_and_key: Some((certificate.into(), key.into())), ..self }
@@ -77,7 +77,7 @@ impl Endpoint {
         &self.info
     }
 
-    /// Another node of the same cluster.
+    /// The endpoint of another node of the same cluster, with the same credentials.
     pub(super) fn at(&self, host: String, port: u16) -> Self {
         let address = match self.info.addr() {
             ConnectionAddr::TcpTls { insecure, .. } => {
@@ -124,7 +124,7 @@ impl Endpoint {
         }
     }
 
-    /// Fails if the server is there and does not let this client in: waiting would not help.
+    /// Fails only if the server is reachable and rejects the credentials, where a retry would not help.
     pub(super) fn check_login(&self, timeout: Duration) -> Result<(), Error> {
         let pinged =
             self.open(self.certificates()?, [timeout; 2]).and_then(|mut open| redis::cmd("ping").exec(&mut open));
@@ -136,7 +136,7 @@ impl Endpoint {
         }
     }
 
-    /// A connection on which a store serves every key.
+    /// Connects to a store, and enables forwarding on the connection.
     pub(super) fn connect_to_store(&self) -> Result<Link, Error> {
         let mut link = self.connect()?;
         if !link.knows(FORWARD)? {
@@ -146,7 +146,7 @@ impl Endpoint {
     }
 }
 
-/// A server's error as the server has written it.
+/// Formats an error, preserving the server's error code and text.
 fn explain(error: &RedisError) -> String {
     match error.code() {
         Some("NOAUTH") => "it needs a user and a password".into(),
@@ -155,7 +155,7 @@ fn explain(error: &RedisError) -> String {
     }
 }
 
-/// A connection whose errors name its server.
+/// A connection whose errors include the server's address.
 pub(super) struct Link {
     connection: Connection,
     server: String,

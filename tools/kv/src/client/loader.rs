@@ -1,22 +1,22 @@
-//! Writes keys into a store that had none, in a way that can be repeated.
+//! Loads keys into an empty store. An interrupted load can be resumed.
 
 use super::endpoint::Link;
 use super::{Endpoint, Error};
 use crate::machine::dump::Piece;
 use crate::store::value::Type;
 
-/// Is there while a store is being filled. It holds how many chunks are done, and their source.
+/// This key exists while a load is in progress. Its value is the number of loaded chunks, and their source.
 pub(super) const MARKER: &[u8] = b"synod:loading";
 
 pub(super) struct Loader {
     link: Link,
     source: String,
-    /// By an earlier run.
+    /// The number of chunks that an earlier run has loaded.
     done: Option<u64>,
 }
 
 impl Loader {
-    /// Refuses a store with keys, unless an earlier run has left them from the same source.
+    /// Fails if the store has keys, unless they are from an interrupted load of the same source.
     pub(super) fn connect(store: &Endpoint, source: String) -> Result<Self, Error> {
         let mut link = store.connect_to_store()?;
         let marker: Option<String> = link.query(redis::cmd("get").arg(MARKER))?;
@@ -39,18 +39,18 @@ impl Loader {
         Ok(Self { link, source, done })
     }
 
-    /// Marks the store, and returns how many chunks it has already.
+    /// Writes the marker key, and returns the number of chunks that are loaded already.
     pub(super) fn begin(&mut self) -> Result<u64, Error> {
         let done = self.done.unwrap_or(0);
         self.record(done).map(|()| done)
     }
 
-    /// These chunks need not be written again.
+    /// Records that the first `chunks` chunks are loaded.
     pub(super) fn record(&mut self, chunks: u64) -> Result<(), Error> {
         self.link.query(redis::cmd("set").arg(MARKER).arg(format!("{chunks} {}", self.source)))
     }
 
-    /// The first piece of a key replaces what an earlier run has left of it.
+    /// Writes pieces. A key's first piece replaces any partial value from an earlier run.
     pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
         let (mut commands, mut lengths) = (redis::pipe(), Vec::new());
         for Piece { key, kind, deadline_ms, offset, is_last, words } in pieces {
@@ -61,7 +61,7 @@ impl Loader {
                 lengths.push((commands.len(), offset + words.len() as u64));
             }
             commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&words[..]);
-            // Not before, or the key could expire between two pieces.
+            // Set the deadline last, or the key could expire between two pieces.
             if let Some(deadline_ms) = deadline_ms.filter(|_| *is_last) {
                 commands.cmd("pexpireat").arg(key).arg(deadline_ms);
             }
@@ -72,7 +72,7 @@ impl Loader {
             }
             other => other,
         })?;
-        // A push is the one command that does harm twice, and one of an interrupted run may still have been in flight.
+        // Only `RPUSH` is not idempotent, and one from an interrupted run may have been in flight: check the lengths.
         match lengths.into_iter().all(|(at, len)| replies[at] == redis::Value::Int(len as i64)) {
             true => Ok(()),
             false => Err(self.link.error("somebody else has changed a list meanwhile; run this again to continue")),

@@ -1,4 +1,4 @@
-//! The client's side of a lock: it takes it, keeps the lease going, and knows when it can no longer rely on it.
+//! The lock client: acquires a lock, renews its lease, and detects when the lease can no longer be trusted.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -12,14 +12,14 @@ use super::Endpoint;
 use crate::cluster::random;
 use crate::store::locks::usable_ms;
 
-/// The most that a node may take to answer. With a short lease it is less: others must be asked in time.
+/// The maximum request timeout. A short lease uses a shorter timeout, to leave time to try other nodes.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
-/// How long to wait before a failed request is sent again.
+/// The delay before a failed request is retried.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How often somebody who waits looks whether it is its turn.
+/// How often a waiter polls its queue position.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Why a lock cannot be taken.
+/// Why a lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
 #[error("the store does not give the lock: {0}")]
 pub struct LockError(String);
@@ -36,25 +36,25 @@ impl From<super::Error> for LockError {
     }
 }
 
-/// Takes locks of a store.
+/// A client for the store's distributed locks.
 pub struct LockClient {
     nodes: Vec<Endpoint>,
 }
 
 impl LockClient {
-    /// A client for the store that these nodes serve; one of them is enough if it can be reached.
+    /// Creates a client for the store at these addresses. One reachable node is enough.
     ///
     /// # Errors
-    /// If there is no node.
+    /// If `nodes` is empty.
     pub fn new(nodes: &[SocketAddr]) -> Result<Self, LockError> {
         let nodes = nodes.iter().map(|address| address.to_string().parse()).collect::<Result<Vec<_>, _>>();
         Self::with_endpoints(&nodes?)
     }
 
-    /// Like [`new`](Self::new), for a store with passwords or TLS. All must have the same user and certificates.
+    /// Like [`new`](Self::new), with authentication or TLS. All endpoints must have the same user and certificates.
     ///
     /// # Errors
-    /// If there is no node.
+    /// If `nodes` is empty.
     pub fn with_endpoints(nodes: &[Endpoint]) -> Result<Self, LockError> {
         if nodes.is_empty() {
             return Err(LockError("no node of it is named".into()));
@@ -62,18 +62,18 @@ impl LockClient {
         Ok(Self { nodes: nodes.to_vec() })
     }
 
-    /// Takes a lock, or waits for it. Who comes first gets it first. `None` if it was not to be had in this time.
+    /// Acquires a lock, waiting in FIFO order. Returns `None` if `timeout` expires first.
     ///
-    /// The lock is kept until the result is dropped. If this process ends or is cut off, others get it once the lease is over: from
-    /// 100 ms to a day.
+    /// The lock is held until the result is dropped. If this process dies or is partitioned, the lock is released when
+    /// the `lease` expires, which must be between 100 ms and a day.
     ///
     /// # Errors
-    /// If no node answers in this time, or the lease is too short or too long.
+    /// If no node responds within `timeout`, or `lease` is out of range.
     pub fn lock(&self, name: &str, lease: Duration, patience: Duration) -> Result<Option<HeldLock>, LockError> {
         self.lock_while(name, lease, |waited| waited < patience)
     }
 
-    /// Like [`lock`](Self::lock), but waits while `goes_on` says so. It is told for how long it has waited.
+    /// Like [`lock`](Self::lock), but waits while `keep_waiting`, called with the elapsed time, returns true.
     ///
     /// # Errors
     /// As for [`lock`](Self::lock).
@@ -96,14 +96,14 @@ impl LockClient {
         loop {
             let sent = synod::uptime();
             match turn.take(waits) {
-                // After a late answer little would be left of the lease.
+                // A slow response would leave too little of the lease, so renew it first.
                 Ok((token, 0)) if synod::uptime() - sent < lease / 3 => {
                     return Ok(Some(HeldLock::keep(turn, token, sent)));
                 }
                 Ok((_, 0)) => {}
                 Ok((_, before)) if before < 0 => return Ok(None),
                 Ok(_) => {
-                    // It keeps its place for as long as it asks once within the lease.
+                    // A waiter keeps its queue position only while it renews its lease.
                     while synod::uptime() - sent < lease / 3
                         && goes_on(synod::uptime() - begin)
                         && turn.place().unwrap_or(0) > 0
@@ -116,7 +116,7 @@ impl LockClient {
                     return Err(error.into());
                 }
                 Err(_) => {
-                    // The cluster's client does not say why it has no connection.
+                    // The cluster client does not report why it cannot connect, so check the credentials.
                     self.nodes.iter().try_for_each(|node| node.check_login(answer))?;
                     thread::sleep(PAUSE);
                     continue;
@@ -130,7 +130,7 @@ impl LockClient {
     }
 }
 
-/// Somebody who holds a lock or waits for it.
+/// One owner's requests for a lock, as its holder or as a waiter.
 struct Turn {
     cluster: ClusterClient,
     connection: Option<ClusterConnection>,
@@ -146,12 +146,12 @@ impl Turn {
             None => self.cluster.get_connection()?,
         };
         let told = redis::cmd(command).arg(&self.name).arg(&self.owner).arg(more).query(&mut connection);
-        // After an error a new connection finds out anew who leads.
+        // Reconnect after an error, to discover the current leader.
         self.connection = told.is_ok().then_some(connection);
         told
     }
 
-    /// The token, and how many are before this one; -1 if it does not wait.
+    /// Sends `LOCK.TAKE`. Returns the token, and the queue position: 0 for the holder, -1 if not queued.
     fn take(&mut self, waits: bool) -> RedisResult<(u64, i64)> {
         let lease_ms = self.lease_ms.to_string();
         let more = [&lease_ms[..], "nowait"];
@@ -162,14 +162,14 @@ impl Turn {
         self.ask("lock.place", &[])
     }
 
-    /// If nobody hears it, the lease ends by itself.
+    /// Best effort: if the request is lost, the lease expires.
     fn leave(&mut self) {
         let _: RedisResult<i64> = self.ask("lock.leave", &[]);
     }
 }
 
 struct State {
-    /// Until then nobody else can have the lock.
+    /// Until this uptime, no other client can hold the lock.
     until: Duration,
     is_lost: bool,
     is_released: bool,
@@ -181,7 +181,7 @@ fn state(shared: &Shared) -> MutexGuard<'_, State> {
     shared.0.lock().expect("nobody panics with it")
 }
 
-/// A lock that is held, as long as its lease can be kept going. Dropping it gives it to the next one.
+/// A guard for a held lock, whose lease a background thread renews. Dropping it releases the lock.
 pub struct HeldLock {
     token: u64,
     shared: Shared,
@@ -211,7 +211,7 @@ impl HeldLock {
                 let mut state = state(&of_thread);
                 match told {
                     Ok((same, 0)) if same == token && sent < state.until => state.until = sent + usable,
-                    // The store has given it to others meanwhile.
+                    // The lease expired, and another client may have acquired the lock.
                     Ok(_) => state.is_lost = true,
                     Err(_) => state.is_lost |= synod::uptime() >= state.until,
                 }
@@ -223,19 +223,21 @@ impl HeldLock {
         Self { token, shared, thread }
     }
 
-    /// A number that is greater than that of everybody who has held this lock before. Give it to the resource that the lock
-    /// protects: if that refuses smaller ones than it has seen, a holder that has lost the lock without knowing does no harm.
+    /// The fencing token: greater than that of any earlier holder of this lock. Pass it to the protected resource. If
+    /// the resource rejects tokens below the highest it has seen, a holder that has unknowingly lost the lock is
+    /// harmless.
     pub fn token(&self) -> u64 {
         self.token
     }
 
-    /// Whether nobody else can have the lock now.
+    /// Whether the lease is still valid, so that no other client can hold the lock now.
     pub fn is_held(&self) -> bool {
         let state = state(&self.shared);
         !state.is_lost && synod::uptime() < state.until
     }
 
-    /// Waits until the lock is lost, for at most this long; whether it is. That is a tenth of the lease before others can have it.
+    /// Waits up to `limit` for the lock to be lost, and returns whether it is. The lock counts as lost a tenth of the
+    /// lease before another client can acquire it.
     pub fn wait_until_lost(&self, limit: Duration) -> bool {
         let end = synod::uptime() + limit;
         let mut state = state(&self.shared);

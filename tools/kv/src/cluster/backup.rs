@@ -1,4 +1,4 @@
-//! Backups: [dumps](crate::machine::dump) of all groups at one moment, read in chunks from the replicas that have taken them.
+//! Backups: takes [dumps](crate::machine::dump) of all groups at one moment, and streams them from their replicas.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,18 +15,18 @@ use crate::machine::ledger::TransactionId;
 use crate::resp::Error;
 use crate::store::reclaim;
 
-/// How long writes are held at first, so that all groups come to rest. Slow disks and far nodes get longer holds later.
+/// How long writes are paused at first, so that all groups quiesce. Later attempts allow for slow disks and links.
 const HOLD_MIN: Duration = Duration::from_millis(25);
 const HOLD_MAX: Duration = Duration::from_secs(2);
-/// Every so many attempts, the hold doubles.
+/// The pause doubles after this many attempts.
 const ATTEMPTS_PER_HOLD: u32 = 4;
 const CUT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a dump is kept for a backup that does not go on.
+/// How long the dumps of an idle backup are kept.
 const DUMP_LIFE: Duration = Duration::from_secs(60);
 
 type DumpsOfBackup = (Instant, HashMap<GroupId, Dump>);
 
-/// The dumps that this node has taken, by backup, and when each backup last went on.
+/// This node's dumps by backup id, with each backup's last activity.
 #[derive(Default)]
 pub(super) struct Dumps(Mutex<HashMap<u64, DumpsOfBackup>>);
 
@@ -62,11 +62,11 @@ impl Dumps {
     }
 }
 
-/// A dump of each group. Dropping it frees them.
+/// One dump per group. Dropping the backup frees the dumps.
 pub(crate) struct Backup {
     cluster: Arc<Cluster>,
     id: u64,
-    /// The groups that are not read yet, their nodes, and the transactions to undo.
+    /// The groups left to read, each with the node that has its dump and the transactions to roll back.
     unread: VecDeque<(GroupId, NodeId, Vec<TransactionId>)>,
     pub(crate) keys: u64,
 }
@@ -89,7 +89,7 @@ impl Backup {
         Ok((backup, summaries))
     }
 
-    /// Dumps all groups again and again, until the dumps are a cut or the time is over.
+    /// Dumps all groups repeatedly, until the dumps form a consistent cut or `time` has passed.
     async fn find_cut(cluster: &Arc<Cluster>, time: Duration) -> Result<Option<Self>, Error> {
         let (begin, mut earlier) = (Instant::now(), Vec::new());
         while earlier.is_empty() || begin.elapsed() < time {

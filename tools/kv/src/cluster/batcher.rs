@@ -1,7 +1,6 @@
-//! Commands of many clients go to a group together: that costs little more than for one of them.
+//! Batches the commands of many clients per group: a batch costs little more than a single command.
 //!
-//! The first of those clients lets the others that are ready take their turns, sends the commands of all, and hands out the
-//! answers.
+//! The first client yields so that other ready clients can join, then submits the batch and distributes the replies.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
@@ -18,15 +17,15 @@ use crate::resp::Error;
 use crate::resp::reply::Protocol;
 use crate::store::slots::SLOTS;
 
-/// So many commands wait for no others: the shard can work on them while more are read.
+/// A batch of this size is sent at once, so that the shard can process it while more commands are read.
 pub(super) const ENOUGH: usize = 64;
-/// A batch waits for clients that are expected while each comes within the gap, and no longer than the maximum in all.
+/// A batch waits at most `GAP` for each further expected client, and at most `DELAY_MAX` in total.
 const GAP: Duration = Duration::from_micros(100);
 const DELAY_MAX: Duration = Duration::from_micros(500);
 const PEAK_KEPT: f32 = 0.98;
 const BATCH_ENTRIES_MAX: usize = 1024;
 
-/// By the number of the group, for as many as a store can have.
+/// Indexed by group id, up to the maximum number of groups.
 pub(super) struct Batcher(Vec<OnceLock<Box<Mutex<Waiting>>>>);
 
 #[derive(Default)]
@@ -35,11 +34,11 @@ struct Waiting {
     readers: Vec<Sender<Result<Progress, Error>>>,
     entries: Entries,
     bytes: usize,
-    /// Whose the entries are, and how many.
+    /// Each client's response channel and number of entries, in order.
     writers: Vec<(Sender<Vec<Answer>>, usize)>,
-    /// Clients whose writes are submitted and not yet answered.
+    /// The number of clients whose writes are in flight.
     writers_in_flight: usize,
-    /// The most clients that were writing at once. The peak fades with each batch.
+    /// The peak number of concurrent writers. Decays with each batch.
     writers_peak: f32,
 }
 
@@ -48,8 +47,8 @@ impl Waiting {
         Count { commands: self.reads.iter().map(|(reads, _)| reads.len()).sum(), expects_more: false }
     }
 
-    /// Half of the busy clients make a batch, so that one half is on the disk while the other sends. Otherwise a fast disk
-    /// syncs for every few writes, which takes CPU from the clients.
+    /// A batch waits for half of the active clients, so that one half is being synced while the other sends. Otherwise
+    /// a fast disk syncs every few writes, which takes CPU from the clients.
     fn write_count(&self) -> Count {
         Count { commands: self.entries.len(), expects_more: (self.writers.len() as f32) < self.writers_peak / 2.0 }
     }
@@ -69,7 +68,7 @@ impl Batcher {
         self.0[group as usize].get_or_init(Box::default).lock().expect("nobody panics with it")
     }
 
-    /// Gives other clients their turn while that brings more commands, or more are expected. The thread does not sleep.
+    /// Yields to other clients while they add commands, or more are expected. The thread does not sleep.
     async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> Count) {
         let begin = Instant::now();
         let (mut seen, mut seen_at) = (count(&self.waiting(group)).commands, begin);
@@ -116,7 +115,7 @@ pub(super) async fn read(
     response.await.unwrap_or(Err(Error::new("CLUSTERDOWN the server stops")))
 }
 
-/// Commits entries of so many bytes, and gives an answer for each.
+/// Commits `entries`, whose total size is `bytes`, and returns one result per entry.
 pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries, bytes: usize) -> Vec<Answer> {
     let (batcher, (respond, response)) = (&cluster.batcher, channel());
     let writers = {

@@ -1,4 +1,4 @@
-//! A client that waits for an element: it queues among the [waiters](crate::machine::waiters) at the leaders of its keys' groups.
+//! Blocking pops: a client registers as a [waiter](crate::machine::waiters) at the leaders of its keys' groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::words::{Words, slices};
 
-/// Dropping it leaves the queues.
+/// A blocked client. Dropping it deregisters the client.
 pub(crate) struct Blocked<'a> {
     cluster: &'a Arc<Cluster>,
     pop: &'a Pop<'a, 'a>,
@@ -32,7 +32,7 @@ impl<'a> Blocked<'a> {
         Self { cluster, pop, ticket, keys: cluster.by_group(pop.sources.iter().copied()), is_new: true }
     }
 
-    /// The leader first. If it runs an earlier release, another replica has the queue.
+    /// The replicas to register at, leader first. If the leader runs an older release, the next replica has the queue.
     fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let topology = &self.cluster.topology;
         let (mut replicas, leader) = (topology.replicas(group), topology.leader(group));
@@ -57,7 +57,7 @@ impl<'a> Blocked<'a> {
         }
     }
 
-    /// Waits until a key has an element for this client. The future may be dropped.
+    /// Waits until a key has an element for this client, and returns that key. Cancel-safe.
     pub(crate) async fn turn(&mut self) -> Result<Vec<u8>, Error> {
         if std::mem::take(&mut self.is_new) {
             let registered: Vec<_> = self.keys.keys().map(|group| self.register(*group, true, false)).collect();
@@ -71,26 +71,26 @@ impl<'a> Blocked<'a> {
         select_all(turns).await.0
     }
 
-    /// The first key that exists. A client that times out must have had none.
+    /// The first source key that exists. Checked on timeout: a null reply is only correct if all keys were empty.
     pub(crate) async fn last_chance(&self) -> Result<Option<Vec<u8>>, Error> {
         let versions = read::versions(self.cluster, self.pop.sources).await?;
         Ok(self.pop.sources.iter().find(|key| versions.get(**key) != Some(&0)).map(|key| key.to_vec()))
     }
 
-    /// Takes an element, and returns the client's reply. `None` if another client was faster.
+    /// Pops an element, and returns the client's reply. `None` if another client was faster.
     pub(crate) async fn pop(&self, key: &[u8]) -> Result<Option<Reply>, Error> {
         let entry = Machine::entry(&self.pop.words_for(key), Protocol::Two);
         write::wait_turn(self.cluster, &entry, Instant::now()).await?;
         let answer = write::execute_for_answer(self.cluster, self.cluster.group_of_key(key), entry).await?;
         let reply = Reply::read(&answer).and_then(|(popped, _)| self.pop.reply(key, popped));
         if reply.is_none() {
-            // The replica that has granted the turn may lag.
+            // The replica that issued the grant may lag.
             self.cluster.waits.sleep(RETRY_PAUSE).await;
         }
         Ok(reply)
     }
 
-    /// Returns an element whose client has gone.
+    /// Pushes back an element that was popped for a client that has disconnected.
     pub(crate) async fn put_back(&self, reply: &Reply) {
         let Some(words) = self.pop.undo(reply) else { return };
         let (group, entry) =
@@ -105,7 +105,7 @@ impl<'a> Blocked<'a> {
 impl Drop for Blocked<'_> {
     fn drop(&mut self) {
         for group in self.keys.keys() {
-            // Any other registration lapses.
+            // Registrations on other nodes expire by themselves.
             let request = Request::Group(*group, Query::StopWaiting(self.ticket));
             let nodes = self.replicas(*group).into_iter().enumerate();
             for (_, node) in nodes.filter(|(rank, node)| *rank == 0 || *node == self.cluster.handle.node()) {

@@ -1,4 +1,4 @@
-//! Publish and subscribe. A message goes to every node once, outside the log; a node that is away misses it.
+//! Pub/sub. A message is sent to every node once, outside the log; an unreachable node misses it.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,12 +9,12 @@ use super::Cluster;
 use super::requests::{self, Request};
 use crate::command::pattern::fits;
 
-/// A subscriber for which more is waiting is disconnected, as in Redis.
+/// A subscriber with a larger backlog is disconnected, as in Redis.
 pub(crate) const INBOX_BYTES_MAX: usize = 32 << 20;
-/// The memory of a delivery beside its message.
+/// The memory overhead of a queued delivery.
 const DELIVERY_BYTES: usize = 64;
 
-/// How a subscription names its channels.
+/// Whether a subscription is to a channel name or to a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum By {
     Name = 0,
@@ -64,10 +64,10 @@ impl Inbox {
     }
 }
 
-/// The inboxes of the subscribers, by name or pattern and by client.
+/// The subscribers' inboxes, by channel name or pattern and then by client id.
 type Subscriptions = HashMap<Arc<[u8]>, HashMap<u64, Arc<Inbox>>>;
 
-/// The subscriptions on this node, for each [`By`].
+/// The subscriptions on this node, indexed by [`By`].
 #[derive(Default)]
 pub(crate) struct Channels(RwLock<[Subscriptions; 2]>);
 
@@ -80,7 +80,7 @@ impl Channels {
         self.0.write().expect("nobody panics with it")
     }
 
-    /// Calls `on_each` for the subscriptions to a channel, and counts them.
+    /// Calls `on_each` for each subscription that matches `channel`, and returns their number.
     fn visit(&self, channel: &[u8], mut on_each: impl FnMut(Option<&Arc<[u8]>>, &Inbox)) -> usize {
         let [names, patterns] = &*self.all();
         let by_pattern = patterns.iter().filter(|(pattern, _)| fits(pattern, channel));
@@ -89,7 +89,7 @@ impl Channels {
         matches.map(|(pattern, inboxes)| inboxes.values().map(|inbox| on_each(pattern, inbox)).count()).sum()
     }
 
-    /// Returns how many subscriptions have got the message.
+    /// Delivers a message to the local subscriptions, and returns their number.
     pub(super) fn deliver(&self, channel: Vec<u8>, message: Vec<u8>) -> usize {
         let published = Arc::new((channel, message));
         self.visit(&published.0, |pattern, inbox| {
@@ -97,7 +97,7 @@ impl Channels {
         })
     }
 
-    /// How many subscriptions would get a message now.
+    /// The number of local subscriptions that match `channel`.
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
         self.visit(channel, |_, _| ())
     }
@@ -107,19 +107,19 @@ impl Channels {
         self.all()[by as usize].keys().cloned().collect()
     }
 
-    /// How many clients have subscribed to a channel by its name.
+    /// The number of clients that subscribe to `channel` by name.
     pub(crate) fn subscribers(&self, channel: &[u8]) -> usize {
         self.all()[By::Name as usize].get(channel).map_or(0, HashMap::len)
     }
 }
 
-/// Sends a message to the subscribers on all nodes. Returns how many subscriptions there are on this one, as Redis Cluster does.
+/// Sends a message to the subscribers on all nodes. Returns the number of local receivers, as Redis Cluster does.
 pub(crate) fn publish(cluster: &Cluster, channel: Vec<u8>, message: Vec<u8>) -> usize {
     requests::broadcast(cluster, &Request::Publish { channel: channel.clone(), message: message.clone() });
     cluster.channels.deliver(channel, message)
 }
 
-/// One client's subscriptions. Dropping it ends them.
+/// One client's subscriptions. Dropping this unsubscribes the client.
 pub(crate) struct Subscriber {
     cluster: Arc<Cluster>,
     client: u64,

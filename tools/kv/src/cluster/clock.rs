@@ -1,7 +1,7 @@
-//! The time of day that a server goes by: that of the majority of the nodes, never one node's word.
+//! The cluster clock: the wall-clock time that a majority of the nodes agree on. No single node's clock is trusted.
 //!
-//! Invariant: between two [votes](vote) the time runs by a monotonic clock, so setting this node's clock has no effect before the
-//! others confirm it. Leaders write this time into their entries, and only entries make a group's time pass.
+//! Invariant: between two [votes](vote), time advances by a monotonic clock, so a change of the system clock has no
+//! effect until other nodes confirm it. Entries are stamped with this time, and only entries advance a group's time.
 
 pub(crate) mod keeper;
 pub(crate) mod vote;
@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 use crate::machine::system_us;
 
-/// A group whose time is further ahead is set back. Leaders may differ by a [tolerance](vote::TOLERANCE_US) or two.
+/// A group whose time is further ahead is set back. Leaders may differ by up to twice [`vote::TOLERANCE_US`].
 pub(crate) const AHEAD_MS_MAX: u64 = 5_000;
 
-/// Microseconds since the host was started. Nobody sets this clock, and it runs while the host is suspended.
+/// Microseconds since boot. This clock cannot be set, and keeps running while the host is suspended.
 pub(super) fn monotonic_us() -> i64 {
     synod::uptime().as_micros() as i64
 }
@@ -22,9 +22,9 @@ pub(super) fn monotonic_ms() -> u64 {
     monotonic_us() as u64 / 1000
 }
 
-/// This node's clock minus the monotonic one.
+/// System time minus monotonic time.
 fn own_offset_us() -> i64 {
-    // The thread may lose the CPU between two readings.
+    // Retry if the thread was preempted between the readings.
     loop {
         let (before, system, after) = (monotonic_us(), system_us(), monotonic_us());
         if after - before < 1000 {
@@ -35,11 +35,11 @@ fn own_offset_us() -> i64 {
 
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// The time of day minus the monotonic time.
+    /// Cluster time minus monotonic time.
     offset_us: AtomicI64,
-    /// The other nodes were heard, or waited for in vain.
+    /// A majority of clocks has agreed, or the wait for a majority has timed out.
     is_ready: AtomicBool,
-    /// The latest [time for transactions](crate::store::Store::latest_ms) that was seen in any group.
+    /// The highest [transaction time](crate::store::Store::latest_ms) seen in any group.
     latest_ms: AtomicU64,
 }
 
@@ -48,7 +48,7 @@ impl Clock {
         Self { offset_us: own_offset_us().into(), is_ready: false.into(), latest_ms: 0.into() }
     }
 
-    /// Microseconds since 1970.
+    /// Unix time in microseconds.
     pub(crate) fn now_us(&self) -> u64 {
         (monotonic_us() + self.offset_us.load(Ordering::Relaxed)).max(0) as u64
     }
@@ -57,7 +57,7 @@ impl Clock {
         self.now_us() / 1000
     }
 
-    /// Whether entries may get this time.
+    /// Whether entries may be stamped with this clock.
     pub(crate) fn is_ready(&self) -> bool {
         self.is_ready.load(Ordering::Acquire)
     }
@@ -66,7 +66,7 @@ impl Clock {
         self.latest_ms.fetch_max(latest_ms, Ordering::Relaxed);
     }
 
-    /// When a transaction begins, by the groups' logs: however wrong their time is, it is not late from the start.
+    /// A new transaction's start time. Not behind any group's known time, so its deadline has not passed already.
     pub(crate) fn transaction_ms(&self) -> u64 {
         self.now_ms().max(self.latest_ms.load(Ordering::Relaxed))
     }

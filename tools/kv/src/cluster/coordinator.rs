@@ -1,4 +1,4 @@
-//! Commands whose keys lie in several groups: which group does what, and what the client reads in the end.
+//! Cross-group commands: splits them among the groups, drives two-phase commit, and assembles the client's reply.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -21,36 +21,36 @@ use crate::resp::words::{Words, slices};
 use crate::script::sandbox::Effects;
 use crate::store::Store;
 
-/// The place of a command among those of its group.
+/// A group, and the index of a command in that group's part.
 type Place = (GroupId, usize);
 
-/// How a reply is made of those of the groups.
+/// How to assemble a command's reply from the groups' replies.
 enum Answer {
     Whole(Place),
     Sum(Vec<Place>),
-    /// Each of them is a list of one.
+    /// Concatenates one-element arrays.
     List(Vec<Place>),
     Fixed(&'static str),
-    /// No group is asked.
+    /// A reply that is known without any group.
     Known(Vec<u8>),
 }
 
-/// What the groups have to do for a client's commands.
+/// A client's commands, split into one part per group.
 #[derive(Default)]
 pub(crate) struct Plan {
     parts: BTreeMap<GroupId, Part>,
     answers: Vec<Answer>,
-    /// One command that fails undoes all.
+    /// A failed command aborts the transaction.
     is_strict: bool,
     needs_sandbox: bool,
-    /// Published once the transaction has taken effect.
+    /// Pub/sub messages to publish after the commit.
     messages: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Its keys are [held](super::holds) for it, so it waits for no hold.
+    /// The caller has a [hold](super::holds) on the keys, so the plan does not wait for holds.
     pub(super) is_holder: bool,
 }
 
 impl Plan {
-    /// For the commands of a transaction, and the versions that its watched keys must still have.
+    /// Plans a transaction. `watched` has the versions that the watched keys must still have.
     pub(crate) fn of(cluster: &Cluster, commands: &[Words], watched: &[(Vec<u8>, u64)]) -> Result<Self, Error> {
         let mut plan = Self::default();
         watched.iter().for_each(|(key, version)| plan.watch(cluster.group_of_key(key), key, *version));
@@ -65,15 +65,13 @@ impl Plan {
         !self.messages.is_empty()
     }
 
-    /// Whether it cannot be executed as it is, but only [its effects](super::runner::execute_together).
+    /// Whether the plan has unlogged commands, so that only [its effects](super::runner::execute_together) can be
+    /// logged.
     pub(crate) fn needs_sandbox(&self) -> bool {
         self.needs_sandbox
     }
 
-    /// Whether a command may be part of a transaction.
-    ///
-    /// # Errors
-    /// If not.
+    /// Fails if the command is not allowed in a transaction.
     pub(crate) fn check(cluster: &Cluster, command: &Command) -> Result<(), Error> {
         if command.name.starts_with("lock.") {
             return Err(Error::new("ERR locks are no part of transactions"));
@@ -94,10 +92,7 @@ impl Plan {
         (group, commands.len() - 1)
     }
 
-    /// Adds a command. Without a transaction around it, it `is_alone`.
-    ///
-    /// # Errors
-    /// If it cannot be divided among groups.
+    /// Adds a command, or fails if it cannot be split among groups. `is_alone` means outside `MULTI`.
     pub(crate) fn add(&mut self, cluster: &Cluster, words: &Words, is_alone: bool) -> Result<(), Error> {
         let slices = slices(words);
         let command = Command::for_client(&slices)?;
@@ -112,7 +107,7 @@ impl Plan {
         let answer = match command.name {
             _ if command.is_constant() => {
                 let (reply, mut out) = (command.execute(&mut Store::default(), &slices[1..]), Vec::new());
-                // Such replies are the same in both protocols.
+                // These replies are the same in RESP2 and RESP3.
                 reply.unwrap_or_else(Reply::from).write(Protocol::Two, &mut out);
                 Answer::Known(out)
             }
@@ -120,7 +115,7 @@ impl Plan {
                 self.messages.push((words[1].clone(), words[2].clone()));
                 Answer::Known(Reply::count(cluster.channels.receivers(&words[1])).encoded(Protocol::Two))
             }
-            // Each part of the sandbox's effects is in one group.
+            // The sandbox turns this into a pop from a single key, so only record the groups.
             _ if is_blocking(command) && command.keys.last < 0 => {
                 groups.keys().for_each(|group| _ = self.parts.entry(*group).or_default());
                 Answer::Known(Vec::new())
@@ -138,7 +133,7 @@ impl Plan {
             }
             "mset" | "msetnx" if is_alone || is(&words[0], "mset") => {
                 let is_new = is(&words[0], "msetnx");
-                // Its parts take effect together or not at all.
+                // `MSET` is all-or-nothing.
                 self.is_strict = true;
                 for (group, pairs) in groups {
                     if is_new {
@@ -154,25 +149,25 @@ impl Plan {
         Ok(())
     }
 
-    /// Adds writes of a sandbox: the client does not read their replies, and one that fails undoes all.
+    /// Adds a sandbox's writes. Their replies are discarded, and a failure aborts the transaction.
     pub(crate) fn add_writes(&mut self, cluster: &Cluster, commands: &[Words]) -> Result<(), Error> {
         self.is_strict = true;
         commands.iter().try_for_each(|words| self.add(cluster, words, false).map(|()| drop(self.answers.pop())))
     }
 
-    /// Adds the rest of a sandbox's work.
+    /// Adds a sandbox's watched keys, messages and remaining writes.
     pub(super) fn add_effects(&mut self, cluster: &Cluster, effects: Effects) -> Result<(), Error> {
         effects.watched.iter().for_each(|(key, version)| self.watch(cluster.group_of_key(key), key, *version));
         self.messages.extend(effects.messages);
         self.add_writes(cluster, &effects.commands)
     }
 
-    /// Adds a reply that no group is asked for.
+    /// Adds a reply that is known already.
     pub(crate) fn add_reply(&mut self, reply: Vec<u8>) {
         self.answers.push(Answer::Known(reply));
     }
 
-    /// Appends what the client reads, without the head of a list.
+    /// Appends the client's replies, without an array header.
     fn answer(&self, replies: &[Vec<Vec<u8>>], out: &mut Vec<u8>) {
         let by_group: BTreeMap<GroupId, &Vec<Vec<u8>>> = self.parts.keys().copied().zip(replies).collect();
         let reply = |(group, at): &Place| by_group.get(group).and_then(|of| of.get(*at)).map_or(&[][..], Vec::as_slice);
@@ -200,12 +195,12 @@ impl Plan {
     }
 }
 
-/// Commits entries of several groups at the same time.
+/// Commits entries to several groups concurrently.
 async fn propose_all(cluster: &Arc<Cluster>, proposals: Vec<Proposal>) -> Vec<write::Answer> {
     join_all(proposals.into_iter().map(|(group, entry)| write::once(cluster, group, entry)).collect::<Vec<_>>()).await
 }
 
-/// Takes a transaction to its end. `why` gets the last failure of an entry.
+/// Runs a transaction to its outcome. Stores the last failure of an entry in `why`.
 async fn drive(
     cluster: &Arc<Cluster>,
     plan: &Plan,
@@ -243,8 +238,8 @@ async fn drive(
     }
 }
 
-/// Executes a plan. Returns what the client reads (for commands `together`, a list), or `None` if a watched key has changed; and
-/// what remains to be done once the client has that.
+/// Executes a plan. Returns the client's reply (an array if `is_multi`; `None` if a watched key has changed), and the
+/// cleanup to run after the reply is sent.
 pub(crate) async fn execute(
     cluster: &Arc<Cluster>,
     plan: &Plan,
@@ -280,7 +275,7 @@ pub(crate) async fn execute(
             }),
             Outcome::Aborted => {
                 do_chores(cluster, chores).await;
-                // A group whose time has jumped takes every transaction for late.
+                // A group whose time has jumped ahead rejects every transaction as expired, so catch up with its time.
                 for group in plan.parts.keys().filter(|_| attempt > 0) {
                     let times: Result<(u64, u64), _> = ask(cluster, *group, Query::Times).await;
                     times.into_iter().for_each(|(_, latest_ms)| cluster.clock.observe(latest_ms));

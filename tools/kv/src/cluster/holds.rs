@@ -1,7 +1,8 @@
-//! Keys whose writes a server delays: so a script that keeps losing to them gets its turn, and a backup finds all groups at rest.
+//! Holds: advisory locks that delay writes to keys, so that a contended script can commit or a backup finds all groups
+//! quiescent.
 //!
-//! A hold is only in the servers' memory, and lapses by itself. No safety depends on it: a script's writes stay conditional, and
-//! a backup checks its cut. Holders and writers wait only for the holds that were there before them, so neither starves.
+//! A hold exists only in the servers' memory, and expires. Safety does not depend on it: a script's writes stay
+//! conditional, and a backup verifies its cut. Holders and writers wait only for earlier holds, so neither starves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,12 +19,12 @@ use crate::resp::words::Words;
 
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
-/// A random number, and the group of the keys.
+/// A random id, and the group of the held keys.
 pub(super) type Holder = (u64, GroupId);
 
 #[derive(Default)]
 pub(super) struct Holds {
-    /// Spares writes the mutex.
+    /// Lets writes skip the mutex while there are no holds.
     is_any: AtomicBool,
     state: Mutex<State>,
     released: Notify,
@@ -37,13 +38,13 @@ struct State {
 
 struct Held {
     holder: Holder,
-    /// `None`: all.
+    /// `None` means all keys.
     keys: Option<BTreeSet<Vec<u8>>>,
     until: Instant,
 }
 
 impl State {
-    /// Until when holds before this ticket have one of the keys.
+    /// When the last hold that precedes `ticket` and covers one of `keys` expires.
     fn held_until(&self, keys: &[&[u8]], ticket: u64) -> Option<Instant> {
         let has_one = |held: &&Held| held.keys.as_ref().is_none_or(|held| keys.iter().any(|key| held.contains(*key)));
         let ends = self.held.range(..ticket).map(|(_, held)| held).filter(has_one).map(|held| held.until);
@@ -79,7 +80,7 @@ impl Holds {
         }
     }
 
-    /// Holds keys for this long, or renews the holder's hold. Returns its ticket.
+    /// Holds keys for `time`, or renews the holder's hold. Returns the hold's ticket.
     pub(super) fn hold(&self, holder: Holder, keys: Option<Words>, time: Duration) -> u64 {
         let state = &mut *self.state();
         let ticket =
@@ -91,7 +92,7 @@ impl Holds {
         ticket
     }
 
-    /// Waits for earlier holders of a hold's keys. The hold's time begins then.
+    /// Waits for earlier holds on the same keys, then restarts this hold's timer.
     pub(super) async fn take_turn(&self, waits: &Waits, ticket: u64, time: Duration) {
         let extend = |time: Duration| {
             let mut state = self.state();
@@ -115,7 +116,7 @@ impl Holds {
         self.retain(|held| held.holder != holder);
     }
 
-    /// Forgets the holds that have lapsed.
+    /// Removes expired holds.
     pub(super) fn sweep(&self) {
         self.retain(|held| held.until > Instant::now());
     }
@@ -132,7 +133,7 @@ impl Hold {
         Self { cluster: Arc::clone(cluster), holder: (super::random(), group) }
     }
 
-    /// Waits for its turn at the group's leader, which orders the holders, and then [begins](Self::begin).
+    /// Queues for the keys at the group's leader, which orders the holders, and then [begins](Self::begin) the hold.
     pub(super) async fn queue(&self, keys: &Words, time: Duration) {
         let (cluster, holder @ (_, group)) = (&self.cluster, self.holder);
         if let Some(leader) = cluster.topology.leader(group) {
@@ -146,7 +147,7 @@ impl Hold {
         self.begin(Some(keys.clone()), time);
     }
 
-    /// Has all servers hold these keys, or all keys, for this long from now.
+    /// Tells all servers to hold `keys` (all keys if `None`) for `time` from now.
     pub(super) fn begin(&self, keys: Option<Words>, time: Duration) {
         requests::broadcast(
             &self.cluster,

@@ -1,5 +1,5 @@
-//! Scripts that wait on this node. Those with a key in common share a lane: they run one after the other and commit together,
-//! instead of invalidating each other's snapshots.
+//! Queues of this node's pending scripts. Scripts with a common key share a queue: they run in sequence and commit as a
+//! batch, instead of invalidating each other's snapshots.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
@@ -11,7 +11,7 @@ use crate::resp::words::Words;
 
 pub(super) type LaneId = u64;
 
-/// An unlogged command that a client waits for.
+/// A pending script or other unlogged command.
 pub(super) struct Job {
     pub(super) words: Words,
     pub(super) keys: Words,
@@ -26,7 +26,7 @@ pub(super) struct Lanes(Mutex<State>);
 struct State {
     last: LaneId,
     waiting: HashMap<LaneId, VecDeque<Job>>,
-    /// The lane of each key, and how many unanswered jobs name the key.
+    /// Each key's queue, and the number of pending jobs that use the key.
     keys: HashMap<Vec<u8>, (LaneId, usize)>,
 }
 
@@ -35,7 +35,7 @@ impl Lanes {
         self.0.lock().expect("nobody panics with it")
     }
 
-    /// Returns the job's lane if that is new: the caller must then [`take`](Self::take) its jobs until there are none.
+    /// Enqueues a job. Returns the queue's id if it is new: the caller must then drain it with [`take`](Self::take).
     pub(super) fn add(&self, job: Job) -> Option<LaneId> {
         let state = &mut *self.state();
         let lanes = job.keys.iter().filter_map(|key| Some(state.keys.get(key)?.0));
@@ -50,7 +50,7 @@ impl Lanes {
         joined.is_none().then_some(lane)
     }
 
-    /// Moves the lane's jobs behind those that are left from before. If there are none at all, the lane ends.
+    /// Appends the queue's jobs to `jobs`. If both are empty, deletes the queue and returns false.
     pub(super) fn take(&self, lane: LaneId, jobs: &mut VecDeque<Job>) -> bool {
         let mut state = self.state();
         jobs.append(state.waiting.get_mut(&lane).expect("only this ends a lane"));

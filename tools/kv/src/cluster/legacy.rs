@@ -1,7 +1,7 @@
-//! All that servers of 3b0b169 need while a store is upgraded.
+//! Compatibility with servers of release 3b0b169 during a rolling upgrade.
 //!
-//! They take neither submissions nor calls. Instead they hand entries to each other at their ports for clients, in plain text,
-//! by the command [`EXECUTE`]. A node is asked in this way only after the engine has found that it runs such a release.
+//! Those servers support neither the engine's forwarding nor its RPCs. They forward entries with [`EXECUTE`] on the
+//! client port, in plaintext. This path is used only after the engine has detected that a node runs such a release.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,9 +23,9 @@ use crate::machine::Machine;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::{Error, number};
 
-/// Its arguments are pairs of a group and an entry. Its reply is the answer, or a list of them if there are several.
+/// Takes pairs of a group and an entry. Replies with the entry's response, or with an array for several entries.
 pub(crate) const EXECUTE: &str = "synod.execute";
-/// The codes of the errors after which an entry has no effect, and the code if that is not known.
+/// The error codes for an entry that had no effect, and the code for an unknown outcome.
 const NO_EFFECT: [&str; 3] = ["MOVED", "CLUSTERDOWN", "TRYAGAIN"];
 const UNKNOWN: &str = "UNKNOWN";
 /// How many idle connections are kept for each node.
@@ -59,7 +59,7 @@ impl Legacy {
         self.idle.lock().expect("nobody panics with it")
     }
 
-    /// The future needs the runtime. With the reply, it gives the connection back.
+    /// Sends a command. The future must run in the Tokio runtime, and returns the connection with the reply.
     fn ask(&self, node: NodeId, words: &[&[u8]]) -> impl Future<Output = Result<(Reply, TcpStream), Failure>> + use<> {
         let request = Reply::List(words.iter().map(|word| Reply::bytes(word)).collect()).encoded(Protocol::Two);
         let (address, idle) = (self.addresses.get(&node).copied(), self.idle().get_mut(&node).and_then(Vec::pop));
@@ -87,7 +87,7 @@ impl Legacy {
         streams.extend((streams.len() < IDLE_MAX).then_some(stream));
     }
 
-    /// Reads a node's clock. This needs the runtime.
+    /// Reads a node's clock. Must run in the Tokio runtime.
     pub(super) async fn heartbeat(&self, node: NodeId) -> Option<Heartbeat> {
         let (reply, stream) = tokio::time::timeout(HEARTBEAT_TIMEOUT, self.ask(node, &[b"time"])).await.ok()?.ok()?;
         self.keep(node, stream);
@@ -97,7 +97,7 @@ impl Legacy {
         Some(Heartbeat { clock_us: clock_us.try_into().ok()?, format: 1, status: Status::default() })
     }
 
-    /// Has a leader propose a numbered entry, once.
+    /// Forwards an entry with a request id to the leader, without retries.
     pub(super) async fn execute(&self, waits: &Waits, node: NodeId, group: GroupId, entry: &[u8]) -> Answer {
         let asked = self.ask(node, &[EXECUTE.as_bytes(), group.to_string().as_bytes(), entry]);
         let (reply, stream) = waits.in_runtime(asked).await?;

@@ -1,8 +1,8 @@
-//! Opens the store: finds out how many groups share the hash slots.
+//! Opens the store: determines how many groups share the hash slots.
 //!
-//! The log of group 1 says so, once and for ever, and all servers go by that: with two numbers, they would look for one key in
-//! two groups. Groups that the nodes' configs lack are then made. No key is served before all of them are there, and none is
-//! made afterwards: one that somebody has dropped must not come back empty.
+//! Group 1's log fixes the number permanently, so that all servers map a key to the same group. Groups missing from the
+//! nodes' configs are then created as dynamic groups. No key is served until all groups exist, and no group is created
+//! afterwards: a dropped group must not come back empty.
 
 use std::sync::Arc;
 use std::thread;
@@ -19,9 +19,9 @@ use crate::machine::Machine;
 use crate::resp::reply::Reply;
 use crate::store::layout::Layout;
 
-/// The group whose log has the layout.
+/// The group whose log stores the layout.
 const FIRST: GroupId = 1;
-/// How long one step may take; it is then tried again.
+/// A step is retried after this timeout.
 const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns when the store is open, or the server stops. A new store gets `wanted` groups.
@@ -45,7 +45,7 @@ pub(super) fn run(cluster: &Arc<Cluster>, wanted: u64) {
     }
 }
 
-/// The work's result, unless it takes too long or the server stops. This needs no timer of the runtime, which ends first.
+/// Blocks on `work` until the step timeout or shutdown. Uses no Tokio timer, because the runtime shuts down first.
 fn wait<T>(cluster: &Cluster, work: impl Future<Output = T>) -> Option<T> {
     let begin = Instant::now();
     block_on_while(work, || begin.elapsed() < STEP_TIMEOUT && !cluster.is_stopping())
@@ -55,13 +55,12 @@ fn query<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Que
     wait(cluster, ask(cluster, group, query))?.ok()
 }
 
-/// Takes one step towards a store that can serve keys. Returns the number of its groups once it can.
+/// Takes one step towards opening the store. Returns the number of groups once the store can serve keys.
 ///
-/// # Errors
-/// What stands against it, other than a wait for a leader.
+/// Fails if the store cannot use this number of groups. Waiting for a leader is not an error.
 fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
     let look = |is_stale| query::<Layout>(cluster, FIRST, Query::Layout { is_stale });
-    // A node that has known it before needs no quorum.
+    // A complete layout never changes, so a stale read is enough and needs no quorum.
     let known = look(true).filter(|layout| layout.is_whole).or_else(|| look(false));
     let Some(Layout { groups: decided, is_whole }) = known else { return Ok(None) };
     if is_whole {
@@ -79,7 +78,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
             missing.len()
         ));
     }
-    // Keys and locks can be older than the record. With more groups, they would be looked for elsewhere.
+    // Keys and locks may predate the layout entry. Adding groups would map them to other groups.
     peers::refresh(cluster, groups, true);
     for group in (FIRST..=groups).filter(|group| !missing.is_empty() && missing.binary_search(group).is_err()) {
         match query(cluster, group, Query::IsEmpty) {
@@ -88,7 +87,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
             None => return Ok(None),
         }
     }
-    // The entry must not move the group's time before the clocks are compared.
+    // Wait for the cluster clock, since the entry advances the group's time.
     let entry = Machine::layout_entry(Layout { groups: groups as u16, is_whole: missing.is_empty() });
     let answer = cluster.clock.is_ready().then(|| wait(cluster, write::once(cluster, FIRST, entry))?.ok()).flatten();
     match answer.as_deref().and_then(Reply::read) {
@@ -97,7 +96,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
     }
 }
 
-/// Makes those of the groups whose directories are led here. The servers of the other leaders make the rest.
+/// Creates the groups whose catalog this node leads. The other catalog leaders create the rest.
 fn make(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
     let orders: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
     orders.into_iter().try_for_each(|(group, order)| match order.wait() {
@@ -139,7 +138,7 @@ mod tests {
     #[test]
     fn older_keys_are_not_divided_anew() {
         let mut machine = Machine::new(usize::MAX);
-        // In slot 5061: with four groups it would be in the second.
+        // Hash slot 5061, which belongs to the second of four groups.
         machine.execute(1, &Machine::entry(&[b"set", b"bar", b"1"], Protocol::Two));
         assert_eq!(record(&mut machine, 4, false), "-ERR it has keys already, in fewer than 4 groups\r\n");
         assert_eq!(machine.layout(), Layout::default());

@@ -1,4 +1,4 @@
-//! Keeps the [topology](super::topology) and the readings of the other nodes' clocks current.
+//! Heartbeats and polling that keep the [topology](super::topology) and the peers' clock readings current.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,23 +16,23 @@ use super::topology::Status;
 use crate::machine::entry::FORMAT_VERSION;
 use crate::machine::system_us;
 
-/// How often this node's replicas are asked for their leaders, and every how many times for the layout too.
+/// The interval for polling the local replicas' leaders. The placement is polled every `LAYOUT_TICKS` ticks.
 const TICK: Duration = Duration::from_millis(100);
 const LAYOUT_TICKS: u64 = 3;
-/// How many replicas are asked at a time: a shard's mailbox is bounded.
+/// How many replicas are queried at a time: a shard's mailbox is bounded.
 pub(super) const GROUPS_AT_ONCE: usize = 256;
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(400);
-/// The period while a node has not answered yet or the server has no time.
+/// The heartbeat period for an unresponsive peer, during startup or until the cluster clock is ready.
 const FIRST_PERIOD: Duration = Duration::from_millis(50);
-/// A slower response says too little about the time.
+/// A slower response gives too imprecise a clock reading.
 pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to [`Request::Heartbeat`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Heartbeat {
-    /// By the node's own clock.
+    /// The responder's system time.
     pub(super) clock_us: u64,
-    /// The newest format of entries that it applies.
+    /// The newest entry format that the responder can apply.
     pub(super) format: u32,
     pub(super) status: Status,
 }
@@ -43,7 +43,7 @@ impl Heartbeat {
     }
 }
 
-/// Asks this node's shards where the groups up to this one are.
+/// Updates the topology of groups `1..=groups` from this node's shards.
 pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
     if with_layout && let Ok(layout) = cluster.handle.layout() {
         cluster.topology.set_layout(&layout, groups);
@@ -61,7 +61,7 @@ pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
 pub(super) fn run(cluster: Arc<Cluster>) {
     let mut followed = BTreeSet::new();
     for tick in (0..).take_while(|_| !cluster.is_stopping()) {
-        // Until the store is open, its first group says how many there are.
+        // Until the store is open, only group 1, which stores the layout, is tracked.
         refresh(&cluster, cluster.groups().max(1), tick % LAYOUT_TICKS == 0);
         for node in cluster.topology.peers().into_iter().filter(|node| followed.insert(*node)) {
             cluster.waits.spawn(follow(Arc::clone(&cluster), node));
@@ -71,7 +71,7 @@ pub(super) fn run(cluster: Arc<Cluster>) {
     }
 }
 
-/// Sends heartbeats to a node. One that is forgotten never comes back, and the engine then refuses the calls at once.
+/// Sends heartbeats to a node forever. Once a node is removed for good, the engine rejects calls to it at once.
 async fn follow(cluster: Arc<Cluster>, node: NodeId) {
     let begin = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Reads, at this node's replica if it has one, and otherwise at another node's.
+//! Reads: at the local replica if there is one, or else at a remote replica.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::words::{Words, slices};
 
-/// The replies to a client's first reads, and the reads that are left: a key is locked, or the replies are long.
+/// The replies to a client's first reads, and the reads deferred because of a locked key or the reply size limit.
 pub(crate) type Progress = (Vec<u8>, Reads);
 
 /// Executes the reads of several clients in one query.
@@ -27,7 +27,7 @@ pub(super) async fn together(
     is_stale: bool,
 ) -> Result<Vec<Progress>, Error> {
     if cluster.topology.is_local(group) {
-        // The engine drops the closure if the replica has just left, so that must not own the only copy.
+        // The engine drops the closure if the replica has just left this node, so the closure must not own the reads.
         let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
         let (shared, now_ms) = (Arc::new(std::sync::Mutex::new(clients)), cluster.clock.now_ms());
         let take =
@@ -43,7 +43,7 @@ pub(super) async fn together(
     Box::pin(ask(cluster, group, Query::Read { clients, is_stale })).await
 }
 
-/// Executes at least the first of a client's reads. If its key stays locked, its reply says so.
+/// Executes at least the first of a client's reads. That read fails with `TRYAGAIN` if its key stays locked.
 pub(crate) async fn some(
     cluster: &Arc<Cluster>,
     group: GroupId,
@@ -70,7 +70,7 @@ pub(crate) async fn some(
     }
 }
 
-/// Executes one command that only reads.
+/// Executes one read-only command.
 pub(crate) async fn one(
     cluster: &Arc<Cluster>,
     group: GroupId,
@@ -85,7 +85,7 @@ pub(crate) async fn one(
     }
 }
 
-/// Executes one command that only reads, and gives the version of its first key too.
+/// Executes one read-only command, and also returns the version of its first key.
 pub(crate) async fn with_version(cluster: &Arc<Cluster>, group: GroupId, words: Words) -> Result<(Reply, u64), Error> {
     let begin = Instant::now();
     while begin.elapsed() < TIMEOUT {
@@ -114,7 +114,7 @@ pub(crate) async fn versions(cluster: &Arc<Cluster>, keys: &[&[u8]]) -> Result<B
     Ok(all)
 }
 
-/// How much this node's replicas hold now.
+/// The current total usage of this node's replicas.
 pub(crate) async fn usage(cluster: &Cluster) -> Usage {
     let groups = (1..=cluster.groups()).filter(|group| cluster.topology.has_copy(*group));
     let asked: Vec<_> = groups.map(|group| local(cluster, group, true, Machine::usage)).collect();

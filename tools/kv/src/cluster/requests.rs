@@ -1,7 +1,7 @@
-//! What nodes ask each other outside the log, by [`Handle::call`](synod::Handle::call).
+//! RPCs between nodes, outside the log, over [`Handle::call`](synod::Handle::call).
 //!
-//! A request is in postcard's encoding, and so is its response: a `Result` of the type that the variant names, or an [`Error`].
-//! Nodes of different releases exchange these, so new variants go last and fields stay.
+//! Requests and responses use postcard. A response is a `Result` of the type that the variant documents, or an
+//! [`Error`]. Different releases exchange these: add new variants at the end, and never change fields.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,19 +26,19 @@ use crate::resp::Error;
 use crate::resp::reply::Protocol;
 use crate::resp::words::{Words, slices};
 
-/// For a request whose node keeps answering heartbeats: it may run scripts for a minute.
+/// The RPC timeout while the peer still responds to heartbeats. Long, because it may run scripts for a minute.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// [`Heartbeat`].
+    /// Returns a [`Heartbeat`].
     Heartbeat,
-    /// For this node's subscribers.
+    /// Delivers a message to the node's subscribers.
     Publish {
         channel: Vec<u8>,
         message: Vec<u8>,
     },
-    /// Delays writes to these keys, or to all. With `queues`, the response comes once earlier holders are done.
+    /// Delays writes to `keys`, or to all keys. With `queues`, responds only once earlier holds have ended.
     Hold {
         holder: Holder,
         keys: Option<Words>,
@@ -48,7 +48,7 @@ pub(super) enum Request {
     Release {
         holder: Holder,
     },
-    /// Keeps the dumps of a backup for a while longer, or drops them.
+    /// Extends the lifetime of a backup's dumps, or drops them.
     KeepDumps {
         backup: u64,
         keeps: bool,
@@ -56,50 +56,50 @@ pub(super) enum Request {
     Group(GroupId, Query),
 }
 
-/// A request for a replica of a group. All but `Chunk` and `Propose` can be repeated at any other replica.
+/// A request to a replica of a group. All but `Chunk` and `Propose` can be retried at any other replica.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Query {
-    /// For each client: replies, and the reads that are left.
+    /// Returns each client's replies and remaining reads.
     Read {
         clients: Vec<(Reads, Protocol)>,
         is_stale: bool,
     },
-    /// The version of each key.
+    /// Returns the version of each key.
     Versions(Words),
-    /// [`Layout`](crate::store::layout::Layout).
+    /// Returns the [`Layout`](crate::store::layout::Layout).
     Layout {
         is_stale: bool,
     },
-    /// Whether the group has neither keys nor locks.
+    /// Returns whether the group has neither keys nor locks.
     IsEmpty,
-    /// [`Machine::times`].
+    /// Returns [`Machine::times`].
     Times,
-    /// [`Machine::parked`].
+    /// Returns [`Machine::parked`].
     Parked {
         index: u64,
     },
-    /// [`Machine::snapshot`].
+    /// Returns [`Machine::snapshot`].
     Snapshot(Words),
-    /// [`runner::Run`].
+    /// Runs scripts on a snapshot, and returns a [`runner::Run`].
     Run(Vec<(Words, Protocol)>),
-    /// The key on which the waiter has its turn, if any. With `waits`, that may take until the waiter must renew.
+    /// Registers a waiter, and returns the granted key, if any. With `waits`, long-polls until the renewal is due.
     Wait {
         waiter: Waiter,
         waits: bool,
     },
     StopWaiting(Ticket),
-    /// Takes a dump, and gives its [`Summary`](crate::machine::dump::Summary).
+    /// Takes a dump, and returns its [`Summary`](crate::machine::dump::Summary).
     Dump {
         backup: u64,
     },
-    /// The next chunk of that dump.
+    /// Returns the next chunk of a backup's dump.
     Chunk {
         backup: u64,
         undo: Vec<TransactionId>,
     },
-    /// Proposes a numbered entry at the leader: [`write::Answer`].
+    /// Proposes an entry with a request id at the leader, and returns a [`write::WriteResult`].
     Propose(Vec<u8>),
-    /// [`Machine::read_with_version`], with the reply in RESP2.
+    /// Returns [`Machine::read_with_version`], with the reply in RESP2.
     ReadWithVersion(Words),
 }
 
@@ -129,7 +129,7 @@ pub(super) fn local<T: Send + 'static, F: FnOnce(&Machine) -> T + Send + 'static
     result.map(|result| result.map_err(|error| Error::coded("CLUSTERDOWN", error)))
 }
 
-/// Begins to serve a request. Whatever depends on the order of requests happens before this returns.
+/// Starts handling a request. All order-dependent work is done before this returns.
 fn respond(cluster: &Arc<Cluster>, request: Request) -> Response {
     match request {
         Request::Heartbeat => return response(ready(Ok(Heartbeat::own(cluster)))),
@@ -220,7 +220,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) {
     });
 }
 
-/// Sends a request to a node, which may be this one, before it returns. Dropping the future does not take it back.
+/// Sends a request to a node, possibly this one, before returning. Dropping the future does not cancel the request.
 pub(super) fn call<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     node: NodeId,
@@ -234,7 +234,7 @@ pub(super) fn call<T: DeserializeOwned>(
     response.map(|response| response.map(|response| decode(&response)))
 }
 
-/// Sends a request to all other nodes, and expects no responses.
+/// Sends a request to all other servers, and ignores the responses.
 pub(super) fn broadcast(cluster: &Cluster, request: &Request) {
     let request = encode(request);
     cluster.topology.servers().into_iter().for_each(|node| drop(cluster.handle.call(node, request.clone(), TIMEOUT)));
@@ -247,7 +247,7 @@ pub(super) fn lacks_group(group: GroupId) -> Error {
     )
 }
 
-/// Asks these replicas of a group in turn, until one responds or the timeout has passed. Returns that node too.
+/// Tries `replicas` in order until one succeeds or the timeout expires. Also returns the node that responded.
 pub(super) async fn ask_among<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     group: GroupId,
@@ -278,7 +278,7 @@ pub(super) async fn ask_among<T: DeserializeOwned>(
     }
 }
 
-/// Asks any replica of a group: this node's own, if it has one.
+/// Queries any replica of a group, preferring the local one.
 pub(super) async fn ask<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Result<T, Error> {
     ask_among(cluster, group, query, || cluster.topology.replicas(group)).await.map(|(_, response)| response)
 }

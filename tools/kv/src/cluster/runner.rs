@@ -1,5 +1,5 @@
-//! Takes scripts and other [unlogged](Command::is_unlogged) commands from snapshot to commit, and runs them again while their keys
-//! change in between.
+//! Runs scripts and other [unlogged](Command::is_unlogged) commands optimistically: executes them on a snapshot,
+//! commits their writes if the keys are unchanged, and retries on conflict.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -26,18 +26,18 @@ use crate::resp::words::{Words, owned, slices};
 use crate::script::interpreter;
 use crate::script::sandbox::{Effects, Sandbox, is_committed};
 
-/// A batch takes no more scripts once it has run for so long, or has so many bytes of writes.
+/// A batch accepts no more scripts once it exceeds this run time, or this size of writes.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 const BATCH_BYTES: usize = 512 << 10;
-/// A script whose keys keep changing fails after the timeout, but not before it has run so often.
+/// A script that keeps conflicting fails after the timeout, but gets at least this many attempts.
 const CONFLICTS_MIN: u32 = 4;
 
-/// What has become of jobs in a sandbox.
+/// The result of running a batch of jobs in a sandbox.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Run {
-    /// The replies to the first jobs, and their effects.
+    /// The replies and effects of a prefix of the jobs.
     Done(Vec<Vec<u8>>, Effects),
-    /// This job was killed or has reached a limit. The others must run again, without its writes.
+    /// The job at this index was killed or hit a limit. The others must run again without its writes.
     Stopped(usize, Error),
 }
 
@@ -50,13 +50,13 @@ fn keys_of<'a>(commands: impl IntoIterator<Item = &'a Words>) -> BTreeSet<&'a [u
     commands.into_iter().flat_map(of_command).collect()
 }
 
-/// The bindings panic beyond 8,000 references. The caller throws the sandbox away then.
+/// Catches the panic of mlua beyond 8,000 references. The caller must then discard the sandbox.
 fn in_lua<T>(run: impl FnOnce() -> T) -> Result<T, Error> {
     catch_unwind(AssertUnwindSafe(run))
         .or(Err(Error::new("ERR the script has too many values at once: it has no effect")))
 }
 
-/// `SCRIPT LOAD` refuses what does not compile.
+/// Compiles a script for `SCRIPT LOAD`, which rejects syntax errors.
 pub(crate) async fn check_syntax(cluster: &Arc<Cluster>, text: Vec<u8>) -> Result<(), Error> {
     let shared = Arc::clone(cluster);
     let check = move || {
@@ -66,8 +66,8 @@ pub(crate) async fn check_syntax(cluster: &Arc<Cluster>, text: Vec<u8>) -> Resul
     cluster.waits.blocking(check).await
 }
 
-/// Runs one command. A script needs a [deep stack](crate::lua::STACK_BYTES), as the threads of the server's runtime have. After an
-/// error the sandbox must be thrown away.
+/// Runs one command. A script needs a [large stack](crate::lua::STACK_BYTES), which the server's Tokio threads have.
+/// After an error, the sandbox must be discarded.
 fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, words: &Words) -> Answer {
     let words = slices(words);
     let command = Command::for_client(&words)?;
@@ -81,7 +81,7 @@ fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, words: &Words) -> Answe
     }
 }
 
-/// Waits while a transaction has locked one of the keys.
+/// Takes a snapshot of `keys`, retrying while a transaction has locked one of them.
 async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Words, is_local: bool) -> Result<Snapshot, Error> {
     let begin = Instant::now();
     while begin.elapsed() < TIMEOUT {
@@ -98,7 +98,7 @@ async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Words, is_local
     Err(LOCKED_TOO_LONG)
 }
 
-/// Runs jobs on a snapshot of this node's replica. That has no effect yet.
+/// Runs jobs on a snapshot of the local replica, without committing their effects.
 pub(super) async fn run_here(
     cluster: Arc<Cluster>,
     group: GroupId,
@@ -124,7 +124,7 @@ pub(super) async fn run_here(
     Ok(cluster.waits.blocking(run).await)
 }
 
-/// Starts an unlogged command whose keys are in this group. Commands with a key in common run in the order of these calls.
+/// Enqueues an unlogged command whose keys are in `group`. Commands with a common key run in call order.
 pub(crate) fn submit(
     cluster: &Arc<Cluster>,
     group: GroupId,
@@ -153,7 +153,7 @@ async fn run_lane(cluster: Arc<Cluster>, group: GroupId, lane: LaneId) {
     }
 }
 
-/// Answers the first jobs. After an error, none of the remaining ones has had an effect.
+/// Completes a prefix of the jobs. After an error, none of the remaining jobs has had an effect.
 async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<Job>) -> Result<(), Error> {
     let mut attempts = Attempts::new(cluster, keys_of(jobs.iter().map(|job| &job.words)));
     while !jobs.is_empty() {
@@ -184,9 +184,9 @@ async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<J
     Ok(())
 }
 
-/// Whether the keys were unchanged, so that the writes have taken effect.
+/// Commits the effects. Returns false if a watched key has changed.
 async fn commit(cluster: &Arc<Cluster>, group: GroupId, effects: &Effects, is_holder: bool) -> Result<bool, Error> {
-    // Without writes, the scripts took effect when the snapshot was taken.
+    // Read-only scripts are linearized at the snapshot.
     if effects.commands.is_empty() {
         return Ok(true);
     }
@@ -234,7 +234,7 @@ fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Words], protocol: P
     for words in commands {
         let command = Command::for_client(&slices(words))?;
         if command.keys.first == 0 && !command.writes() && !command.is_publish() {
-            // It may concern keys that the sandbox lacks: the group answers, after the writes so far.
+            // A keyless read may need keys outside the sandbox, so the group executes it after the writes so far.
             plan.add_writes(cluster, &sandbox.take_commands())?;
             plan.add(cluster, words, false)?;
             continue;
@@ -250,7 +250,7 @@ fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Words], protocol: P
     Ok(plan)
 }
 
-/// The runs of scripts on some keys, until one finds them unchanged.
+/// The retry state of scripts that conflict with other writes.
 struct Attempts<'a> {
     cluster: &'a Arc<Cluster>,
     keys: BTreeMap<GroupId, Words>,
@@ -270,7 +270,7 @@ impl<'a> Attempts<'a> {
         self.conflicts > 0
     }
 
-    /// Has the keys [held](super::holds) for the next attempt, or gives up.
+    /// Records a conflict, and [holds](super::holds) the keys for the next attempt. Fails after the timeout.
     async fn conflict(&mut self) -> Result<(), Error> {
         self.conflicts += 1;
         if self.conflicts >= CONFLICTS_MIN && self.first.elapsed() > TIMEOUT {

@@ -1,6 +1,6 @@
-//! Where the groups are, which nodes lead them, and which nodes are up.
+//! This node's cached view of the groups' replicas and leaders, and of which nodes are up.
 //!
-//! All of it may be outdated by a second. It only decides whom to ask: the engine decides what is true.
+//! The view may be a second out of date. It only routes requests; correctness rests on the engine.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,23 +17,23 @@ use tokio::sync::Notify;
 use crate::machine::Usage;
 use crate::store::slots::SLOTS;
 
-/// Clients are told that a node has failed once it has been silent for so long.
+/// A node that has been unresponsive for this long is reported to clients as failed.
 const FAILED_AFTER: Duration = Duration::from_secs(2);
 
 const LEADS: u8 = 1;
-/// This node has a full copy, and votes.
+/// This node has a voting, non-witness replica.
 const IS_LOCAL: u8 = 2;
-/// The group is placed, and one of its replicas has no room.
+/// The group has a placement policy, and one of its replicas is at its memory limit.
 const IS_FULL: u8 = 4;
 
-/// What a node says about itself.
+/// The state that a node reports in heartbeat responses.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Status {
-    /// Where clients reach it.
+    /// The node's client address.
     pub(super) address: String,
-    /// The groups that it leads, with their epochs.
+    /// The groups that the node leads, with their epochs.
     pub(super) leads: BTreeMap<GroupId, u64>,
-    /// The groups for which it has no room, in order.
+    /// The groups that are at their memory limit on the node, sorted.
     pub(super) full: Vec<GroupId>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Status {
 struct Peer {
     status: Status,
     heard: Option<Instant>,
-    /// It has not answered the last heartbeat.
+    /// The peer missed the last heartbeat.
     is_silent: bool,
     /// A witness or a drained node: it need not serve clients.
     is_optional: bool,
@@ -55,10 +55,10 @@ impl Peer {
 
 #[derive(Clone, Default)]
 struct Route {
-    /// The nodes with a full copy, or none if they are not known.
+    /// The nodes with a non-witness replica; empty if unknown.
     replicas: Vec<NodeId>,
     is_placed: bool,
-    /// As this node's replica has it.
+    /// According to the local replica.
     leader: Option<NodeId>,
     has_copy: bool,
     votes: bool,
@@ -74,15 +74,15 @@ struct State {
 
 pub(crate) struct Topology {
     node: NodeId,
-    /// For nodes that have not said their addresses.
+    /// Fallback client addresses, for nodes that have not reported theirs.
     configured: BTreeMap<NodeId, String>,
     state: RwLock<State>,
-    /// By group. Every command looks at them.
+    /// Indexed by group. Lock-free, because every command reads them.
     flags: Vec<AtomicU8>,
     fell_silent: Notify,
 }
 
-/// A node, as clients of Redis Cluster see it.
+/// A node, as Redis Cluster clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
     pub(crate) node: NodeId,
@@ -92,7 +92,7 @@ pub(crate) struct NodeView {
     pub(crate) holds: Vec<GroupId>,
 }
 
-/// An address as Redis writes it: without brackets around an IPv6 host.
+/// Formats an address as Redis does: without brackets around an IPv6 host.
 pub(crate) fn address_text(address: SocketAddr) -> String {
     format!("{}:{}", address.ip(), address.port())
 }
@@ -139,7 +139,7 @@ impl Topology {
         self.has(group, LEADS)
     }
 
-    /// Whether this node has a full copy of a group, and votes in it.
+    /// Whether this node has a voting, non-witness replica of the group.
     pub(super) fn is_local(&self, group: GroupId) -> bool {
         self.has(group, IS_LOCAL)
     }
@@ -148,12 +148,12 @@ impl Topology {
         self.has(group, IS_FULL)
     }
 
-    /// Whether this node has a copy of a group, with or without a vote.
+    /// Whether this node has a non-witness replica of the group, voting or not.
     pub(crate) fn has_copy(&self, group: GroupId) -> bool {
         self.is_local(group) || self.state().routes.get(&group).is_some_and(|route| route.has_copy)
     }
 
-    /// Whether a layout was taken over.
+    /// Whether the placement has been loaded from the engine.
     pub(super) fn is_known(&self) -> bool {
         !self.state().routes.is_empty()
     }
@@ -168,7 +168,7 @@ impl Topology {
         self.state().leader(group)
     }
 
-    /// The nodes that can answer for a group, the best first: this one if it votes, then the leader.
+    /// The nodes that can serve the group's reads, best first: this node if it votes, then the leader.
     pub(super) fn replicas(&self, group: GroupId) -> Vec<NodeId> {
         let state = self.state();
         let Some(route) = state.routes.get(&group) else { return vec![self.node] };
@@ -188,7 +188,7 @@ impl Topology {
         self.state().is_silent(node)
     }
 
-    /// Returns when a node is silent while another replica of the group is not.
+    /// Resolves once `node` is unresponsive while another replica of the group is responsive.
     pub(super) async fn better_replica(&self, node: NodeId, group: GroupId) {
         loop {
             let changed = self.fell_silent.notified();
@@ -199,7 +199,7 @@ impl Topology {
         }
     }
 
-    /// Where clients reach a node.
+    /// A node's client address.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         self.address_in(&self.state(), node)
     }
@@ -232,7 +232,7 @@ impl Topology {
         for (group, route) in &state.routes {
             if let Some(leader) = state.leader(*group).and_then(|leader| nodes.get_mut(&leader)) {
                 leader.leads.push(*group);
-                // It may have begun to lead before its first heartbeat.
+                // The node may have become leader before its first heartbeat.
                 leader.is_up |= route.leader.is_some();
             }
             let holders = nodes.values_mut().filter(|view| !route.is_placed || route.replicas.contains(&view.node));
@@ -241,7 +241,7 @@ impl Topology {
         nodes.into_values().collect()
     }
 
-    /// Of this node's replicas together.
+    /// The total usage of this node's replicas.
     pub(crate) fn usage(&self) -> Usage {
         self.state().usage
     }
@@ -267,7 +267,7 @@ impl Topology {
         state.usage = Usage::total(groups.iter().map(|(_, usage)| *usage));
     }
 
-    /// Takes over the nodes, and the replicas of the groups up to this one.
+    /// Updates the set of nodes, and the replicas of groups `1..=groups`.
     pub(super) fn set_layout(&self, layout: &Layout, groups: u64) {
         let state = &mut *self.state_mut();
         state.peers.retain(|node, _| layout.node(*node).is_some());
@@ -283,7 +283,7 @@ impl Topology {
         }
     }
 
-    /// Takes over what this node's replicas know.
+    /// Updates leaders and flags from the local replicas.
     pub(super) fn set_replicas(&self, infos: &[(GroupId, Option<GroupInfoV1>)]) {
         let State { own, peers, routes, .. } = &mut *self.state_mut();
         for (group, info) in infos {
@@ -299,7 +299,7 @@ impl Topology {
                 Some(peer) => peer.is_up().then_some(&peer.status),
                 None => (*node == self.node).then_some(&*own),
             });
-            // Replicas of groups that are on all nodes are equally full, and the leader sees that for itself.
+            // If a group is on all nodes, its replicas are equally full, so the leader's own check is enough.
             let is_full = route.is_placed && { statuses }.any(|status| status.full.binary_search(group).is_ok());
             let flags = [(leads, LEADS), (route.votes, IS_LOCAL), (is_full, IS_FULL)];
             self.flags[*group as usize]

@@ -1,9 +1,8 @@
-//! What a client's node does for a transaction across groups. The [`ledger`](crate::machine::ledger) says how such a transaction works.
+//! The coordinator's side of [two-phase commit](crate::machine::two_phase).
 //!
-//! Sans-IO: whoever drives it proposes its entries, and says what the groups have answered, or that nobody knows.
+//! Sans-IO: the caller proposes the entries, and reports each group's response or that the outcome is unknown.
 //!
-//! A staged transaction never waits. Otherwise groups take their parts in order of their numbers, and only a transaction
-//! that has locks in lower groups waits for locks in higher ones. So no two wait for each other.
+//! Deadlock freedom: a staged transaction never waits for locks, and any other takes them in ascending group order.
 
 use std::collections::VecDeque;
 
@@ -14,13 +13,13 @@ use crate::machine::ledger::{Act, Decision, Ledger, Order, Told, TransactionId};
 use crate::resp::reply::Protocol;
 use crate::resp::words::Words;
 
-/// How long a transaction may take until it is decided.
+/// The time from a transaction's start to its commit deadline.
 const TIME_MS: u64 = 60_000;
 
 /// An entry and the group to propose it in.
 pub(crate) type Proposal = (GroupId, Vec<u8>);
 
-/// What one group has to do.
+/// One group's part of a transaction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Part {
     pub(crate) commands: Vec<Words>,
@@ -28,49 +27,48 @@ pub(crate) struct Part {
     pub(crate) watched: Vec<(Vec<u8>, u64)>,
 }
 
-/// How a transaction has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It took effect. The replies of each group's commands, as a client gets them, in the order of the groups.
+    /// Committed. Has the RESP-encoded replies to each group's commands, in group order.
     Done(Vec<Vec<Vec<u8>>>),
     /// No effect: a watched key has changed.
     Changed,
-    /// No effect: a command has failed, with this reply.
+    /// No effect: a command failed with this reply.
     Failed(Vec<u8>),
-    /// No effect: it can be tried again, under another name.
+    /// No effect: the transaction can be retried with a new id.
     Aborted,
-    /// It may have taken effect.
+    /// The transaction may have committed.
     Unknown,
 }
 
-/// What comes next.
+/// What the caller must do next.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Propose the next entry.
+    /// Propose the next entries.
     Go,
-    /// Another transaction has locked a key: propose the same entry again in a moment. So it is with one that was refused.
+    /// Retry the same entry shortly: another transaction has locked a key, or the proposal was rejected.
     Wait,
-    /// It has ended. The chores remain.
+    /// The outcome is final. Only the [`Cleanup`] remains.
     End(Outcome),
 }
 
-/// A transaction under way.
+/// A transaction in progress.
 pub(crate) struct Transaction {
     id: TransactionId,
     until_ms: u64,
     is_strict: bool,
     protocol: Protocol,
-    /// By group. The last one is the home.
+    /// Sorted by group. The last group is the home.
     parts: Vec<(GroupId, Part)>,
     replies: Vec<Vec<Vec<u8>>>,
-    /// It is unknown whether the home has committed.
+    /// A response was lost, so the home must resolve the outcome.
     asks: bool,
-    /// All parts are proposed at once.
+    /// All parts are proposed in parallel.
     is_staged: bool,
 }
 
 impl Transaction {
-    /// A transaction with these parts, in the order of their groups. With `is_strict`, one command that fails undoes all.
+    /// `parts` must be sorted by group. With `is_strict`, a failed command aborts the transaction.
     pub(crate) fn new(
         id: TransactionId,
         now_ms: u64,
@@ -99,17 +97,17 @@ impl Transaction {
         self.parts.last().expect("it has parts").0
     }
 
-    /// The groups besides the home.
+    /// The participants other than the home.
     fn others(&self) -> impl Iterator<Item = GroupId> {
         self.parts.iter().map(|(group, _)| *group).filter(|group| *group != self.home())
     }
 
-    /// Has all parts staged at once. It is aborted then if a key is locked.
+    /// Stages all parts in parallel. The transaction then aborts on a locked key, instead of waiting.
     pub(crate) fn stage(&mut self) {
         self.is_staged = self.parts.len() > 1;
     }
 
-    /// The entries to propose now, all at the same time.
+    /// The entries to propose now, concurrently.
     pub(crate) fn proposals(&self) -> Vec<Proposal> {
         if self.asks {
             let act = if self.is_staged { Act::Decide { is_committed: false } } else { Act::Ask };
@@ -133,18 +131,18 @@ impl Transaction {
             .collect()
     }
 
-    /// What the groups have answered to each of them; `None` if nobody knows.
+    /// Handles the responses to the last [`proposals`](Self::proposals). `None` is an unknown outcome.
     pub(crate) fn told(&mut self, mut told: Vec<Option<Told>>) -> Step {
         if !self.is_staged {
             return self.told_one(told.pop().flatten());
         }
         if self.asks {
-            // If others have committed it meanwhile, a reply is missing.
+            // If recovery has committed the transaction meanwhile, a part's replies are lost.
             return Step::End(if told == [Some(Told::Aborted)] { Outcome::Aborted } else { Outcome::Unknown });
         }
         let mut replies = Vec::new();
         for told in told.into_iter().flatten() {
-            // One part that is not staged, and never will be, settles it.
+            // One part that will never be staged aborts the transaction.
             match told {
                 Told::Done(of_part) => replies.push(of_part),
                 Told::Changed => return Step::End(Outcome::Changed),
@@ -176,22 +174,22 @@ impl Transaction {
         }
     }
 
-    /// Ends it instead of trying again what had no effect.
+    /// The outcome if the caller stops retrying.
     pub(crate) fn give_up(&self) -> Outcome {
         if self.asks { Outcome::Unknown } else { Outcome::Aborted }
     }
 
-    /// What remains to be done after such an end. If nobody does it, others will, later.
+    /// The cleanup after `outcome`. If the caller does not run it, the groups' leaders do so later.
     pub(crate) fn chores(&self, outcome: &Outcome) -> Chores {
         if *outcome == Outcome::Unknown || self.parts.is_empty() {
             return Chores::default();
         }
         let is_committed = matches!(outcome, Outcome::Done(_));
         let decides = self.is_staged.then(|| (self.home(), Act::Decide { is_committed }));
-        // The last of them may have been prepared although it did not say so.
+        // The last part that was proposed may be prepared, even though its response was lost.
         let begun = if self.is_staged { usize::MAX } else { self.replies.len() + 1 };
         let finishes = self.others().take(begun).map(|group| (group, Act::Finish { is_committed }));
-        // If a part has refused to be staged, no late entry can commit it: so an abort need not be remembered either.
+        // Once a part has refused to stage, no late entry can commit, so the abort record can be deleted too.
         let is_over = is_committed || self.is_staged && !self.asks;
         let settles = is_over.then(|| (self.home(), Act::Settle { is_forgotten: true }));
         let left = decides.into_iter().chain(finishes).chain(settles).collect();
@@ -203,18 +201,19 @@ fn entry(order: &Order) -> Vec<u8> {
     Machine::part(order, &[], &[], Protocol::Two)
 }
 
-/// Entries that release what a transaction has locked, or forget it. Those after one whose outcome is unknown are left to others.
+/// The entries that release a transaction's locks and delete its record. After an entry with an unknown outcome, the
+/// rest is left to recovery by the groups' leaders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Chores {
     id: TransactionId,
     until_ms: u64,
-    /// The group in which these were found.
+    /// During recovery: the group in which the unfinished transaction was found.
     asker: GroupId,
     left: VecDeque<(GroupId, Act)>,
 }
 
 impl Chores {
-    /// What there is to do about transactions that this group is part of and whose clients may be gone.
+    /// The recovery work for each unfinished transaction in `group`, in case its coordinator has failed.
     pub(crate) fn of(group: GroupId, ledger: &Ledger) -> Vec<Self> {
         let prepared = ledger.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
             id: *id,
@@ -246,8 +245,8 @@ impl Chores {
         self.left.front().map(|next| self.proposal_of(next))
     }
 
-    /// The next entries, as far as they finish parts: those need no order, so a group that is away holds up no other.
-    /// Neither does the decision to abort, which stands before them only if it is certain.
+    /// The leading `Finish` entries, which can run concurrently, so that an unavailable group blocks no other. Includes
+    /// a decision to abort, which precedes them only when the abort is certain.
     pub(crate) fn finishes(&self) -> Vec<Proposal> {
         self.left
             .iter()
@@ -260,7 +259,7 @@ impl Chores {
         (*group, entry(&Order { id: self.id, until_ms: self.until_ms, is_strict: false, act: act.clone() }))
     }
 
-    /// What the group has answered; `None` if nobody knows.
+    /// Handles the response to the next entry. `None` is an unknown outcome.
     pub(crate) fn told(&mut self, told: Option<&Told>) {
         match (self.left.pop_front(), told) {
             (_, None | Some(Told::Undecided)) => self.left.clear(),

@@ -1,7 +1,7 @@
-//! Looks after this node's replicas. Where it leads, it ends leases, lets time pass, and ends transactions whose clients may be
-//! gone.
+//! Periodic maintenance of this node's replicas. The leader expires lock leases and keys, and recovers transactions
+//! whose coordinator may have failed.
 //!
-//! Invariant: this thread waits neither for another node nor for an entry, so a group that is stuck holds up no other.
+//! Invariant: this thread never waits for another node or for a commit, so a stalled group blocks no other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,27 +22,27 @@ use crate::store::EXPIRED_MAX;
 use crate::store::locks::{Turn, Watch};
 
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long a transaction may have keys locked, as seen from here, before others look after it.
+/// How long the leader sees a transaction unfinished before it starts recovery.
 const TRANSACTION: Duration = Duration::from_secs(2);
-/// How many transactions are ended at a time.
+/// The maximum number of concurrent transaction recoveries.
 const CHORES_MAX: usize = 256;
-/// The most entries at a time that remove expired keys: a few milliseconds of a shard's time.
+/// The maximum number of key expiry entries per batch: a few milliseconds of a shard's time.
 const EXPIRY_ENTRIES_MAX: usize = 32;
 
-/// A replica at one moment.
+/// A sample of a replica's state.
 struct View {
     times: (u64, u64),
     usage: Usage,
-    /// The rest is there only if this node leads.
+    /// This and the following fields are filled only on the leader.
     due: usize,
     chores: Vec<Chores>,
     leases: Vec<(Vec<u8>, Turn)>,
 }
 
-/// A transaction that a leader has seen open.
+/// An unfinished transaction that the leader has seen.
 struct Open {
     since: Instant,
-    /// A task that ends it has a clone.
+    /// A running recovery task holds a clone.
     task: Arc<()>,
 }
 
@@ -50,7 +50,7 @@ struct Upkeep<'a> {
     cluster: &'a Arc<Cluster>,
     watches: BTreeMap<GroupId, Watch>,
     open: BTreeMap<(GroupId, TransactionId), Open>,
-    /// The entries for expired keys that are in flight.
+    /// The key expiry entries in flight.
     expiring: BTreeMap<GroupId, Pending<Result<ExecutedBatch, ProposeError>>>,
 }
 
@@ -92,7 +92,7 @@ impl Upkeep<'_> {
         views
     }
 
-    /// Returns whether more keys are expired than one round removes.
+    /// Runs one maintenance pass. Returns whether a backlog of expired keys remains.
     fn round(&mut self) -> bool {
         let Cluster { topology, clock, keeper, .. } = &**self.cluster;
         let views = self.views();
@@ -104,7 +104,7 @@ impl Upkeep<'_> {
         let (mut before, mut has_backlog) = (std::mem::take(&mut self.open), false);
         let mut tasks = before.values().filter(|open| Arc::strong_count(&open.task) > 1).count();
         for (group, view) in views.into_iter().filter(|(group, _)| topology.leads(*group) && clock.is_ready()) {
-            // A backup waits for the groups to rest.
+            // Propose nothing while a backup waits for the groups to quiesce.
             if !self.cluster.holds.has_any_of(&[]) {
                 self.end_leases(group, view.leases);
                 has_backlog |= self.expire(group, view.due);
@@ -131,7 +131,7 @@ impl Upkeep<'_> {
         Machine::at(Machine::entry(words, Protocol::Two), self.cluster.clock.now_ms())
     }
 
-    /// Each entry removes some expired keys, whatever its command is. Returns whether more of them are due.
+    /// Proposes no-op entries, since every entry removes some expired keys. Returns whether a backlog remains.
     fn expire(&mut self, group: GroupId, due: usize) -> bool {
         if let Some(Err(in_flight)) = self.expiring.remove(&group).map(|sent| sent.wait_timeout(Duration::ZERO)) {
             self.expiring.insert(group, in_flight);
@@ -144,7 +144,7 @@ impl Upkeep<'_> {
         due > EXPIRY_ENTRIES_MAX * EXPIRED_MAX
     }
 
-    /// If an entry is lost, a later round proposes it again.
+    /// Proposes `LOCK.END` for expired leases. If an entry is lost, a later pass proposes it again.
     fn end_leases(&mut self, group: GroupId, leases: Vec<(Vec<u8>, Turn)>) {
         for (name, turn) in self.watches.entry(group).or_default().look(leases, monotonic_ms()) {
             let entry = self.entry(&[b"lock.end", &name, &turn.owner, turn.renewed.to_string().as_bytes()]);
@@ -160,7 +160,7 @@ impl Upkeep<'_> {
             return;
         }
         let Some(members) = handle.membership(group) else { return };
-        // A replica of 3b0b169 would skip the entry.
+        // A replica of release 3b0b169 would skip the entry and diverge.
         let mut replicas =
             members.voters.iter().chain(&members.learners).filter(|node| !members.witnesses.contains(node));
         if replicas.all(|node| *node == handle.node() || keeper.is_current(*node)) {

@@ -1,4 +1,4 @@
-//! Waits for tasks that may run on a shard's thread, where the server's runtime is not at hand and nothing may block.
+//! Timers and threads for tasks that may run on a shard's thread, which has no Tokio runtime and must not block.
 
 use std::future::{Future, pending, poll_fn};
 use std::pin::pin;
@@ -10,22 +10,21 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::channel;
 
-/// The timers and threads of the server's runtime, for use from any thread. Once the server is dropped, its waits never end:
-/// the connections are dropped too.
+/// A handle to the server's Tokio runtime, usable from any thread. Once the server is dropped, its futures never
+/// resolve; the connections that await them are dropped too.
 pub(crate) struct Waits(pub(crate) Handle);
 
 impl Waits {
     pub(crate) async fn sleep(&self, time: Duration) {
-        // The timer stays in the runtime: elsewhere it would panic when the runtime ends.
+        // Poll the timer inside the runtime: elsewhere it would panic when the runtime shuts down.
         self.in_runtime(async move { tokio::time::sleep(time).await }).await;
     }
 
-    /// Runs a task on the server's threads.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(task);
     }
 
-    /// Runs a future that needs the runtime itself.
+    /// Runs a future that needs the Tokio runtime. Dropping the returned future cancels it.
     pub(crate) async fn in_runtime<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         let (mut respond, response) = channel();
         self.0.spawn(async move {
@@ -39,7 +38,7 @@ impl Waits {
         }
     }
 
-    /// Runs something that blocks, on a thread of its own.
+    /// Runs a closure on the blocking thread pool.
     pub(crate) async fn blocking<T: Send + 'static>(&self, run: impl FnOnce() -> T + Send + 'static) -> T {
         match self.0.spawn_blocking(run).await {
             Ok(result) => result,
@@ -49,7 +48,7 @@ impl Waits {
     }
 }
 
-/// The result of `work`, unless `end` comes first.
+/// Returns the result of `work`, or `None` if `end` resolves first.
 pub(crate) async fn until<T>(end: impl Future<Output = ()>, work: impl Future<Output = T>) -> Option<T> {
     let (mut end, mut work) = (pin!(end), pin!(work));
     poll_fn(|context| match end.as_mut().poll(context) {
@@ -59,12 +58,12 @@ pub(crate) async fn until<T>(end: impl Future<Output = ()>, work: impl Future<Ou
     .await
 }
 
-/// Waits for a future on this thread. Unlike the runtime's own way, this works within another runtime too.
+/// Blocks this thread on a future. Unlike Tokio's `block_on`, this also works inside another runtime.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     block_on_while(future, || true).expect("it never gives up")
 }
 
-/// Like [`block_on`], but gives up once `goes_on` says so.
+/// Like [`block_on`], but gives up once `keep_waiting` returns false.
 pub(super) fn block_on_while<T>(future: impl Future<Output = T>, goes_on: impl Fn() -> bool) -> Option<T> {
     struct Unpark(Thread);
     impl Wake for Unpark {

@@ -1,7 +1,8 @@
-//! Entries on their way into a group's log.
+//! The write path: submits entries to a group's log.
 //!
-//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates them. It takes no entry above 1 MiB, and a leader
-//! of 3b0b169 takes none from it: those get a [number](crate::machine::receipts) and are sent to the leader directly.
+//! [`Handle::submit`](synod::Handle::submit) forwards, retries and deduplicates entries. It rejects entries above 1
+//! MiB, and leaders of release 3b0b169 do not support it. In both cases the entry gets a [request
+//! id](crate::machine::dedup) and is sent directly to the leader.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,26 +20,26 @@ use crate::machine::parked::PARKED_ANSWER;
 use crate::machine::{Machine, is_locked};
 use crate::resp::Error;
 
-/// The most bytes of entries that go to a group together, but for a single one.
+/// The maximum size of a batch of entries for one group. A single entry may exceed it.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
-/// The most groups of a pipeline's writes that are in flight together.
+/// The maximum number of groups to which one client's pipeline has writes in flight.
 const BATCHES_MAX: usize = 32;
-/// For how long an entry is repeated whose answer must not be lost.
+/// The retry timeout for an entry whose reply must not be lost.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to look for another leader while one has a request.
+/// How often to check for a new leader while a request is in flight.
 const LEADER_PERIOD: Duration = Duration::from_millis(100);
 
 pub(crate) const TOO_LONG: Error = Error::new("ERR the command is too long");
 const NO_LEADER: Error = Error::new("CLUSTERDOWN no node leads the key's group now");
 
-/// Why an entry has no answer.
+/// Why a write has no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Failure {
-    /// It has no effect.
+    /// The entry has no effect.
     Rejected(Error),
-    /// It may take effect, at most once.
+    /// The entry may take effect, at most once.
     Unknown(String),
-    /// It has taken effect.
+    /// The entry took effect, but its reply was lost.
     AnswerLost,
 }
 
@@ -63,7 +64,7 @@ fn rejected(group: GroupId, rejection: Rejection) -> Failure {
     })
 }
 
-/// Writes the time into an entry, and what this node knows about its group.
+/// Sets an entry's timestamp, and its flags for a full or remote group.
 pub(super) fn stamp(cluster: &Cluster, group: GroupId, entry: Vec<u8>) -> Vec<u8> {
     let mut entry = Machine::at(entry, cluster.clock.now_ms());
     if cluster.topology.is_full(group) {
@@ -75,12 +76,12 @@ pub(super) fn stamp(cluster: &Cluster, group: GroupId, entry: Vec<u8>) -> Vec<u8
     entry
 }
 
-/// Whether an entry must [wait for its turn](wait_turn).
+/// Whether [`wait_writable`] would wait.
 pub(crate) fn must_wait(cluster: &Cluster, entry: &[u8]) -> bool {
     !cluster.clock.is_ready() || cluster.holds.is_any() && cluster.holds.has_any_of(&Machine::keys_of(entry))
 }
 
-/// Waits until nobody holds an entry's keys, and the server has a time.
+/// Waits until no hold covers the entry's keys and the cluster clock is ready.
 pub(crate) async fn wait_turn(cluster: &Cluster, entry: &[u8], since: Instant) -> Result<(), Error> {
     if cluster.holds.is_any() {
         cluster.holds.wait(&cluster.waits, &Machine::keys_of(entry)).await;
@@ -119,7 +120,7 @@ async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) ->
     let mut answers: Vec<Answer> = Vec::new();
     for entry in entries.iter() {
         answers.push(match answers.last() {
-            // One entry that has waited in vain is enough.
+            // After one entry has timed out, fail the rest without waiting again.
             Some(Err(Failure::Rejected(_) | Failure::Unknown(_))) => Err(Failure::Rejected(NO_LEADER)),
             _ => send_to_leader(cluster, group, entry.to_vec()).await,
         });
@@ -127,7 +128,7 @@ async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) ->
     answers
 }
 
-/// Repeats an entry at whichever node leads, until it is answered.
+/// Sends an entry to the current leader, and retries until a reply arrives or the timeout expires.
 async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
     let _number = (!Machine::is_numbered(&entry)).then(|| cluster.numbers.give(&mut entry));
     Machine::unmark_remote(&mut entry);
@@ -168,7 +169,7 @@ async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry:
     }
 }
 
-/// Proposes an entry once, if this node leads. The proposal is made before this returns.
+/// Proposes an entry at the local replica, without forwarding or retries. Proposes before returning.
 pub(super) fn propose_here(
     cluster: &Cluster,
     group: GroupId,
@@ -191,7 +192,7 @@ pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>)
     submit(cluster, group, &entries).await.pop().expect("there is one for each")
 }
 
-/// Like [`once`], but waits while a transaction has locked a key.
+/// Like [`once`], but retries while a transaction has locked a key.
 pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]) -> Answer {
     let begin = Instant::now();
     loop {
@@ -203,8 +204,8 @@ pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]
     }
 }
 
-/// Like [`execute`], for an entry whose answer is the only copy of something. The group keeps the answer, also in its
-/// checkpoints, and the entry is repeated until the answer is here.
+/// Like [`execute`], for an entry whose reply must not be lost, such as a popped element. The group caches the reply,
+/// in checkpoints too, and the entry is retried until the reply arrives.
 pub(super) async fn execute_for_answer(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
     let (_number, begin) = (cluster.numbers.give(&mut entry), Instant::now());
     let mut doubt = None;
@@ -227,11 +228,11 @@ struct Batch {
     bytes: usize,
 }
 
-/// The writes of one client that go out together: one batch for each group, since the engine keeps the order only within a batch.
+/// One client's pipelined writes. There is one batch per group, since the engine preserves order only within a batch.
 #[derive(Default)]
 pub(crate) struct Pipeline {
     batches: Vec<Batch>,
-    /// The batch of each write.
+    /// For each write, the index of its batch.
     order: Vec<u8>,
 }
 
@@ -245,7 +246,7 @@ impl Pipeline {
         batch.map_or(self.batches.len() < BATCHES_MAX, |batch| batch.bytes + entry.len() <= BATCH_BYTES_MAX)
     }
 
-    /// It must [have room](Self::has_room).
+    /// Adds a write. The caller must check [`has_room`](Self::has_room) first.
     pub(crate) fn push(&mut self, cluster: &Cluster, group: GroupId, entry: Vec<u8>) -> Result<(), Error> {
         if entry.len() > ENTRY_BYTES_MAX {
             return Err(TOO_LONG);
@@ -260,7 +261,7 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Commits all writes, and passes their replies on in order.
+    /// Commits all writes, and passes their replies to `on_reply` in order.
     pub(crate) async fn flush(&mut self, cluster: &Arc<Cluster>, mut on_reply: impl FnMut(Result<Vec<u8>, Error>)) {
         if let [batch] = &self.batches[..] {
             batch.commit(cluster).await.into_iter().for_each(|answer| on_reply(answer.map_err(Error::from)));
@@ -279,7 +280,7 @@ impl Batch {
     async fn commit(&self, cluster: &Arc<Cluster>) -> Vec<Answer> {
         let mut answers = batcher::write(cluster, self.group, &self.entries, self.bytes).await;
         let was_locked = |answer: &Answer| answer.as_deref().is_ok_and(is_locked);
-        // Only the writes at the end can be repeated without a change of their order.
+        // Only a trailing run of writes that hit a lock can be retried without reordering.
         let repeated = answers.iter().rposition(|answer| !was_locked(answer)).map_or(0, |last| last + 1);
         for answer in answers[..repeated].iter_mut().filter(|answer| was_locked(answer)) {
             let error = Error::new("TRYAGAIN a transaction has locked the key, and later commands have taken effect");

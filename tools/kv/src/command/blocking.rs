@@ -1,5 +1,5 @@
-//! Pops that wait for an element. The server does the [waiting](crate::cluster::blocking); in a script or transaction they do not
-//! wait, as in Redis.
+//! Blocking pops. The server does the [waiting](crate::cluster::blocking). In a script or transaction they do not
+//! block, as in Redis.
 
 use std::time::Duration;
 
@@ -24,15 +24,15 @@ pub(crate) fn is_blocking(command: &Command) -> bool {
     COMMANDS.iter().any(|blocking| blocking.name == command.name)
 }
 
-/// One of these commands, with its arguments.
+/// A parsed blocking pop.
 pub(crate) struct Pop<'a, 'b> {
-    /// Its form that does not wait.
+    /// The name of the non-blocking equivalent.
     name: &'static str,
-    /// The keys that it takes from, by priority.
+    /// The source keys, in priority order.
     pub(crate) sources: Args<'a, 'b>,
-    /// For a move: the destination, and the two ends.
+    /// For a move: the destination key and any `LEFT`/`RIGHT` arguments.
     destination: Args<'a, 'b>,
-    /// `None`: for ever.
+    /// `None` blocks indefinitely.
     pub(crate) timeout: Option<Duration>,
 }
 
@@ -61,7 +61,7 @@ impl<'a, 'b> Pop<'a, 'b> {
         if self.name.starts_with('z') { Type::Sorted } else { Type::List }
     }
 
-    /// The command of the log that takes an element from this key.
+    /// The logged command that pops from `key`.
     pub(crate) fn words_for<'k>(&self, key: &'k [u8]) -> Vec<&'k [u8]>
     where
         'b: 'k,
@@ -69,13 +69,13 @@ impl<'a, 'b> Pop<'a, 'b> {
         [&[self.name.as_bytes(), key], self.destination].concat()
     }
 
-    /// The client's reply, given the reply to that command. `None` if the key was empty.
+    /// Converts the reply to the non-blocking pop into the client's reply. `None` if the key was empty.
     pub(crate) fn reply(&self, key: &[u8], popped: Reply) -> Option<Reply> {
         match popped {
             Reply::Bytes(_) if self.destination.is_empty() => Some(Reply::List(vec![Reply::bytes(key), popped])),
             Reply::Bytes(_) | Reply::Error(_) => Some(popped),
             Reply::List(mut pair) if pair.len() == 2 => {
-                // RESP2 has scores as text.
+                // RESP2 encodes scores as strings.
                 if let Reply::Bytes(score) = &pair[1] {
                     pair[1] = Reply::Real(number::real(score)?);
                 }
@@ -85,7 +85,7 @@ impl<'a, 'b> Pop<'a, 'b> {
         }
     }
 
-    /// The command that puts the element of such a reply back. A moved element needs none: it is still in the store.
+    /// The command that pushes the element in `reply` back. `None` for a move: the element is still in the store.
     pub(crate) fn undo(&self, reply: &Reply) -> Option<Vec<Vec<u8>>> {
         let Reply::List(parts) = reply else { return None };
         let push = if self.name == "lpop" { "lpush" } else { "rpush" };

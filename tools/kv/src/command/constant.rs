@@ -1,4 +1,4 @@
-//! Commands whose replies depend on their words alone, so any group can answer them within a transaction.
+//! Commands whose replies depend only on their arguments, so any group can execute them within a transaction.
 
 use super::{Answer, Args, Command, Error, NONE, read, unlogged};
 use crate::resp::reply::Reply;
@@ -6,11 +6,11 @@ use crate::resp::reply::Reply;
 pub(super) const COMMANDS: &[Command] = &[
     read("ping", -1, NONE, |_, args| ping(args)),
     read("echo", 2, NONE, |_, args| ping(args)),
-    // `EXEC` has looked at the watched keys by then.
+    // A no-op: `EXEC` has checked the watched keys already.
     read("unwatch", 1, NONE, |_, _| Ok(Reply::OK)),
 ];
 
-/// The message is sent once the script or transaction has taken effect. Its receivers are not known before.
+/// `PUBLISH` in a sandbox. The message is sent after the commit, so the number of receivers is not known yet.
 pub(super) const UNLOGGED: &[Command] = &[unlogged(read("publish", 3, NONE, |_, _| Ok(Reply::Whole(0))))];
 
 pub(crate) fn ping(args: Args<'_, '_>) -> Answer {

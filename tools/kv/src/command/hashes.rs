@@ -1,4 +1,4 @@
-//! Hashes: fields with values.
+//! Hash commands.
 
 use super::options::Scan;
 use super::strings::sum;

@@ -1,4 +1,4 @@
-//! Keys, whatever they hold.
+//! Commands for keys of any type.
 
 use super::options::{Scan, Unit};
 use super::{ALL, Answer, Args, Command, Error, NONE, ONE, TWO, free, is, read, read_at};
@@ -59,7 +59,7 @@ fn count(store: &Store, args: Args<'_, '_>) -> Answer {
     Ok(Reply::count(args.iter().filter(|key| store.item(key).is_some()).count()))
 }
 
-/// -2 if there is no such key, -1 if it stays.
+/// The key's deadline, converted; -2 if the key does not exist, and -1 if it has no deadline.
 fn deadline(store: &Store, key: &[u8], told: impl Fn(u64) -> u64) -> Reply {
     let Some(item) = store.item(key) else { return Reply::Whole(-2) };
     Reply::Whole(item.deadline_ms.map_or(-1, |ms| told(ms) as i64))
@@ -85,7 +85,7 @@ fn keep(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Ans
         return Err(Error::new("ERR GT and LT options at the same time are not compatible"));
     }
     let Some(item) = store.item(args[0]) else { return Ok(Reply::Whole(0)) };
-    // A key without a deadline stays for ever, which is later than any time.
+    // For `GT` and `LT`, no deadline counts as infinitely late.
     let old = item.deadline_ms.map(|old| old as i64);
     let is_refused = if_none && old.is_some()
         || if_any && old.is_none()

@@ -1,4 +1,4 @@
-//! Lists, which grow and shrink at both ends.
+//! List commands.
 
 use std::borrow::Cow;
 
@@ -53,7 +53,7 @@ fn list<'a>(store: &'a Store, key: &[u8]) -> Result<Cow<'a, List>, Error> {
     store.read(key)
 }
 
-/// Where an item stands; a negative rank counts from the end.
+/// Resolves an index, which counts from the end if negative. `None` if out of range.
 fn place(rank: i64, len: usize) -> Option<usize> {
     let rank = if rank < 0 { rank.checked_add(len as i64)? } else { rank };
     usize::try_from(rank).ok().filter(|rank| *rank < len)

@@ -1,4 +1,4 @@
-//! Locks with leases. Redis has no such commands.
+//! The `LOCK.*` commands, which are not part of Redis.
 
 use super::{Answer, Args, Command, Error, ONE, free, is, read, whole};
 use crate::resp::reply::Reply;
@@ -8,7 +8,7 @@ use crate::store::Store;
 const LEASE_MS_MAX: u64 = 86_400_000;
 
 pub(super) const COMMANDS: &[Command] = &[
-    // Also when there is no room: holders must be able to go on.
+    // Allowed at the memory limit, so that holders can renew.
     free("lock.take", -4, ONE, take),
     free("lock.leave", 3, ONE, |store, args| Ok(Reply::is(store.leave_lock(args[0], args[1], None)))),
     read("lock.place", 3, ONE, |store, args| {
@@ -19,14 +19,14 @@ pub(super) const COMMANDS: &[Command] = &[
         let owners = lock.turns.iter().map(|turn| Reply::bytes(&turn.owner));
         Ok(Reply::List([Reply::Whole(lock.token as i64)].into_iter().chain(owners).collect()))
     }),
-    // By the group's leader, for a lease that is over.
+    // Proposed by the leader when a lease has expired.
     free("lock.end", 4, ONE, |store, args| {
         let renewed = u64::try_from(whole(args[2])?).map_err(|_| Error::NO_WHOLE)?;
         Ok(Reply::is(store.leave_lock(args[0], args[1], Some(renewed))))
     }),
 ];
 
-/// The reply: the token, or 0 if others are before this owner, and how many those are; -1 if it does not wait.
+/// Replies with the fencing token (0 unless the owner holds the lock), and the queue position (-1 if not queued).
 fn take(store: &mut Store, args: Args<'_, '_>) -> Answer {
     let lease_ms = u64::try_from(whole(args[2])?).ok().filter(|ms| (100..=LEASE_MS_MAX).contains(ms));
     let lease_ms = lease_ms.ok_or(Error::new("ERR a lease takes from 100 ms to a day"))?;

@@ -6,10 +6,10 @@ use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
-/// The latest time that a key may be kept until, so that no sum of times overflows.
+/// The latest allowed deadline, so that sums of times cannot overflow.
 const TIME_MAX: i64 = i64::MAX / 2;
 
-/// How a time is given: `EX`, `PX`, `EXAT` or `PXAT`.
+/// The unit of an expiry argument: `EX`, `PX`, `EXAT` or `PXAT`.
 #[derive(Clone, Copy)]
 pub(super) struct Unit {
     pub(super) ms: i64,
@@ -23,7 +23,7 @@ impl Unit {
         Some(Self { ms, is_date })
     }
 
-    /// The time that an argument says, in milliseconds since 1970.
+    /// Converts an expiry argument to a deadline in Unix milliseconds.
     pub(super) fn deadline(self, store: &Store, text: &[u8], command: &str) -> Result<i64, Error> {
         let invalid = || Error(format!("ERR invalid expire time in '{command}' command").into());
         let ms = whole(text)?.checked_mul(self.ms).ok_or_else(invalid)?;
@@ -31,7 +31,7 @@ impl Unit {
         ms.checked_add(since).filter(|ms| *ms <= TIME_MAX).ok_or_else(invalid)
     }
 
-    /// Like [`Unit::deadline`], for commands that want it to be after 1970 at least.
+    /// Like [`Unit::deadline`], but the argument must be positive.
     pub(super) fn later(self, store: &Store, text: &[u8], command: &str) -> Result<u64, Error> {
         let given = whole(text)?;
         let deadline = self.deadline(store, text, command)?;
@@ -40,7 +40,7 @@ impl Unit {
     }
 }
 
-/// What `SCAN` and its like want to see.
+/// The arguments of `SCAN`, `HSCAN`, `SSCAN` and `ZSCAN`.
 pub(super) struct Scan<'a> {
     pub(super) from: u64,
     pub(super) count: usize,
@@ -49,7 +49,7 @@ pub(super) struct Scan<'a> {
 }
 
 impl<'a> Scan<'a> {
-    /// `has_kinds`: whether it takes `TYPE`.
+    /// `has_kinds`: whether the `TYPE` option is allowed.
     pub(super) fn read(args: Args<'_, 'a>, has_kinds: bool) -> Result<Self, Error> {
         let from = number::whole(args[0]).and_then(|from| u64::try_from(from).ok());
         let mut scan =
@@ -71,7 +71,7 @@ impl<'a> Scan<'a> {
         self.pattern.is_none_or(|pattern| fits(pattern, name))
     }
 
-    /// The answer: where to go on, and what was found.
+    /// Builds the reply: the next cursor, and the matches.
     pub(super) fn answer(next: u64, found: Vec<Reply>) -> Reply {
         Reply::List(vec![Reply::Bytes(next.to_string().into_bytes()), Reply::List(found)])
     }

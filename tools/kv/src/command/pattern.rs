@@ -1,9 +1,9 @@
-//! Patterns as `KEYS` and `SCAN` take them: `*`, `?`, `[abc]`, `[^a-c]`, and `\` before a character that stands for itself.
+//! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[abc]`, `[^a-c]`, and `\` to escape a character.
 
-/// Whether a name fits a pattern. Its cost grows with the product of both lengths at most.
+/// Whether `name` matches `pattern`. Takes at most O(pattern length × name length) time.
 pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
     let (mut at, mut of) = (0, 0);
-    // The last star, and how much of the name it has taken.
+    // For backtracking: the position after the last `*`, and where its match ends in the name.
     let mut star: Option<(usize, usize)> = None;
     while of < name.len() {
         if pattern.get(at) == Some(&b'*') {
@@ -21,7 +21,7 @@ pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
     pattern[at..].iter().all(|byte| *byte == b'*')
 }
 
-/// How long the part of the pattern is that this byte fits.
+/// If `byte` matches the pattern's first item, returns that item's length.
 fn one(pattern: &[u8], byte: u8) -> Option<usize> {
     match *pattern.first()? {
         b'?' => Some(1),
@@ -48,7 +48,7 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
         is_in |= (first.min(last)..=first.max(last)).contains(&byte);
         at += 1;
     }
-    // One without an end goes to the end of the pattern.
+    // An unterminated class extends to the end of the pattern.
     (is_in != is_not).then(|| (at + 1).min(pattern.len()))
 }
 

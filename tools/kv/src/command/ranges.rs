@@ -1,4 +1,4 @@
-//! Which members of a sorted set are meant: by rank, by score or by name.
+//! Ranges of a sorted set's members: by rank, by score or lexicographic.
 
 use std::ops::Range;
 
@@ -6,22 +6,17 @@ use super::{Error, span, whole};
 use crate::resp::number;
 use crate::store::sorted::Sorted;
 
-/// One end of a range.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum End<T> {
-    /// Before everything.
     First,
-    /// After everything.
     Last,
-    /// It belongs to the range.
     With(T),
-    /// It does not.
     Without(T),
 }
 
 impl<T: Copy> End<T> {
-    /// How many of `len` members stand before this end, which is the first one of a range or the last one. `count_below` counts
-    /// those below a value, or also those that equal it.
+    /// The rank of this bound among `len` members. `is_first` marks the lower bound. `count_below` counts the members
+    /// below a value, optionally including equal ones.
     fn rank(self, is_first: bool, len: usize, count_below: impl Fn(T, bool) -> usize) -> usize {
         match self {
             Self::First => 0,
@@ -40,7 +35,7 @@ pub(super) enum Members<'a> {
     Names(End<&'a [u8]>, End<&'a [u8]>),
 }
 
-/// How the ends of a range are given.
+/// How the bounds of a range are given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,
@@ -57,7 +52,6 @@ impl<'a> Members<'a> {
         })
     }
 
-    /// Their ranks.
     pub(super) fn ranks(&self, set: &Sorted) -> Range<usize> {
         let (first, end) = match self {
             Self::Ranks(first, last) => return span(*first, *last, set.len()),
@@ -66,7 +60,7 @@ impl<'a> Members<'a> {
                 (first.rank(true, set.len(), count_below), last.rank(false, set.len(), count_below))
             }
             Self::Names(first, last) => {
-                // Names have an order only where all scores are the same.
+                // A lexicographic range is defined only if all scores are equal.
                 let Some(score) = set.common_score() else { return 0..0 };
                 let count_below = |name, or_equal| {
                     set.rank(name, score).map_or_else(|rank| rank, |rank| rank + usize::from(or_equal))

@@ -1,10 +1,10 @@
-//! Entries that hold a script itself. Nodes of 3b0b169 propose them, and so may programs that call
-//! [`Machine::entry`](crate::Machine::entry); all replicas run them.
+//! Executes log entries that contain a script, on every replica. Nodes of release 3b0b169 propose such entries, and so
+//! may programs that call [`Machine::entry`](crate::Machine::entry).
 //!
-//! Such a script ends after a number of steps, and keeps its effects until then. Steps count instructions and Lua's memory, so
-//! **any change to the prelude, or to what is allocated in Lua, changes which scripts in stored logs reach their end**. The guards
-//! against crashes and stalls therefore stay outside: commands are [charged](cost) in Rust, and the functions of C are checked
-//! in a trial run on a copy of the keys.
+//! A script is stopped after a step budget, and keeps its effects so far. Steps count instructions and Lua's memory, so
+//! **any change to the prelude, or to allocations in Lua, changes which scripts in existing logs complete**. The guards
+//! against crashes and stalls therefore stay outside Lua: commands are [metered](cost) in Rust, and calls of C
+//! functions are checked in a trial run on a copy of the keys.
 
 mod cost;
 
@@ -23,21 +23,21 @@ use crate::store::Store;
 
 /// The most memory that a script may use.
 const MEMORY_BYTES_MAX: usize = 16 << 20;
-/// How many steps a script may take. An instruction is one.
+/// A script's step budget. An instruction is one step.
 const STEPS_MAX: u64 = 2_000_000;
-/// The trial run must get at least as far, and its guards take steps too.
+/// The trial run must get at least as far as the real run, and its guards use steps too.
 const TRIAL_STEPS_MAX: u64 = 4 * STEPS_MAX;
-/// The most [`cost`]: about a second.
+/// The [`cost`] budget: about a second.
 const COST_MAX: u64 = 1_000_000_000;
-/// How many instructions are counted at a time.
+/// The number of instructions between two calls of the counting hook.
 const INSTRUCTIONS: u32 = 1_000;
-/// The most bytes in a reply, and in a command.
+/// The maximum size of a reply, and of a command.
 const WORDS_BYTES_MAX: usize = 16 << 20;
 
 const PRELUDE: &str = include_str!("replay/prelude.lua");
 const GUARDS: &str = include_str!("replay/guards.lua");
 
-/// What a script has done so far.
+/// A script's resource usage so far.
 #[derive(Default)]
 struct Steps {
     is_trial: bool,
@@ -84,7 +84,7 @@ pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> Answer {
     ended.map_err(|text| Error(format!("ERR Error running script: {}", text.lines().next().unwrap_or_default()).into()))
 }
 
-/// A number as Lua's libraries take it for an `int`.
+/// Converts a number to an `int` as Lua's C libraries do.
 fn c_int(number: f64) -> i64 {
     if number.abs() < i64::MAX as f64 { (number as i64 as i32).into() } else { 0 }
 }
@@ -188,7 +188,7 @@ fn command(store: &mut Store, declared: &BTreeSet<&[u8]>, steps: &Steps, words: 
     Ok(reply)
 }
 
-/// Unlike [`values::to_lua`](crate::lua::values::to_lua), this fails for long lists, as it did when the entries were written.
+/// Unlike [`values::to_lua`](crate::lua::values::to_lua), this fails for long lists, as in release 3b0b169.
 fn to_lua(lua: &Lua, reply: &Reply) -> mlua::Result<Value> {
     let text = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
     let named = |name: &str, text: &str| {
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(run_in(&mut store, ordinary, &[]), Reply::List(vec![Reply::Whole(0), Reply::Whole(1)]));
     }
 
-    /// The counts are those of the program of 3b0b169, whose own replicas differ by a per cent or two.
+    /// The counts come from release 3b0b169, whose own replicas differ by one or two percent.
     #[test]
     fn a_script_that_ran_out_of_steps_gets_as_far_again() {
         for (text, count) in [

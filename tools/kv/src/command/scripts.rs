@@ -1,4 +1,4 @@
-//! Scripts in the log. Servers never propose one: see [`script`](crate::script).
+//! `EVAL` as a log entry. Servers of this release never propose one: see [`script`](crate::script).
 
 use super::{COUNTED, Command, free, replay, unlogged};
 use crate::lua::Script;

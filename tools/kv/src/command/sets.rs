@@ -1,4 +1,4 @@
-//! Sets.
+//! Set commands.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -65,7 +65,7 @@ pub(super) const UNLOGGED: &[Command] = &[
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Choice {
     Uniform,
-    /// The first one after a random cursor, which prefers members after large gaps. Stored logs are replayed with this.
+    /// The first member after a random cursor, which is biased towards large gaps. Kept for replaying existing logs.
     ByCursor,
 }
 
@@ -126,7 +126,7 @@ fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> Answer {
     })
 }
 
-/// The most members that one command picks, some of them more than once.
+/// The maximum number of members that `SRANDMEMBER` returns with repetition.
 const PICKED_MAX: usize = 1 << 20;
 
 fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Answer {
@@ -156,7 +156,7 @@ fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Answer {
         let neighbours = set.0.scan(cursor(store), most.min(len)).1.into_iter().map(|(member, _)| member);
         return Ok(Reply::List(neighbours.chain(members(&set)).take(most.min(len)).map(Reply::bytes).collect()));
     }
-    // The beginning of a shuffle of all ranks. Only the ranks that were swapped are stored.
+    // A partial Fisher-Yates shuffle of the ranks. Only swapped ranks are stored.
     let mut swapped = HashMap::new();
     let next = |index: usize| {
         let (other, own) = (index + store.below(len - index), swapped.get(&index).copied().unwrap_or(index));

@@ -1,4 +1,4 @@
-//! Sorted sets: members with scores.
+//! Sorted set commands.
 
 use std::borrow::Cow;
 
@@ -132,7 +132,7 @@ fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> Answer {
     Ok(Reply::count(members.ranks(&*set(store, args[0])?).len()))
 }
 
-/// What the name of a command says about its range; the rest is said by options.
+/// The range options that a command's name implies. `None` leaves the choice to the arguments.
 struct Kind {
     by: Option<By>,
     is_back: Option<bool>,
@@ -163,7 +163,7 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
     if has_scores && by == By::Name {
         return Err(Error::new("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
     }
-    // Backwards, the greater end comes first; ranks count from the other side then.
+    // In reverse, a score or name range gives the upper bound first, and ranks count from the end.
     let is_swapped = is_back && by != By::Rank;
     let (first, last) = if is_swapped { (args[2], args[1]) } else { (args[1], args[2]) };
     let members = Members::read(by, first, last)?;
@@ -174,7 +174,7 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
     }
     if let Some((skipped, most)) = limit {
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(ranks.len());
-        // A negative number means all.
+        // A negative count means no limit.
         let most = usize::try_from(most).unwrap_or(usize::MAX).min(ranks.len() - skipped);
         let begin = if is_back { ranks.end - skipped - most } else { ranks.start + skipped };
         ranks = begin..begin + most;
@@ -217,7 +217,7 @@ fn pop(store: &mut Store, args: Args<'_, '_>, is_back: bool) -> Answer {
         found
     })?;
     Ok(match (count, &popped[..]) {
-        // A single one is no list of pairs.
+        // Without a count, the reply is a flat pair, even in RESP3.
         (None, [(member, score)]) => Reply::List(vec![Reply::bytes(member), Reply::Real(*score)]),
         _ => Reply::Scores(popped),
     })

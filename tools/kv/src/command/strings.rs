@@ -1,4 +1,4 @@
-//! Strings, which can be numbers.
+//! String and counter commands.
 
 use super::options::Unit;
 use super::{ALL, Answer, Args, Command, Error, ONE, PAIRS, REPLY_BYTES_MAX, free, is, read, real, span, whole, write};
@@ -6,7 +6,7 @@ use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
-/// The longest value, in bytes: that of an entry, less what else is in it.
+/// The maximum string size. A value must fit into one log entry.
 const BYTES_MAX: usize = 32 << 20;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -33,7 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     free("getex", -2, ONE, get_and_keep),
     read("mget", -2, ALL, |store, args| {
-        // The same key may be named often.
+        // The same key may be listed many times.
         let mut bytes = 0;
         let mut one = |key: &&[u8]| {
             let text = text(store, key).unwrap_or_default();
@@ -149,7 +149,7 @@ fn get_and_keep(store: &mut Store, args: Args<'_, '_>) -> Answer {
 fn range(store: &Store, args: Args<'_, '_>) -> Answer {
     let (first, last) = (whole(args[1])?, whole(args[2])?);
     let text = text(store, args[0])?.unwrap_or_default();
-    // An end before the first byte is the first byte.
+    // As in Redis, an end index before the start of the string is clamped to the first byte.
     let is_before = last < 0 && last.saturating_add(text.len() as i64) < 0 && !(first < 0 && first > last);
     Ok(Reply::bytes(&text[span(first, if is_before { 0 } else { last }, text.len())]))
 }
@@ -175,13 +175,13 @@ fn add(store: &mut Store, key: &[u8], more: i64) -> Answer {
     Ok(Reply::Whole(sum))
 }
 
-/// The sum of two numbers as text, without an exponent.
+/// Adds two numbers given as text, and formats the sum without an exponent.
 pub(super) fn sum(first: &[u8], second: &[u8]) -> Result<Vec<u8>, Error> {
     let sum = real(first)? + real(second)?;
     if !sum.is_finite() {
         return Err(Error::new("ERR increment would produce NaN or Infinity"));
     }
-    // Otherwise a tenth and two tenths would be a little more than three.
+    // Use decimal arithmetic if possible, so that 0.1 + 0.2 is exactly 0.3.
     let exact =
         number::decimal(first).zip(number::decimal(second)).and_then(|(first, second)| first.checked_add(second));
     Ok(exact.map_or_else(|| format!("{sum}"), number::decimal_text).into_bytes())

@@ -1,14 +1,14 @@
-//! Replies as values of Lua, and back.
+//! Conversions between replies and Lua values.
 
 use mlua::{Lua, Table, Value};
 
 use crate::resp::number;
 use crate::resp::reply::Reply;
 
-/// How deep lists in a reply may be.
+/// The maximum nesting depth of a reply.
 const DEPTH_MAX: usize = 32;
 
-/// Bytes that are left for words: each takes some, even if it is empty.
+/// The remaining byte budget of a command or reply. Each element has a fixed overhead, even if it is empty.
 pub(crate) struct Room(pub(crate) usize);
 
 impl Room {
@@ -19,7 +19,7 @@ impl Room {
     }
 }
 
-/// The error behind those of callbacks.
+/// Unwraps callback errors to their root cause.
 pub(crate) fn cause(error: &mlua::Error) -> &mlua::Error {
     match error {
         mlua::Error::CallbackError { cause: deeper, .. } => cause(deeper),
@@ -27,7 +27,7 @@ pub(crate) fn cause(error: &mlua::Error) -> &mlua::Error {
     }
 }
 
-/// Holds one reference at a time: the bindings have room for 8,000.
+/// Builds a Lua array, holding one reference at a time: mlua is limited to 8,000.
 pub(crate) fn list(lua: &Lua, values: impl Iterator<Item = mlua::Result<Value>>) -> mlua::Result<Value> {
     let table = lua.create_table_with_capacity(values.size_hint().0, 0)?;
     for (index, value) in (1..).zip(values) {

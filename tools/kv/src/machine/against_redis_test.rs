@@ -1,4 +1,4 @@
-//! The same commands, by chance, for a real Redis and for this store: all replies must be the same.
+//! Differential test: sends the same random commands to a real Redis and to this store, and compares the replies.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ use crate::script::interpreter;
 use crate::script::running::Limit;
 use crate::script::sandbox::Sandbox;
 
-/// A Redis of its own, that ends with this.
+/// A Redis process that is stopped on drop.
 struct Redis {
     process: Child,
     stream: BufReader<TcpStream>,
@@ -56,7 +56,7 @@ impl Redis {
     }
 }
 
-/// A reply as its bytes say.
+/// A parsed RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Told {
     Line(String),
@@ -84,7 +84,7 @@ impl Told {
         }
     }
 
-    /// Without the order that it has by chance.
+    /// Sorts a reply whose order is unspecified.
     fn sorted(self, step: usize) -> Self {
         let Self::List(Some(list)) = self else { return self };
         let mut parts: Vec<Vec<Self>> = list.chunks(step).map(<[Self]>::to_vec).collect();
@@ -93,9 +93,8 @@ impl Told {
     }
 }
 
-/// Commands to choose from; `K` is a key, `M` a member or value, `N` a number, `F` one with a fraction, `R` an end of a range of
-/// scores, and `L` one of names,
-/// which make sense only where all scores are the same. `T` is a time in seconds.
+/// Command templates. `K` is a key, `M` a member or value, `N` an integer, `F` a float, `T` a time in seconds, `R` a
+/// score bound, and `L` a lexicographic bound, which is only meaningful if all scores are equal.
 const LINES: &str = "\
 GET K|SET K M|SET K N|SET K M NX|SET K M XX GET|SET K M EX T|SET K N KEEPTTL|SETNX K M|SETEX K T M|GETSET K M|GETDEL K|GETEX K PERSIST
 GETEX K PX 100000|MGET K K K|MSET K M K N|MSETNX K M K M|APPEND K M|STRLEN K|GETRANGE K N N|SETRANGE K N M|INCR K|DECR K|INCRBY K N
@@ -112,7 +111,7 @@ ZRANGE names L L BYLEX|ZADD names 0 M 0 M|ZREVRANGE K N N WITHSCORES|ZRANGEBYSCO
 ZREVRANGEBYLEX names L L LIMIT 0 3|ZREMRANGEBYRANK K N N|ZREMRANGEBYSCORE K R R|ZREMRANGEBYLEX names L L|ZPOPMIN K|ZPOPMAX K 2|SPOP K 0|SRANDMEMBER K 0
 TOUCH K K|UNLINK K|GET|SET K|SET K M EX|NOTHING K M|LPOP K M|ZADD K M M|EXPIRE K M|SETRANGE K -1 M|GETRANGE K M N|EXPIRETIME M|DBSIZE";
 
-/// A Redis, or a line that says that there is none.
+/// Starts a Redis, or prints that none is installed.
 fn start() -> Option<Redis> {
     let redis = Redis::start();
     if redis.is_none() {

@@ -1,9 +1,9 @@
-//! The store in a file.
+//! The checkpoint format.
 //!
-//! A checkpoint is a version, the store's time, its [layout](crate::store::layout), what it knows about transactions across
-//! groups, locks, replies that may be asked for again, and each key with what it holds. Integers are little-endian.
-//! Version 1 had only the time and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 has the
-//! latest time after the store's time; it is written only while they differ, since 3b0b169 reads no more than version 4.
+//! A checkpoint has a version, the group's time, the [layout](crate::store::layout), the two-phase commit state, the
+//! locks, the deduplication table, and each key with its value. Integers are little-endian. Version 1 had only the time
+//! and the keys, version 2 no staged transactions, and version 3 no layout. Version 5 adds the highest time so far
+//! after the current time. It is written only while the two differ, since release 3b0b169 reads up to version 4.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
@@ -24,10 +24,10 @@ use crate::store::table::Table;
 use crate::store::value::{Set, Value};
 
 const VERSION: u8 = 5;
-/// After so many keys, the writer lets go of them.
+/// The writer releases its reference to the snapshot's keys in batches of this size.
 const KEYS_AT_ONCE: usize = 1024;
 
-/// All keys at one moment.
+/// A point-in-time snapshot of the state machine.
 pub(crate) struct Frozen {
     pub(crate) keys: Keyspace,
     pub(crate) now_ms: u64,
@@ -49,7 +49,7 @@ fn put_count(out: &mut dyn Write, count: usize) -> io::Result<()> {
 
 fn put_head(out: &mut dyn Write, key: &[u8], deadline_ms: Option<u64>, version: u64) -> io::Result<()> {
     put(out, key)?;
-    // Nobody lives in 1970.
+    // 0 means no deadline.
     out.write_all(&deadline_ms.unwrap_or(0).to_le_bytes())?;
     out.write_all(&version.to_le_bytes())
 }
@@ -77,7 +77,7 @@ fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
     put_value(out, &item.value)
 }
 
-/// Between nodes, an item has the bytes that it has in a checkpoint.
+/// Nodes exchange items in the checkpoint encoding.
 impl Serialize for Item {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut bytes = Vec::new();
@@ -205,7 +205,7 @@ fn count(input: &mut dyn Read) -> io::Result<u32> {
     number(input).map(u32::from_le_bytes)
 }
 
-/// Reads so many bytes, without trust in the number.
+/// Reads `len` bytes. `len` is untrusted, so the preallocation is capped.
 fn take(input: &mut dyn Read, len: u32) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(len.min(32 << 20) as usize);
     let read = input.take(len.into()).read_to_end(&mut bytes)?;

@@ -1,8 +1,8 @@
-//! The keys of a group at one index, in pieces, for a backup.
+//! A snapshot of a group's keys at one log index, read in chunks for a backup.
 //!
-//! Dumps of all groups are a consistent *cut* if they were all current at one moment, no transaction was staged then, and the
-//! prepared parts of transactions that were not committed are undone. A group whose [`Summary`] is the same in two linearizable
-//! reads has not changed between them; so two equal rounds of summaries prove the first condition.
+//! The dumps of all groups form a consistent *cut* if all were current at one moment, no transaction was staged then,
+//! and prepared parts of uncommitted transactions are rolled back. A group with the same [`Summary`] in two
+//! linearizable reads did not change in between, so two equal rounds of summaries prove the first condition.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,15 @@ use crate::resp::words::{Slices, join, split, unpack};
 use crate::store::keyspace::Keyspace;
 use crate::store::value::{Set, Type, Value};
 
-/// A piece ends at so many elements or bytes, and a chunk at so many bytes, unless a single element is longer.
+/// Size limits of pieces and chunks. A single large element may exceed them.
 const PIECE_ELEMENTS: usize = 1024;
 const PIECE_BYTES: usize = 128 << 10;
 const CHUNK_BYTES: usize = 512 << 10;
 
-/// A string, or consecutive elements of a collection. Backups store this.
+/// A string, or consecutive elements of a collection: the unit of the backup format.
 ///
-/// Its bytes are [joined](join) words: a head, the key, and the elements. The head has the type (1), whether the piece is the
-/// key's last (1), the deadline or 0 (8), and the number of elements before it (8).
+/// Encoded as [length-prefixed](join) strings: a header, the key, and the elements. The header has the type (1 byte),
+/// whether this is the key's last piece (1), the deadline or 0 (8), and the number of preceding elements (8).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Piece<'a> {
     pub(crate) key: &'a [u8],
@@ -32,7 +32,7 @@ pub(crate) struct Piece<'a> {
     pub(crate) deadline_ms: Option<u64>,
     pub(crate) offset: u64,
     pub(crate) is_last: bool,
-    /// As the arguments of `SET`, `HSET`, `RPUSH`, `SADD` or `ZADD`.
+    /// The elements, as arguments of `SET`, `HSET`, `RPUSH`, `SADD` or `ZADD`.
     pub(crate) words: Slices<'a>,
 }
 
@@ -70,19 +70,19 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// What a dump's group knew about transactions.
+/// A group's log index, key count and transaction state at the time of a dump.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Summary {
     index: u64,
     pub(crate) keys: u64,
     has_staged: bool,
-    /// With their homes.
+    /// The prepared transactions, each with its home group.
     prepared: Vec<(TransactionId, GroupId)>,
     committed: BTreeSet<TransactionId>,
 }
 
-/// Given two consecutive rounds of summaries of all groups, returns the transactions that each group's later dump must undo.
-/// `None` if these dumps are no cut.
+/// Given two consecutive rounds of summaries of all groups, returns the transactions that each group's later dump must
+/// roll back. `None` if the dumps are not a consistent cut.
 pub(crate) fn cut(earlier: &[Summary], later: &[Summary]) -> Option<Vec<Vec<TransactionId>>> {
     let is_committed = |(id, home): &&(TransactionId, GroupId)| {
         later.get((*home as usize).wrapping_sub(1)).is_some_and(|home| home.committed.contains(id))
@@ -94,16 +94,16 @@ pub(crate) fn cut(earlier: &[Summary], later: &[Summary]) -> Option<Vec<Vec<Tran
 }
 
 pub(crate) struct Dump {
-    /// Those that were not read yet.
+    /// The keys that have not been read yet.
     keys: Keyspace,
     ledger: Ledger,
     now_ms: u64,
-    /// How many elements of the first key were read.
+    /// The number of elements already read from the first key.
     offset: usize,
 }
 
 impl Machine {
-    /// Takes no time.
+    /// Takes a copy-on-write snapshot, which is cheap.
     pub(crate) fn dump(&self) -> (Summary, Dump) {
         let (store, ledger) = (&self.store, &self.ledger);
         let committed = ledger.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
@@ -118,7 +118,7 @@ impl Machine {
     }
 }
 
-/// Joins the words of some elements, from one on. Returns how many elements these are.
+/// Appends up to one piece of elements, starting at `offset`. Returns their number.
 fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
     let mut count = 0;
     let mut add = |words: &[&[u8]]| {
@@ -143,7 +143,7 @@ fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
 }
 
 impl Dump {
-    /// Gives the keys of these transactions back what they held before. Call it before the first chunk.
+    /// Rolls back these prepared transactions. Must be called before the first chunk is read.
     pub(crate) fn undo(&mut self, transactions: &[TransactionId]) {
         for (key, item) in transactions.iter().filter_map(|id| self.ledger.finish(*id)).flat_map(|part| part.before) {
             match item {
@@ -153,7 +153,7 @@ impl Dump {
         }
     }
 
-    /// The next pieces; none at the end.
+    /// Returns the next encoded pieces, or an empty chunk at the end.
     pub(crate) fn next_chunk(&mut self) -> Vec<u8> {
         let (mut chunk, mut joined, mut done) = (Vec::new(), Vec::new(), 0);
         'keys: for (key, item) in self.keys.iter_from(0) {

@@ -1,10 +1,10 @@
-//! The entries of a store's log.
+//! The format of the store's log entries.
 //!
-//! An entry is a command: a version, what the leader adds (its time, and whether there is room), and the words, each after its
-//! length. In a transaction the first word has the versions of the watched keys, and each other one is a command, made of words in
-//! the same way. If it has several groups, its [order](super::ledger) comes before them.
+//! An entry is a version, flags, a timestamp and a command's length-prefixed arguments. In a transaction, the first
+//! argument holds the versions of the watched keys, and each further argument is a command, encoded the same way. In a
+//! cross-group transaction, a [two-phase commit message](super::two_phase) precedes them.
 //!
-//! An entry of version 2 is only a head: it sets the time back. It is the only one that 3b0b169 does not know.
+//! A version 2 entry is only a header, and sets the group's time back. Release 3b0b169 knows all other entries.
 
 use synod::Format;
 
@@ -19,37 +19,37 @@ use crate::store::layout::Layout;
 
 const ENTRY_VERSION: u8 = 1;
 pub(super) const SET_BACK_VERSION: u8 = 2;
-/// Entries that set the time back, and checkpoints after them.
+/// The format version of entries that set the time back, and of checkpoints taken after them.
 pub(crate) const FORMAT_VERSION: u32 = 2;
 pub(super) const FORMAT: Format = Format::new("synod-kv", FORMAT_VERSION);
-/// The longest entry: a little less than the log takes.
+/// The maximum entry size: slightly below the engine's limit.
 pub(crate) const ENTRY_BYTES_MAX: usize = 63 << 20;
-/// Version, flags and time.
+/// Header size: version, flags and timestamp.
 pub(super) const ENTRY_HEAD: usize = 10;
-/// The answer goes to a client that speaks RESP3.
+/// Encode the reply in RESP3.
 pub(super) const FLAG_THREE: u8 = 1;
-/// The leader's store is full: commands that need room have no effect.
+/// The leader is at its memory limit: commands that need more memory fail.
 pub(super) const FLAG_FULL: u8 = 2;
-/// The words are commands, which take effect together.
+/// The arguments are the commands of a transaction.
 pub(super) const FLAG_TOGETHER: u8 = 4;
-/// They are part of a transaction that has other groups too.
+/// The entry is a step of a cross-group transaction.
 pub(super) const FLAG_ACROSS: u8 = 8;
-/// A [receipt](Receipt) comes before the words.
+/// A [`RequestId`] precedes the arguments.
 pub(super) const FLAG_NUMBERED: u8 = 16;
-/// A command that changes nothing leaves its key's version alone. Older entries lack this, and are replayed as they were executed.
+/// A no-op write keeps its key's version. Older entries lack the flag, and replay with their original behavior.
 pub(super) const FLAG_EXACT: u8 = 32;
-/// The writes of a script, which has found room for them. Only the leader looks at this.
+/// Exempt from the memory limit, such as a script's writes that were checked already. Not read on apply.
 pub(super) const FLAG_ADMITTED: u8 = 64;
-/// Its answer travels over the network, and may be [parked](super::parked). This has no effect on the state.
+/// The reply goes over the network, so it may be [parked](super::parked). Does not affect replicated state.
 pub(super) const FLAG_REMOTE: u8 = 128;
-/// The first word of an entry about the layout. It is no command; sent as a raw entry, it changes nothing in a store that is open.
+/// The first argument of a layout entry. Clients cannot send it as a command, and it has no effect on an open store.
 pub(super) const LAYOUT_NAME: &[u8] = b"synod.groups";
 
 impl Machine {
-    /// The entry for a command that [writes](crate::Command::writes). Its answer is the reply's bytes in this protocol.
+    /// Builds the log entry for a [write](crate::Command::writes) command. Its reply will be encoded in `protocol`.
     pub fn entry(words: &[&[u8]], protocol: Protocol) -> Vec<u8> {
         let flags = if protocol == Protocol::Three { FLAG_THREE } else { 0 };
-        // With room for a receipt.
+        // Reserve space for a request id.
         let bytes = ENTRY_HEAD + Receipt::BYTES + joined_len(words);
         let mut entry = Vec::with_capacity(bytes);
         entry.extend_from_slice(&[ENTRY_VERSION, flags]);
@@ -58,8 +58,8 @@ impl Machine {
         entry
     }
 
-    /// The entry for commands that take effect together, and for none of them if one of the `watched` keys has another
-    /// [version](Machine::version) than this. The answer is the list of their replies, or nothing.
+    /// Builds the log entry for a transaction. The reply is the array of the commands' replies. If a `watched` key no
+    /// longer has the given [version](Machine::version), no command runs and the reply is a null array.
     pub fn transaction<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], protocol: Protocol) -> Vec<u8> {
         let mut entry = Self::entry(&[], protocol);
         entry[1] |= FLAG_TOGETHER;
@@ -71,19 +71,19 @@ impl Machine {
         Self::entry(&[LAYOUT_NAME, &layout.encode()], Protocol::Two)
     }
 
-    /// A transaction that is not refused for lack of room, such as the writes of a script that has found room for them.
+    /// Builds a transaction that is exempt from the memory limit, such as a script's writes, checked already.
     pub(crate) fn admitted_transaction<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)]) -> Vec<u8> {
         let mut entry = Self::transaction(commands, watched, Protocol::Two);
         entry[1] |= FLAG_ADMITTED;
         entry
     }
 
-    /// The entry that sets the time back. All replicas must know [`FORMAT_VERSION`].
+    /// Builds the entry that sets the group's time back. All replicas must support [`FORMAT_VERSION`].
     pub(crate) fn set_back(now_ms: u64) -> Vec<u8> {
         [&[SET_BACK_VERSION, 0][..], &now_ms.to_le_bytes()].concat()
     }
 
-    /// The keys that an entry names.
+    /// The keys that an entry accesses or watches.
     pub(crate) fn keys_of(entry: &[u8]) -> Vec<&[u8]> {
         let Some((flags, _, words)) = decode(entry) else { return Vec::new() };
         if flags & (FLAG_TOGETHER | FLAG_ACROSS) == 0 {
@@ -93,7 +93,7 @@ impl Machine {
         part.map(|part| part.keys().collect()).unwrap_or_default()
     }
 
-    /// The entry for a group's part of a transaction across groups.
+    /// Builds the entry for one group's part of a cross-group transaction.
     pub(crate) fn part(
         order: &Order,
         commands: &[Vec<Vec<u8>>],
@@ -106,7 +106,7 @@ impl Machine {
         entry
     }
 
-    /// Gives an entry a number: repeated with it, it takes effect only once.
+    /// Adds a request id to an entry, so that retries are deduplicated.
     pub(crate) fn number(entry: &mut Vec<u8>, receipt: Receipt) {
         entry[1] |= FLAG_NUMBERED;
         entry.extend_from_slice(&receipt.encode());
@@ -117,7 +117,7 @@ impl Machine {
         entry[1] & FLAG_NUMBERED != 0
     }
 
-    /// An entry as the leader proposes it at this time.
+    /// Sets an entry's timestamp.
     pub(crate) fn at(mut entry: Vec<u8>, now_ms: u64) -> Vec<u8> {
         if let Some(time) = entry.get_mut(2..ENTRY_HEAD) {
             time.copy_from_slice(&now_ms.to_le_bytes());
@@ -125,25 +125,25 @@ impl Machine {
         entry
     }
 
-    /// Marks an entry for a group that has no room: commands that need some have no effect.
+    /// Marks an entry for a group at its memory limit: commands that need more memory fail.
     pub(crate) fn mark_full(entry: &mut [u8]) {
         if entry[1] & FLAG_ADMITTED == 0 {
             entry[1] |= FLAG_FULL;
         }
     }
 
-    /// Marks an entry from a node without a replica.
+    /// Marks an entry as submitted by a node that has no replica of the group.
     pub(crate) fn mark_remote(entry: &mut [u8]) {
         entry[1] |= FLAG_REMOTE;
     }
 
-    /// For an entry whose answer comes whole from the node that proposes it.
+    /// For an entry that is sent directly to the leader, which returns the full reply.
     pub(crate) fn unmark_remote(entry: &mut [u8]) {
         entry[1] &= !FLAG_REMOTE;
     }
 }
 
-/// Commands that take effect together if their watched keys have not changed.
+/// One group's part of a transaction: commands that run atomically if the watched keys are unchanged.
 pub(super) struct Part<'a> {
     watched: Vec<(&'a [u8], &'a [u8])>,
     pub(super) commands: Vec<Slices<'a>>,
@@ -190,7 +190,7 @@ pub(super) fn joined_words(entry: &[u8]) -> Option<&[u8]> {
     entry.get(ENTRY_HEAD + receipt..)
 }
 
-/// Flags, time and words of an entry.
+/// Returns an entry's flags, timestamp and arguments.
 pub(super) fn decode(entry: &[u8]) -> Option<(u8, u64, Slices<'_>)> {
     let head = entry.get(..ENTRY_HEAD)?;
     let (&[version, flags], time) = head.split_first_chunk()?;

@@ -1,26 +1,26 @@
-//! What a group knows about transactions across groups.
+//! Two-phase commit for cross-group transactions: a participant group's state, and the messages.
 //!
-//! Such a transaction has a part in each of its groups. One group is its home, where it is decided. In the others its part is
-//! *prepared*: it has taken effect, but its keys are locked, and what they held before is kept. Then the home's part is executed
-//! and the decision to commit recorded, both by one entry. After that the others are *finished*: the locks go, and, unless the
-//! transaction was committed, so do the effects.
+//! A transaction has one *part* in each participant. One participant, the *home*, stores the commit decision. The
+//! others first *prepare*: they execute their part, lock its keys and keep an undo log. A single entry then executes
+//! the home's part and records the commit. Finally the others *finish*: they unlock, and roll back on abort.
 //!
-//! That takes a round of the log for each group. So the first try *stages* all parts at once, the home's too: they are prepared,
-//! and the home notes who the others are. Once all are durable the transaction is committed, and its client has its answer; the
-//! home *decides* afterwards. If nobody tells it to, it *probes* the others, and commits if all have their parts.
+//! That costs one consensus round per group, so the first attempt *stages* (prepares) all parts in parallel, and the
+//! home records the participants. Once all parts are durable, the transaction is implicitly committed and the client
+//! gets its reply; the home *decides* afterwards. If the coordinator fails first, the home *probes* the participants,
+//! and commits if all have staged.
 //!
-//! Whoever finds locks that nobody seems to release *asks* the home. What is neither staged nor decided there by then is aborted, so a client or
-//! server that is gone blocks nobody.
+//! A participant with apparently abandoned locks asks the home to *resolve* the transaction. The home aborts it unless
+//! it is staged or decided, so a failed coordinator blocks nobody.
 //!
 //! Invariants:
-//! - An entry that prepares is proposed once, or again only after the group has answered that it had no effect. Proposed twice, it
-//!   could come after its transaction is finished.
-//! - A group that was probed in vain never stages that part, and no staged part is committed before the home has decided. So if
-//!   the client has seen all parts staged, every probe that counts finds them.
-//! - Nothing is forgotten that matters to somebody. A decision to commit stays until all others are finished; and if others than
-//!   its client have finished them, until the time that its entries name, by the home's log. One to abort stays until then too, as
-//!   the entry that commits is taken no longer. Who asks even later learns that nothing is known; a part that is still prepared
-//!   was not committed then.
+//! - A prepare is retried only after the group has responded that it had no effect. A duplicate could be applied after
+//!   the transaction has finished.
+//! - After a failed probe, the group never stages that part. No staged part is finished as committed before the home
+//!   has decided. So if the coordinator saw all parts staged, every probe that affects the decision finds them.
+//! - The home keeps a commit record until all participants have finished, and, if recovery finished them instead of the
+//!   coordinator, until the transaction's deadline in the home's log time. It keeps an abort record until that deadline
+//!   too; later commit entries are rejected anyway. A query after that gets `Forgotten`, which for a part that is still
+//!   prepared means aborted.
 
 use std::collections::BTreeMap;
 
@@ -29,32 +29,32 @@ use synod::GroupId;
 use crate::resp::words::{join, unpack};
 use crate::store::keyspace::Item;
 
-/// Names a transaction. No two have the same.
+/// A globally unique transaction id.
 pub(crate) type TransactionId = u128;
 
-/// A part that has taken effect and may have to be undone.
+/// A part that has been executed and may have to be rolled back.
 #[derive(Clone, Debug)]
 pub(crate) struct Prepared {
     pub(crate) home: GroupId,
     pub(crate) until_ms: u64,
-    /// The keys, which are locked, with what they held before.
+    /// The locked keys, with their previous values.
     pub(crate) before: Vec<(Vec<u8>, Option<Item>)>,
 }
 
-/// What was decided in the transaction's home.
+/// A transaction's record in its home group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Nothing yet: it depends on whether these groups have their parts.
+    /// Undecided: the transaction commits if these groups have staged their parts.
     Staged { others: Vec<GroupId>, until_ms: u64 },
     Committed {
-        /// The groups that are to be finished.
+        /// The groups that have yet to finish.
         others: Vec<GroupId>,
-        /// What the home has answered.
+        /// The home's encoded response, in case the coordinator missed it.
         answer: Vec<u8>,
         until_ms: u64,
     },
     Aborted {
-        /// Until then it could be committed.
+        /// The transaction's deadline. Until then, a late commit entry could still arrive.
         until_ms: u64,
     },
 }
@@ -67,12 +67,10 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Whether one of these keys is locked.
     pub(crate) fn locks_any<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> bool {
         !self.locks.is_empty() && keys.into_iter().any(|key| self.locks.contains_key(key))
     }
 
-    /// Whether any key is locked.
     pub(crate) fn has_locks(&self) -> bool {
         !self.locks.is_empty()
     }
@@ -82,7 +80,7 @@ impl Ledger {
         self.prepared.insert(id, part);
     }
 
-    /// Releases a part's locks, and returns what its keys held before.
+    /// Releases a part's locks, and returns the part with its undo log.
     pub(crate) fn finish(&mut self, id: TransactionId) -> Option<Prepared> {
         let part = self.prepared.remove(&id)?;
         for (key, _) in &part.before {
@@ -91,7 +89,7 @@ impl Ledger {
         Some(part)
     }
 
-    /// What was decided about a transaction of this home, if that can still be said. If nothing was, it is aborted.
+    /// At the home: returns the transaction's record, and aborts it if there is none. `None` after its deadline.
     pub(crate) fn ask(&mut self, id: TransactionId, until_ms: u64, now_ms: u64) -> Option<&Decision> {
         self.decided.retain(|_, of| match of {
             Decision::Committed { others, until_ms, .. } => !others.is_empty() || *until_ms >= now_ms,
@@ -104,10 +102,10 @@ impl Ledger {
         self.decided.get(&id)
     }
 
-    /// Ends the doubt about a staged transaction of this home. Returns whether there was any.
+    /// At the home: decides a staged transaction. Returns false if the transaction is not in the staged state.
     pub(crate) fn decide(&mut self, id: TransactionId, is_committed: bool) -> bool {
         let Some(Decision::Staged { others, until_ms }) = self.decided.get(&id).cloned() else { return false };
-        // The replies went to the client when the parts were staged.
+        // The coordinator got the replies when the parts were staged.
         let answer = Told::Done(Vec::new()).encode();
         let decision = if is_committed {
             Decision::Committed { others, answer, until_ms }
@@ -118,7 +116,7 @@ impl Ledger {
         true
     }
 
-    /// All other groups of a committed transaction are finished.
+    /// Records that all participants have finished, or deletes the record if `is_forgotten`.
     pub(crate) fn settle(&mut self, id: TransactionId, is_forgotten: bool) {
         if is_forgotten {
             self.decided.remove(&id);
@@ -130,34 +128,34 @@ impl Ledger {
 
 // ---- entries ----
 
-/// What an entry does about a transaction.
+/// A step of two-phase commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Executes a part, to be finished once the home has decided.
+    /// Executes and locks a part until the home has decided.
     Prepare { home: GroupId },
-    /// Executes the home's part, and so commits.
+    /// Executes the home's part, and commits.
     Commit { others: Vec<GroupId> },
-    /// Ends a prepared part.
+    /// Unlocks a prepared part, and rolls it back unless committed.
     Finish { is_committed: bool },
-    /// Answers how the home has decided; if it has not, it aborts.
+    /// Returns the home's decision. Aborts a transaction that is neither staged nor decided.
     Ask,
-    /// All others are finished. If nobody will ask about it any more, it is forgotten.
+    /// All participants have finished. `is_forgotten` deletes the record: nobody will query it again.
     Settle { is_forgotten: bool },
-    /// Executes a part at the same time as all others. Only the home is told the `others`.
+    /// Prepares a part in parallel with the others. Only the home's entry lists the `participants`.
     Stage { home: GroupId, others: Vec<GroupId> },
-    /// Answers whether the part is staged; if it is not, it never will be.
+    /// Returns whether the part is staged. If not, prevents it from ever being staged.
     Probe,
-    /// Decides a staged transaction and finishes the home's part. Answers like [`Act::Ask`]: somebody may have decided before.
+    /// Decides a staged transaction and finishes the home's part. Returns the decision, which may be an earlier one.
     Decide { is_committed: bool },
 }
 
-/// The first word of an entry about a transaction.
+/// The first argument of a cross-group transaction's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Order {
     pub(crate) id: TransactionId,
-    /// Until when it may be committed, by the home's log.
+    /// The commit deadline, in the home's log time.
     pub(crate) until_ms: u64,
-    /// One command that fails undoes all.
+    /// A failed command aborts the transaction.
     pub(crate) is_strict: bool,
     pub(crate) act: Act,
 }
@@ -203,22 +201,22 @@ impl Order {
     }
 }
 
-/// What a group answers to such an entry.
+/// A group's response to a [`TwoPhaseMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Told {
-    /// It is done. The replies of the part's commands, each as a client gets it.
+    /// Success, with the RESP-encoded replies to the part's commands.
     Done(Vec<Vec<u8>>),
-    /// It had no effect: another transaction has locked a key.
+    /// No effect: another transaction has locked a key.
     Locked,
-    /// It had no effect: a key has changed.
+    /// No effect: a watched key has changed.
     Changed,
-    /// It had no effect: a command has failed, with this reply.
+    /// No effect: a command failed with this reply.
     Failed(Vec<u8>),
-    /// It had no effect: the transaction was aborted, or has taken too long.
+    /// No effect: the transaction was aborted, or is past its deadline.
     Aborted,
-    /// Nothing is known about it any more.
+    /// The group no longer has a record of the transaction.
     Forgotten,
-    /// It is staged, and the home has yet to decide.
+    /// The transaction is staged, and the home has not decided yet.
     Undecided,
 }
 

@@ -1,9 +1,9 @@
-//! The memory that the groups of a node share.
+//! The memory limit that a node's groups share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// A limit for the keys of several [`Machine`](crate::Machine)s together. Its clones are the same limit.
+/// A combined memory limit for the keys of several [`Machine`](crate::Machine)s. Clones share the limit.
 #[derive(Clone, Debug)]
 pub struct MemoryLimit {
     bytes_max: usize,
@@ -11,13 +11,13 @@ pub struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    /// Once the keys take up so many bytes of memory, commands that need more are refused.
+    /// Creates a limit. Once the keys use `bytes_max` of memory, commands that need more are rejected.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, used: Arc::default() }
     }
 }
 
-/// One group's part of the used memory.
+/// One group's contribution to the memory usage.
 #[derive(Debug)]
 pub(super) struct Share {
     limit: MemoryLimit,
@@ -36,7 +36,7 @@ impl Share {
         }
     }
 
-    /// Whether the limit is reached if this group has so many bytes.
+    /// Whether the limit is reached if this group uses `bytes`.
     pub(super) fn is_full(&self, bytes: usize) -> bool {
         self.limit.used.load(Ordering::Relaxed) - self.bytes + bytes >= self.limit.bytes_max
     }

@@ -1,27 +1,27 @@
-//! Long answers for nodes without a replica. The engine carries only 1 MiB of answers per batch to such a node, so every replica
-//! keeps the rest for a while, and the node fetches it from any of them.
+//! Large replies for nodes without a replica. The engine returns at most 1 MiB of responses per batch to such a node,
+//! so every replica *parks* (briefly caches) the excess, and the node fetches it from any replica.
 
 use std::collections::BTreeMap;
 
 use super::Machine;
 
-/// The answer in place of a parked one. No reply begins like this.
+/// Sent in place of a parked reply. No RESP reply starts with this byte.
 pub(crate) const PARKED_ANSWER: &[u8] = &[0xfe];
-/// The answers to a batch that are sent as they are.
+/// The reply bytes per batch that are sent inline.
 const SENT_BYTES_MAX: usize = 512 << 10;
 const BYTES_MAX: usize = 256 << 20;
-/// Longer than a node waits for a replica.
+/// Must exceed the time that a node waits for a replica.
 const LIFE_MS: u64 = 6_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Parked {
-    /// By the entry's index: the answer, and when a sweep first saw it.
+    /// By log index: the reply, and when a sweep first saw it.
     answers: BTreeMap<u64, (Vec<u8>, Option<u64>)>,
     bytes: usize,
 }
 
 impl Parked {
-    /// The answer to send for an entry. `sent_bytes` counts those of its batch.
+    /// Returns `answer`, or parks it and returns the marker. `sent_bytes` counts the batch's inline replies.
     pub(super) fn answer(&mut self, index: u64, answer: Vec<u8>, sent_bytes: &mut usize) -> Vec<u8> {
         if *sent_bytes + answer.len() <= SENT_BYTES_MAX {
             *sent_bytes += answer.len();

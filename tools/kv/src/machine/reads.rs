@@ -1,4 +1,4 @@
-//! A client's commands that only read, on their way to a group's shard.
+//! Batches of read-only commands, executed on a group's shard.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,10 @@ use super::{LOCKED, Machine, PREFETCHED};
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::words::{join, joined_len, split};
 
-/// After so many bytes of replies, the remaining reads wait until those are sent.
+/// Once the replies exceed this size, the remaining reads are deferred until those replies are sent.
 const OUT_BYTES_MAX: usize = 1 << 20;
 
-/// Commands in one piece of memory: it is costly to free many on another thread.
+/// Commands packed into one buffer, because freeing many allocations on another thread is expensive.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Reads {
     joined: Vec<u8>,
@@ -33,12 +33,12 @@ impl Reads {
         self.len += 1;
     }
 
-    /// Whether it has as many commands as it says, when it comes from another node.
+    /// Checks `len` against the buffer, for a value received from another node.
     pub(crate) fn is_whole(&self) -> bool {
         split(&self.joined).count() == self.len
     }
 
-    /// Removes the first commands.
+    /// Removes the first `count` commands.
     pub(crate) fn skip(&mut self, count: usize) {
         let bytes: usize = split(&self.joined).take(count).map(|command| 4 + command.len()).sum();
         self.joined.drain(..bytes);
@@ -46,8 +46,8 @@ impl Reads {
     }
 }
 
-/// Executes the reads of several clients. Each gets replies until one finds a locked key, or until all replies together are
-/// long and it has one. Returns their replies, and the reads that are left.
+/// Executes the reads of several clients, and returns each client's replies and remaining reads. A client stops at a
+/// locked key, or, after at least one reply, when the total exceeds [`OUT_BYTES_MAX`].
 pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
     let commands: Vec<&[u8]> = clients.iter().flat_map(|(reads, _)| split(&reads.joined)).collect();
     let (mut first, mut fetched, mut bytes) = (0, 0, 0);
@@ -69,7 +69,7 @@ pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Proto
             done += 1;
         }
         (first, bytes) = (first + reads.len, bytes + out.len());
-        // The next client's replies are likely as long.
+        // The next client's replies probably have a similar size.
         let next = Vec::with_capacity(out.len().min(4096));
         replies.push((std::mem::replace(&mut out, next), done));
     }

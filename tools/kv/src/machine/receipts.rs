@@ -1,25 +1,25 @@
-//! Entries that a server may repeat by itself, beyond the engine's own retries. Servers of 3b0b169 number all their writes.
+//! Deduplicates entries that a server retries outside the engine. Servers of release 3b0b169 use this for all writes.
 //!
-//! Such an entry carries a number, and the server's lowest number without an answer. The group keeps its replies from that number
-//! on. A repeated entry gets the kept reply; one below that number has no effect.
+//! Each such entry carries a request id and the server's lowest unacknowledged id. The group caches replies from that
+//! watermark on. A retry gets the cached reply; a request below the watermark is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 
 use smallvec::SmallVec;
 
-/// The most servers whose replies a group keeps. One that starts again counts as new.
+/// The maximum number of servers with cached replies. A restarted server counts as a new one.
 const SERVERS_MAX: usize = 100;
-/// Longer replies are not kept: who repeats such an entry learns only that it was done.
+/// Longer replies are not cached: a retry only learns that the entry was executed.
 const REPLY_BYTES_MAX: usize = 4 << 10;
 
-/// The number of an entry.
+/// Identifies an entry across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Receipt {
-    /// Chosen by chance when the server started.
+    /// Chosen at random when the server starts.
     pub(crate) server: u64,
     pub(crate) number: u64,
-    /// The server has the answers to all before this one.
+    /// The server has received the replies to all requests below this number.
     pub(crate) settled: u64,
 }
 
@@ -41,25 +41,24 @@ impl Receipt {
     }
 }
 
-/// What a group keeps of a server's entries.
+/// The cached replies for one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Replies {
     pub(crate) settled: u64,
-    /// The index of the last entry.
+    /// The log index of the server's last entry, for LRU eviction.
     pub(crate) used: u64,
     pub(crate) replies: BTreeMap<u64, SmallVec<[u8; 16]>>,
 }
 
-/// The replies that a group keeps, by server.
+/// A group's cached replies, by server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Receipts(pub(crate) BTreeMap<u64, Replies>);
 
-/// Whether an entry is new.
 pub(crate) enum Seen {
     New,
-    /// It was executed, with this reply.
+    /// Already executed, with this reply.
     Before(Vec<u8>),
-    /// Nobody waits for it any more.
+    /// Below the watermark: the server no longer waits for the reply.
     Late,
 }
 
@@ -93,15 +92,15 @@ impl Receipts {
     }
 }
 
-/// The numbers that a server has given out.
+/// Allocates a server's request ids, and tracks its watermark.
 #[derive(Debug)]
 pub(crate) struct Numbers {
     server: u64,
-    /// The next one, and those with which clients wait.
+    /// The next number, and the unacknowledged numbers.
     state: Mutex<(u64, BTreeSet<u64>)>,
 }
 
-/// A number whose entry may still be repeated.
+/// Acknowledges a request id on drop. Until then, the entry may be retried.
 pub(crate) struct Number<'a>(&'a Numbers, u64);
 
 impl Drop for Number<'_> {
@@ -119,14 +118,14 @@ impl Numbers {
         self.state.lock().expect("nobody panics with it")
     }
 
-    /// Numbers an entry, for as long as the result lives.
+    /// Adds a new request id to `entry`.
     pub(crate) fn give(&self, entry: &mut Vec<u8>) -> Number<'_> {
         let receipt = self.next();
         super::Machine::number(entry, receipt);
         Number(self, receipt.number)
     }
 
-    /// The next number. It counts as unanswered until [`settle`](Self::settle).
+    /// Allocates a request id, which holds back the watermark until [`acknowledge`](Self::acknowledge).
     pub(crate) fn next(&self) -> Receipt {
         let (next, waiting) = &mut *self.state();
         let number = *next;
@@ -150,7 +149,7 @@ mod tests {
     use crate::machine::Machine;
     use crate::resp::reply::Protocol;
 
-    /// Entries that are repeated until there is an answer, and copies of them that come much later.
+    /// Covers retries until a reply arrives, and duplicates that arrive much later.
     #[test]
     fn an_entry_takes_effect_once_however_often_it_comes() {
         let mut machine = Machine::new(usize::MAX);
@@ -169,7 +168,7 @@ mod tests {
             let mut entry = Machine::entry(&[b"incr", b"n"], Protocol::Two);
             let receipt = numbers.next();
             Machine::number(&mut entry, receipt);
-            // The answer may get lost, or the entry itself.
+            // Either the reply or the entry may be lost.
             while chance(3) {
                 if chance(2) {
                     execute(&entry);

@@ -2,7 +2,7 @@ use super::entry::ENTRY_HEAD;
 use super::receipts::Receipt;
 use super::*;
 
-/// Executes a line at this time, and returns the reply as a client of RESP2 gets it.
+/// Executes a command line at `now_ms`, and returns the RESP2 reply.
 fn run(machine: &mut Machine, now_ms: u64, line: &str) -> String {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
     let mut entry = Machine::entry(&words, Protocol::Two);

@@ -1,8 +1,8 @@
-//! The clients that wait for an element of a list or sorted set, in the order of their arrival.
+//! FIFO queues of the clients that are blocked on a list or sorted set.
 //!
-//! A waiter is *granted* a turn when its key has an element for it, after one for each earlier waiter. It then pops by an
-//! ordinary entry, and leaves. So the log alone decides who gets an element; waiters only decide who tries. They register at the
-//! group's leader again and again, with their first ticket, so the order survives a change of leader.
+//! A waiter gets a *grant* when its key has enough elements for it and all earlier waiters. It then pops with an
+//! ordinary entry, and deregisters. So the log alone decides who gets an element; the queue only decides who tries.
+//! Waiters periodically re-register at the leader with their original ticket, so the order survives a leader change.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::AssertUnwindSafe;
@@ -15,15 +15,15 @@ use crate::resp::words::Words;
 use crate::store::Store;
 use crate::store::value::Type;
 
-/// How long a waiter waits before it registers again.
+/// The interval at which a waiter re-registers.
 pub(crate) const RENEW_MS: u64 = 1_000;
-/// After this time, a waiter whose node is gone no longer holds up the others.
+/// A registration expires after this time, so a waiter on a failed node does not block the queue.
 const LEASE_MS: u64 = 2 * RENEW_MS;
 
-/// A waiter's place in all queues.
+/// A waiter's sort key in all queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ticket {
-    /// When its command arrived.
+    /// When the command arrived.
     pub(crate) since_us: u64,
     pub(crate) random: u64,
 }
@@ -31,10 +31,10 @@ pub(crate) struct Ticket {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Waiter {
     pub(crate) ticket: Ticket,
-    /// By priority.
+    /// In priority order.
     pub(crate) keys: Words,
     pub(crate) kind: Type,
-    /// Its command has just arrived. A key of another type then gives it a turn too, so that it gets the error.
+    /// First registration. A key of the wrong type then triggers a grant too, so that the client gets `WRONGTYPE`.
     pub(crate) is_new: bool,
 }
 
@@ -43,7 +43,7 @@ struct Registration {
     waiter: Waiter,
     expires_ms: u64,
     granted: Option<Vec<u8>>,
-    /// Gets the key of the grant.
+    /// Receives the granted key.
     notify: Option<AssertUnwindSafe<Sender<Vec<u8>>>>,
 }
 
@@ -65,7 +65,7 @@ impl Waiters {
         self.registered.is_empty()
     }
 
-    /// Grants as many turns as the key has elements.
+    /// Issues up to one grant per element of `key`, in ticket order.
     pub(super) fn grant(&mut self, store: &Store, key: &[u8]) {
         let Some(queue) = self.queues.get(key) else { return };
         let Some(item) = store.item(key) else { return };
@@ -105,7 +105,7 @@ impl Waiters {
 }
 
 impl Machine {
-    /// Registers a waiter, or renews its registration. The time is that of [`sweep`](Self::sweep).
+    /// Registers a waiter, or renews its registration. `now_ms` is monotonic time.
     pub(crate) fn wait(&self, waiter: Waiter, now_ms: u64, notify: Sender<Vec<u8>>) {
         let (waiters, Waiter { ticket, keys, kind, is_new }) = (&mut *self.waiters.borrow_mut(), waiter.clone());
         let previous = waiters.remove(ticket).and_then(|registration| registration.granted);
@@ -123,7 +123,7 @@ impl Machine {
         }
     }
 
-    /// Ends a registration. If the waiter has not used its turn, the next one gets it.
+    /// Deregisters a waiter. An unused grant passes to the next waiter.
     pub(crate) fn stop_waiting(&self, ticket: Ticket) {
         self.waiters.borrow_mut().leave(&self.store, ticket);
     }

@@ -1,24 +1,23 @@
-//! Bytes of RESP as they arrive, for the parser of `redis-protocol`.
+//! Buffers incoming RESP bytes for the parser of `redis-protocol`.
 //!
-//! That parser begins a frame again with each piece, and recurses into lists. So it gets the elements of a list one at a time:
-//! the cost then does not depend on how small the pieces are, and no list may be within another.
+//! That parser restarts an incomplete frame on each read, and recurses into arrays. So it is given one array element at
+//! a time: the cost is then independent of fragmentation, and nested arrays are rejected.
 
 use redis_protocol::resp2::decode::decode_range;
 use redis_protocol::resp2::types::RangeFrame;
 
-/// The longest line.
+/// The maximum length of an inline command or an array header.
 pub(crate) const LINE_BYTES_MAX: usize = 64 << 10;
-/// The longest line with the length of a word.
+/// The maximum length of a bulk string's header.
 const LENGTH_BYTES_MAX: usize = 32;
 
 pub(crate) const BAD_LENGTH: &str = "invalid bulk length";
 const LONG_LINE: &str = "too big inline request";
 
-/// What has arrived.
 #[derive(Default)]
 pub(crate) struct Frames {
     buffer: Vec<u8>,
-    /// How much of the buffer is taken, and how much of the rest has no end of line.
+    /// The bytes consumed, and how many bytes after them are known to contain no newline.
     at: usize,
     looked: usize,
 }
@@ -26,7 +25,7 @@ pub(crate) struct Frames {
 impl Frames {
     pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.buffer.drain(..std::mem::take(&mut self.at));
-        // One long command must not cost its memory for the rest of the connection.
+        // Release the memory of a large command, instead of keeping it for the life of the connection.
         if self.buffer.is_empty() {
             self.buffer.shrink_to(LINE_BYTES_MAX);
         }
@@ -37,7 +36,7 @@ impl Frames {
         self.buffer.len() - self.at
     }
 
-    /// Takes a line, if all of it is there. Gives it without its end.
+    /// Consumes a line if it is complete, and returns it without the line ending.
     pub(crate) fn line(&mut self) -> Result<Option<&[u8]>, &'static str> {
         let rest = &self.buffer[self.at..];
         let Some(end) = rest[self.looked..].iter().position(|byte| *byte == b'\n') else {
@@ -49,8 +48,8 @@ impl Frames {
         Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
     }
 
-    /// Takes a word of at most so many bytes, if all of it is there. A longer one is refused before it comes, with the
-    /// error `if_longer`.
+    /// Consumes a bulk string if it is complete. A string above `bytes_max` fails with `if_longer` as soon as its
+    /// header arrives.
     pub(crate) fn word(&mut self, bytes_max: usize, if_longer: &'static str) -> Result<Option<&[u8]>, &'static str> {
         let rest = &self.buffer[self.at..];
         if rest.first().is_some_and(|kind| *kind != b'$') {
@@ -67,7 +66,7 @@ impl Frames {
     }
 }
 
-/// Whether the beginning of a word promises no more than so many bytes. The parser has no limits.
+/// Whether an incomplete bulk string can still be within `bytes_max`. The parser itself has no limits.
 fn may_fit(begun: &[u8], bytes_max: usize) -> bool {
     match begun.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') {
         None => begun.len() < LENGTH_BYTES_MAX,

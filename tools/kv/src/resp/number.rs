@@ -1,20 +1,20 @@
-//! Numbers as text, as Redis reads and writes them.
+//! Parses and formats numbers as Redis does.
 
-/// A whole number without spaces, plus signs or leading zeros, so that what is read can be written back the same.
+/// Parses a canonical integer, without spaces, a plus sign or leading zeros, so that it round-trips.
 pub(crate) fn whole(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_plain = matches!(digits.first(), Some(b'1'..=b'9')) || text == b"0";
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
-/// Any number that is not NaN.
+/// Parses any float except NaN.
 pub(crate) fn real(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let number: f64 = text.parse().ok()?;
     (!number.is_nan()).then_some(number)
 }
 
-/// The shortest text that reads as the same number.
+/// Formats a float as the shortest text that round-trips.
 pub(crate) fn text(number: f64) -> String {
     if !number.is_finite() {
         return if number > 0.0 { "inf".into() } else { "-inf".into() };
@@ -23,7 +23,7 @@ pub(crate) fn text(number: f64) -> String {
     let (digits, exponent) = short.split_once('e').expect("it has an exponent");
     let exponent: i32 = exponent.parse().expect("it is a number");
     let count = digits.bytes().filter(u8::is_ascii_digit).count() as i32;
-    // Where the last digit stands.
+    // The decimal exponent of the last digit.
     let last = exponent - (count - 1);
     if last >= 0 && exponent < count + 7 || last < 0 && (last > -7 || exponent.abs() < 4) {
         format!("{number}")
@@ -37,7 +37,7 @@ pub(crate) fn text(number: f64) -> String {
 /// Decimal places of [`decimal`].
 const PLACES: usize = 17;
 
-/// A number with at most so many decimal places, as a multiple of the last one.
+/// Parses a number with at most [`PLACES`] decimal places as fixed-point.
 pub(crate) fn decimal(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
     let (whole, part) = text.split_once('.').unwrap_or((text, ""));
@@ -47,7 +47,7 @@ pub(crate) fn decimal(text: &[u8]) -> Option<i128> {
     digits.parse().ok()
 }
 
-/// The shortest text of such a number.
+/// Formats a fixed-point number from [`decimal`] without trailing zeros.
 pub(crate) fn decimal_text(number: i128) -> String {
     let digits = format!("{:0>1$}", number.unsigned_abs(), PLACES + 1);
     let (whole, part) = digits.split_at(digits.len() - PLACES);

@@ -1,4 +1,4 @@
-//! What a command answers, and its bytes on the way to a client.
+//! Replies, and their RESP encoding.
 
 use std::io::Write;
 
@@ -9,40 +9,40 @@ use serde::{Deserialize, Serialize};
 use crate::resp::Error;
 use crate::resp::number;
 
-/// The protocol that a client speaks: it says so with `HELLO`.
+/// The RESP version of a connection. A client selects it with `HELLO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Protocol {
-    /// RESP2, which every client knows.
+    /// RESP2, which every client supports.
     #[default]
     Two,
-    /// RESP3, which has types for maps, sets and numbers.
+    /// RESP3, which adds types for maps, sets and doubles.
     Three,
 }
 
-/// An answer.
+/// The reply to a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
-    /// A word, such as `OK`.
+    /// A constant simple string, such as `OK`.
     Word(&'static str),
-    /// A word that a script has chosen.
+    /// A simple string that is built at run time, such as a script's status reply.
     Status(String),
-    /// An error: a code in capitals, and the reason.
+    /// An error: an uppercase code, followed by the message.
     Error(String),
-    /// A whole number.
+    /// An integer.
     Whole(i64),
-    /// Any number.
+    /// A double; a bulk string in RESP2.
     Real(f64),
-    /// Bytes.
+    /// A bulk string.
     Bytes(Vec<u8>),
-    /// Nothing is there.
+    /// Null; the null bulk string in RESP2.
     Nothing,
-    /// Nothing is there, where there could be a list.
+    /// Null; the null array in RESP2.
     NoList,
-    /// Answers in order.
+    /// An array.
     List(Vec<Self>),
-    /// Answers in no order.
+    /// A set; an array in RESP2.
     Set(Vec<Self>),
-    /// Names, each followed by its value.
+    /// A map, as alternating keys and values; an array in RESP2.
     Map(Vec<Self>),
     /// Members of a sorted set with their scores.
     Scores(Vec<(Vec<u8>, f64)>),
@@ -58,12 +58,11 @@ impl Reply {
     /// `OK`.
     pub const OK: Self = Self::Word("OK");
 
-    /// How many there are.
     pub(crate) fn count(count: usize) -> Self {
         Self::Whole(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// 1 for yes, 0 for no.
+    /// 1 for true, 0 for false.
     pub(crate) fn is(so: bool) -> Self {
         Self::Whole(so.into())
     }
@@ -72,7 +71,7 @@ impl Reply {
         Self::Bytes(bytes.to_vec())
     }
 
-    /// The reply to `TIME`, at so many microseconds since 1970.
+    /// The reply to `TIME`, for a Unix time in microseconds.
     pub(crate) fn time(us: u64) -> Self {
         Self::List([us / 1_000_000, us % 1_000_000].map(|part| Self::Bytes(part.to_string().into_bytes())).into())
     }
@@ -91,9 +90,9 @@ impl Reply {
         out
     }
 
-    /// Reads a reply of [`Protocol::Two`]. Returns what comes after it, too; `None` if it is not whole.
+    /// Parses a RESP2 reply, and returns it with the remaining bytes. `None` if it is incomplete or malformed.
     pub fn read(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        // Lists are taken apart here, since the parser has one frame for both kinds of nothing.
+        // Parse arrays here, since `redis-protocol` does not distinguish the null array from the null string.
         if let Some(rest) = bytes.strip_prefix(b"*") {
             let (count, mut rest) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
             let count = number::whole(count.trim_ascii_end())?;
@@ -119,7 +118,7 @@ impl Reply {
         Some((reply, &bytes[taken..]))
     }
 
-    /// Appends its bytes.
+    /// Appends the reply's encoding to `out`.
     pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let is_new = protocol == Protocol::Three;
         let head = |out: &mut Vec<u8>, kind: char, number: usize| {
@@ -130,7 +129,7 @@ impl Reply {
             Self::Word(word) => {
                 [b"+", word.as_bytes(), b"\r\n"].into_iter().for_each(|part| out.extend_from_slice(part))
             }
-            // What a client has sent may be part of it, and must not end the line.
+            // The text may contain client input, which must not inject a line break.
             Self::Error(text) | Self::Status(text) => {
                 out.push(if matches!(self, Self::Error(_)) { b'-' } else { b'+' });
                 out.extend(text.bytes().map(|byte| if byte == b'\r' || byte == b'\n' { b' ' } else { byte }));

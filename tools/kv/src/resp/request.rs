@@ -1,31 +1,31 @@
-//! Commands as clients send them: lists of words with their lengths, or a line that a person has typed.
+//! Parses clients' commands: RESP arrays of bulk strings, or inline commands.
 //!
-//! Nothing is stored that is beyond a limit.
+//! Size limits are enforced before the data is buffered.
 
 use crate::resp::frames::{BAD_LENGTH, Frames};
 use crate::resp::words::Words;
 
-/// The longest word: a command must fit into one entry of the log.
+/// The maximum size of an argument: a command must fit into one log entry.
 pub(crate) const WORD_BYTES_MAX: usize = 32 << 20;
-/// The most words of a command, as in Redis.
+/// The maximum number of arguments, as in Redis.
 const WORDS_MAX: usize = 1 << 20;
-/// What all words of a command may take together.
+/// The maximum total size of a command's arguments.
 const BYTES_MAX: usize = 48 << 20;
 
-/// The limits before a client has logged in, as in Redis.
+/// The limits before a client has authenticated, as in Redis.
 const UNAUTHENTICATED_WORDS_MAX: usize = 10;
 const UNAUTHENTICATED_WORD_BYTES_MAX: usize = 16 << 10;
 
 const TOO_LONG: &str = "the command is too long";
 
-/// Takes bytes, and gives commands.
+/// An incremental command parser.
 #[derive(Default)]
 pub(crate) struct Requests {
     frames: Frames,
-    /// The command that is being read, and how many words it lacks.
+    /// The command being parsed, and the number of arguments still missing.
     words: Words,
     lacks: usize,
-    /// Words of the last command, last first, whose memory is used again.
+    /// Argument buffers of the previous command, in reverse order, for reuse.
     spare: Words,
     bytes: usize,
     is_unauthenticated: bool,
@@ -36,17 +36,17 @@ impl Requests {
         self.frames.push(bytes);
     }
 
-    /// Lowers the limits for the next commands, or lifts them again.
+    /// Selects the lower limits for unauthenticated clients, or the normal limits.
     pub(crate) fn set_unauthenticated(&mut self, is_unauthenticated: bool) {
         self.is_unauthenticated = is_unauthenticated;
     }
 
-    /// Bytes that have arrived and are in no command yet.
+    /// The number of bytes received but not parsed yet.
     pub(crate) fn unread(&self) -> usize {
         self.frames.unread()
     }
 
-    /// Takes back the command that was just given, unless it has much memory.
+    /// Reuses the buffers of the command that was just returned, unless they are large.
     pub(crate) fn recycle(&mut self, mut words: Words) {
         if self.spare.len() + words.capacity() <= 16 && words.iter().all(|word| word.capacity() <= 1024) {
             self.spare.extend(words.drain(..).rev());
@@ -54,10 +54,7 @@ impl Requests {
         }
     }
 
-    /// The next command, if all of it is there. An empty one asks for nothing.
-    ///
-    /// # Errors
-    /// What is wrong: nothing after it can be understood.
+    /// The next complete command, which may be empty. After an error, the stream cannot be parsed any further.
     pub(crate) fn next(&mut self) -> Result<Option<Words>, &'static str> {
         if self.lacks == 0 {
             let Some(line) = self.frames.line()? else { return Ok(None) };
@@ -88,8 +85,8 @@ impl Requests {
     }
 }
 
-/// Splits a line at its spaces. Words in quotes may have some, and `\n`, `\x00` and the like in double quotes. `None` if a quote
-/// does not end, or something follows it at once.
+/// Splits an inline command at whitespace. Quoted arguments may contain spaces, and double-quoted ones escapes such as
+/// `\n` and `\x00`. `None` if a quote is unterminated, or text directly follows a closing quote.
 fn split(line: &[u8]) -> Option<Words> {
     let mut words = Words::new();
     let mut rest = line.trim_ascii();

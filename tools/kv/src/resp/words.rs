@@ -1,4 +1,5 @@
-//! The words of a command: its name and its arguments. Entries, calls and backups hold them joined, each after its length.
+//! Lists of byte strings, such as a command's `argv` (name and arguments). Entries, RPCs and backups store them
+//! length-prefixed.
 
 use smallvec::SmallVec;
 
@@ -12,7 +13,7 @@ pub(crate) fn owned(words: &[&[u8]]) -> Words {
     words.iter().map(|word| word.to_vec()).collect()
 }
 
-/// Appends words, each after its length.
+/// Appends each string after its length, a little-endian `u32`.
 pub(crate) fn join(words: &[&[u8]], out: &mut Vec<u8>) {
     for word in words {
         out.extend_from_slice(&(word.len() as u32).to_le_bytes());
@@ -20,7 +21,7 @@ pub(crate) fn join(words: &[&[u8]], out: &mut Vec<u8>) {
     }
 }
 
-/// The words that were joined, as far as they are whole.
+/// Iterates over length-prefixed strings, and stops at a truncated one.
 pub(crate) fn split(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (len, after) = packed.split_first_chunk()?;
@@ -30,10 +31,10 @@ pub(crate) fn split(mut packed: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The words of a command. Most have so few that they need no memory of their own.
+/// A borrowed `argv`. Most commands are short enough to need no heap allocation.
 pub(crate) type Slices<'a> = SmallVec<[&'a [u8]; 6]>;
 
-/// The words that were joined, if all are whole.
+/// Decodes length-prefixed strings. `None` if one is truncated.
 pub(crate) fn unpack(packed: &[u8]) -> Option<Slices<'_>> {
     let words: Slices<'_> = split(packed).collect();
     (joined_len(&words) == packed.len()).then_some(words)

@@ -1,6 +1,6 @@
-//! Scripts that clients have sent, by name: so they need not send them again.
+//! The script cache for `EVALSHA`, keyed by SHA-1.
 //!
-//! Each node has its own. A client that asks for one that is not here sends it, as Redis's clients do.
+//! Each node has its own cache. On a miss, Redis clients fall back to sending the script.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,7 +10,7 @@ use crate::lua::name_of;
 use crate::resp::Error;
 use crate::resp::words::Words;
 
-/// What all of them together may take. Beyond it, they are forgotten.
+/// The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 16 << 20;
 
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Scripts {
         self.0.lock().expect("nobody panics with it")
     }
 
-    /// Remembers a script. Returns its name.
+    /// Caches a script, and returns its SHA-1.
     pub(crate) fn add(&self, text: &[u8]) -> String {
         let name = name_of(text);
         let mut known = self.known();
@@ -58,10 +58,7 @@ impl Scripts {
         *self.known() = Known::default();
     }
 
-    /// Puts a script in the place of its name, as groups know no names.
-    ///
-    /// # Errors
-    /// If it is not known.
+    /// Caches the script of an `EVAL`, or rewrites an `EVALSHA` to `EVAL`. Fails with `NOSCRIPT` on a miss.
     pub(crate) fn resolve(&self, words: &mut Words) -> Result<(), Error> {
         if words.len() < 2 {
             return Ok(());

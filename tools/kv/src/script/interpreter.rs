@@ -1,4 +1,4 @@
-//! Runs one script in a Lua of its own, with Redis's libraries and errors.
+//! Runs one script in a fresh Lua state, with Redis's libraries and error messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -20,19 +20,19 @@ use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
-/// The most memory of Lua, and the most bytes in a command, a reply or a string that Rust builds.
+/// The limit on Lua's memory, and on the size of a command, reply or string that is built in Rust.
 pub(super) const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// After how many instructions the limit is checked. One of them may copy all of the memory.
+/// The instructions between two limit checks. Few, because a single instruction may copy all of Lua's memory.
 const INSTRUCTIONS: u32 = 100;
-/// The script's name in errors.
+/// The script's name in error messages.
 const NAME: &str = "@user_script";
-/// Compiled once: that would take longer than most scripts.
+/// Precompiled, because compiling it takes longer than running most scripts.
 static RUNTIME: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let lua = Lua::new();
     lua.load(include_str!("runtime.lua")).set_name("=redis").into_function().expect("it compiles").dump(false)
 });
 
-/// Whether a script must stop. Once it must, that stays so, whatever errors it catches.
+/// Tracks whether a script must stop. The state is sticky, so a script cannot escape by catching the error.
 pub(super) struct Guard {
     limit: Limit,
     reason: RefCell<Option<String>>,
@@ -48,7 +48,7 @@ impl Guard {
         self.reason.borrow().as_ref().map_or(Ok(()), |reason| Err(mlua::Error::runtime(reason)))
     }
 
-    /// The text of an error of Rust.
+    /// The message for an error raised in Rust. Stops the script if it is out of memory.
     fn explain(&self, error: &mlua::Error) -> String {
         match cause(error) {
             mlua::Error::RuntimeError(text) => text.lines().next().unwrap_or_default().into(),
@@ -78,15 +78,13 @@ fn compile(lua: &Lua, text: &[u8]) -> Result<Function, Error> {
     })
 }
 
-/// Whether a text is a script.
 pub(crate) fn check_syntax(text: &[u8]) -> Result<(), Error> {
     compile(&new_lua().map_err(|error| Error(format!("ERR {error}").into()))?, text).map(drop)
 }
 
-/// Runs a script. If it fails by itself, the reply says so, and the sandbox has its writes until then, as in Redis.
+/// Runs a script. A Lua error becomes an error reply, and the writes before it stay in the sandbox, as in Redis.
 ///
-/// # Errors
-/// If it was killed or has reached a limit: the sandbox must then be thrown away.
+/// Fails if the script was killed or hit a limit. The sandbox must then be discarded.
 pub(crate) fn run(sandbox: &mut Sandbox, script: Script<'_, '_>, limit: &Limit) -> Answer {
     let guard = Rc::new(Guard { limit: limit.clone(), reason: RefCell::default() });
     let ended = execute(sandbox, script, &guard).map_err(|error| guard.explain(&error));
@@ -132,25 +130,25 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
         let replace = scope.create_function(|lua, args| patterns::replace(lua, guard, args))?;
         let draw = scope.create_function_mut(|_, seed: Option<f64>| {
             seed.into_iter().for_each(|seed| dice.begin(seed.to_bits()));
-            // 53 bits are exact.
+            // An `f64` holds 53 bits exactly.
             Ok((dice.draw() >> 11) as f64 / (1_u64 << 53) as f64)
         })?;
         let natives = (call, check, explain, note_line, search, replace, draw);
         let run: Function = lua.load(&RUNTIME[..]).set_mode(ChunkMode::Binary).call(natives)?;
         let checked = Rc::clone(guard);
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
-        // Global, so that coroutines have it too.
+        // Global, so that it also applies to coroutines.
         lua.set_global_hook(triggers, move |_, _| checked.check().map(|()| VmState::Continue))?;
         run.call(function)
     })?;
     if is_done {
         return from_lua(&result, 0, &mut Room(MEMORY_BYTES_MAX));
     }
-    // Lua calls no handler when it has no memory.
+    // Lua does not call the error handler when it is out of memory.
     if !is_handled.get() {
         return Err(mlua::Error::runtime(out_of_memory()));
     }
-    // A tail call leaves no line behind.
+    // A tail call leaves no line number on the stack.
     let line = line.get().or((!script.text.contains(&b'\n')).then_some(1));
     let line = line.map(|line| format!(":{line}")).unwrap_or_default();
     let text = |value: Value| lua.coerce_string(value).map(|text| text.map(|text| text.to_string_lossy()));
@@ -190,7 +188,7 @@ fn call(
         Ok(command) => command,
         Err(error) => return Ok(Err(error)),
     };
-    // A single command may take as long as it would outside of a script.
+    // Check before the command: a single command may take as long as it would outside a script.
     if command.writes() || command.is_publish() {
         sandbox.check().unwrap_or_else(|reason| guard.stop(reason));
     }
@@ -213,7 +211,7 @@ fn allowed(words: &[&[u8]], declared: &BTreeSet<&[u8]>) -> Result<&'static Comma
     Ok(command)
 }
 
-/// Operations on 32 bits.
+/// The `bit` library: 32-bit operations.
 fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     fn bits(number: f64) -> i32 {
         number.round_ties_even() as i64 as i32

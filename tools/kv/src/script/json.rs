@@ -1,4 +1,4 @@
-//! `cjson`, as scripts of Redis know it. Its strings are any bytes, which Rust's libraries for JSON refuse.
+//! Redis's `cjson` library. Implemented here because Lua strings are arbitrary bytes, which Rust's JSON crates reject.
 
 use std::rc::Rc;
 
@@ -8,7 +8,7 @@ use super::interpreter::{Guard, MEMORY_BYTES_MAX};
 use crate::lua::values::string;
 
 const DEPTH_MAX: usize = 200;
-/// Bytes, and the letters that stand for them after a backslash.
+/// Pairs of a byte and its escape letter.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (8, b'b'), (12, b'f'), (b'\n', b'n'), (b'\r', b'r'), (b'\t', b't')];
 
@@ -119,7 +119,7 @@ impl Decoder<'_> {
         Error::runtime(format!("Expected {what} but found invalid token at character {}", self.at + 1))
     }
 
-    /// The next byte that is no space.
+    /// Skips whitespace, and returns the next byte.
     fn peek(&mut self) -> Option<u8> {
         self.at = self.text.len() - self.text[self.at..].trim_ascii_start().len();
         self.text.get(self.at).copied()
@@ -168,7 +168,7 @@ impl Decoder<'_> {
         if self.take(b":") { Ok(key) } else { Err(self.expected("colon")) }
     }
 
-    /// The rest of a string, after its first quote.
+    /// Parses a string after its opening quote.
     fn string(&mut self) -> Result<Value> {
         let mut out = Vec::new();
         loop {

@@ -1,4 +1,4 @@
-//! The patterns of Lua 5.1. Its own matcher cannot be interrupted, and recurses until the stack ends.
+//! Lua 5.1 pattern matching. Reimplemented because Lua's matcher cannot be interrupted, and can overflow the stack.
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Value};
 
@@ -6,9 +6,9 @@ use super::interpreter::{Guard, MEMORY_BYTES_MAX};
 use crate::lua::values::string;
 
 const CAPTURES_MAX: usize = 32;
-/// As in later versions of Lua. Without optimisation, a level takes 4 KiB of stack.
+/// As in later Lua versions. In a debug build, each level takes 4 KiB of stack.
 const DEPTH_MAX: usize = 200;
-/// After how many steps the guard is asked.
+/// The number of steps between two checks of the guard.
 const STEPS: usize = 1 << 14;
 
 #[derive(Clone, Copy)]
@@ -42,7 +42,7 @@ fn is_in_class(byte: u8, class: u8) -> bool {
     is_in != class.is_ascii_uppercase()
 }
 
-/// Whether a byte fits one item of a pattern: a byte, a class or a set.
+/// Whether `byte` matches one pattern item: a literal, a class or a set.
 fn fits(byte: u8, item: &[u8]) -> bool {
     let (is_negated, mut set) = match item {
         [b'.'] => return true,
@@ -101,7 +101,7 @@ impl Matcher<'_> {
         Ok(self.text.get(at).is_some_and(|byte| fits(*byte, item)))
     }
 
-    /// Where the first match from `from` on begins and ends.
+    /// The start and end of the first match at or after `from`.
     fn find(&mut self, from: usize, pattern: &[u8], is_anchored: bool) -> Result<Option<(usize, usize)>> {
         for begin in from..=if is_anchored { from } else { self.text.len() } {
             self.captures.clear();
@@ -122,7 +122,7 @@ impl Matcher<'_> {
         Ok(None)
     }
 
-    /// Where a match that begins here ends.
+    /// The end of a match that starts at `at`.
     fn match_at(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>> {
         if depth > DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
@@ -225,7 +225,7 @@ impl Matcher<'_> {
         Ok(None)
     }
 
-    /// Matches an earlier capture again.
+    /// Matches a back-reference.
     fn repeated(&mut self, at: usize, digit: u8) -> Result<Option<usize>> {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))).copied() {
             Some(Capture::Closed(begin, end)) => {
@@ -261,7 +261,7 @@ impl Matcher<'_> {
     }
 }
 
-/// A pattern ends at its first zero.
+/// In Lua 5.1, a pattern ends at its first NUL byte.
 fn until_zero(pattern: &[u8]) -> &[u8] {
     pattern.split(|byte| *byte == 0).next().unwrap_or_default()
 }
@@ -270,7 +270,7 @@ fn strip_anchor(pattern: &[u8]) -> (&[u8], bool) {
     pattern.strip_prefix(b"^").map_or((pattern, false), |rest| (rest, true))
 }
 
-/// The first and the last position of the first match, and its captures. `kind` is the function of `string` that asks, or `plain`.
+/// Returns the first match's start, end and captures. `kind` is the calling `string` function, or `plain`.
 pub(super) fn search(
     lua: &Lua,
     guard: &Guard,

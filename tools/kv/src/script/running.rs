@@ -1,4 +1,4 @@
-//! The scripts that run on this node now: how many may, for how long, and how one is killed.
+//! The scripts running on this node: the concurrency limit, the time limit, and `SCRIPT KILL`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 
 use crate::resp::Error;
 
-/// Each may take up the memory that the interpreter and the sandbox allow.
+/// Bounds memory: each script may use up to the limits of the interpreter and the sandbox.
 const RUNNING_MAX: usize = 4;
 const TIME_LIMIT_MS: u64 = 5_000;
 
 pub(crate) struct Running {
     time_limit_ms: AtomicU64,
-    /// By the order in which they began.
+    /// The kill flags of the running scripts, in start order.
     kills: Mutex<BTreeMap<u64, Arc<AtomicBool>>>,
     ended: Condvar,
 }
 
-/// Says when a script must stop.
+/// A script's time limit and kill flag.
 #[derive(Clone)]
 pub(crate) struct Limit {
     since: Instant,
@@ -42,7 +42,7 @@ impl Limit {
     }
 }
 
-/// The right to run one script.
+/// A permit to run one script.
 pub(crate) struct Permit<'a> {
     running: &'a Running,
     number: u64,
@@ -71,7 +71,7 @@ impl Running {
         self.time_limit_ms.store(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Waits until another script may run.
+    /// Blocks until another script may run.
     pub(crate) fn begin(&self) -> Permit<'_> {
         let is_full = |kills: &mut BTreeMap<_, _>| kills.len() >= RUNNING_MAX;
         let mut kills = self.ended.wait_while(self.kills(), is_full).expect("nobody panics with it");
@@ -81,7 +81,7 @@ impl Running {
         Permit { running: self, number, limit }
     }
 
-    /// Kills the script that has run longest.
+    /// Kills the longest-running script that is not killed yet.
     pub(crate) fn kill(&self) -> Result<(), Error> {
         let is_found = self.kills().values().any(|is_killed| !is_killed.swap(true, Ordering::Relaxed));
         if is_found { Ok(()) } else { Err(Error::new("NOTBUSY No scripts in execution right now.")) }

@@ -1,16 +1,16 @@
--- Redis's environment for a script, and guards for the functions of C that no hook can interrupt.
+-- Redis's script environment, and guards for the C functions that no hook can interrupt.
 local command, check, explain, note_line, search, replace, draw = ...
 local type, tonumber, pcall, xpcall, error, unpack, select = type, tonumber, pcall, xpcall, error, unpack, select
 local sort, concat, insert, remove = table.sort, table.concat, table.insert, table.remove
 local rep, sub, floor, resume = string.rep, string.sub, math.floor, coroutine.resume
--- More elements do not fit into a script's memory, but `#` of a table with holes may say so.
+-- No larger table fits into memory, but `#` of a table with holes can report a larger length.
 local ELEMENTS_MAX = 2 ^ 22
 
 -- `load` with a reader frees what the parser uses (CVE-2025-49844), and all of these take bytecode, which Lua does not check.
 load, loadstring, loadfile, dofile, string.dump = nil, nil, nil, nil, nil
 print, newproxy, getfenv, setfenv, string.gfind = nil, nil, nil, nil, nil
 
--- A script that must stop cannot catch that.
+-- Rethrows if the script must stop, so that it cannot catch that error.
 local function caught(is_done, ...)
     if is_done then return true, ... end
     local why = explain((...)) or (...)
@@ -102,7 +102,7 @@ function string.gsub(text, pattern, with, most)
     return concat(parts), count
 end
 
--- The generator of C is shared by the whole process.
+-- Replaces the C generator, which the whole process shares.
 function math.random(low, high)
     local chance = draw()
     if not low then return chance end
@@ -126,7 +126,7 @@ function redis.log() end
 function redis.setresp(version) if version ~= 2 then error('scripts speak only RESP2', 2) end end
 redis.LOG_DEBUG, redis.LOG_VERBOSE, redis.LOG_NOTICE, redis.LOG_WARNING = 0, 1, 2, 3
 
--- Returns whether the script has ended well, and its result or error.
+-- Returns whether the script succeeded, and its result or error.
 return function(script)
     local is_done, result = xpcall(script, function(why) note_line() return why end)
     return is_done, result

@@ -1,8 +1,8 @@
-//! A private copy of some keys, on which commands run before anything is proposed.
+//! A private copy of some keys, on which commands run before their effects are proposed.
 //!
-//! Sans-IO. Invariant: if the [watched](Effects::watched) keys are unchanged, the [commands](Effects::commands) leave them as they
-//! are here, at whatever index and time they are applied. So commands that depend on chance or on the time are recorded by
-//! their results.
+//! Sans-IO. Invariant: if the [watched](Effects::watched) keys are unchanged, the recorded
+//! [commands](Effects::commands) reproduce the sandbox's state, at any log index and time. So commands that depend on
+//! randomness or on the time are recorded by their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,24 +18,24 @@ use crate::resp::reply::Reply;
 use crate::resp::words::{Words, joined_len, owned};
 use crate::store::Store;
 
-/// The most bytes of recorded commands: they must fit into one entry.
+/// The maximum size of the recorded commands: they must fit into one entry.
 const EFFECTS_BYTES_MAX: usize = 32 << 20;
-/// By how much the keys may grow.
+/// The maximum growth of the keys' memory usage.
 const GROWTH_BYTES_MAX: usize = 128 << 20;
-/// The most CPU time of the recorded commands. Each replica's shard spends as much to apply them, and does nothing else.
+/// The CPU time limit of the recorded commands. Applying them blocks each replica's shard for as long.
 const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// A transaction that does in the groups what was done in a sandbox.
+/// A conditional transaction that reproduces a sandbox's writes in the groups.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Effects {
     pub(crate) watched: Vec<(Vec<u8>, u64)>,
     pub(crate) commands: Vec<Words>,
-    /// Channels and messages, to be published afterwards.
+    /// Pairs of a channel and a message, to publish after the commit.
     pub(crate) messages: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Effects {
-    /// Its entry, if all keys are in one group.
+    /// The log entry, for effects whose keys are all in one group.
     pub(crate) fn entry(&self) -> Vec<u8> {
         let watched: Vec<(&[u8], u64)> = self.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
         Machine::admitted_transaction(&self.commands, &watched)
@@ -44,15 +44,15 @@ impl Effects {
 
 pub(crate) struct Sandbox {
     store: Store,
-    /// Stands for the index of an entry, and is greater than any.
+    /// A synthetic log index, greater than any real one.
     index: u64,
-    /// The time of day, and when it was read.
+    /// The cluster time in microseconds, and when it was read.
     clock: (u64, Instant),
     /// Each key's version in the snapshot, and whether a command has used the key.
     keys: BTreeMap<Vec<u8>, (u64, bool)>,
     commands: Vec<Words>,
     messages: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Deadlines are left to the end: if one passed on the way to the log, later commands would not find their key.
+    /// Deadlines are recorded last: if one passed before the entry is applied, later commands would miss their key.
     has_deadlines: bool,
     bytes_at_first: usize,
     effects_bytes: usize,
@@ -76,7 +76,7 @@ impl Sandbox {
                 keys.insert(key, (version, false));
             }
         }
-        // Only the log expires keys: other readers still see one that is due.
+        // Only the log expires keys, so stop before the first deadline: other readers still see that key.
         store.advance(now_ms.min(store.next_deadline_ms().map_or(u64::MAX, |deadline_ms| deadline_ms - 1)));
         store.has_exact_versions = true;
         Self {
@@ -94,23 +94,23 @@ impl Sandbox {
         }
     }
 
-    /// Microseconds since 1970.
+    /// Unix time in microseconds.
     pub(crate) fn time_us(&self) -> u64 {
         self.clock.0 + self.clock.1.elapsed().as_micros() as u64
     }
 
-    /// So that a test's result does not depend on the speed of its build or machine.
+    /// Keeps test results independent of the speed of the build and the host.
     #[cfg(test)]
     pub(crate) fn lift_time_limit(&mut self) {
         self.apply_time_max = Duration::MAX;
     }
 
-    /// A number that looks random.
+    /// A pseudo-random number.
     pub(crate) fn draw(&self) -> u64 {
         self.store.draw() ^ self.index
     }
 
-    /// The version that a key has in the snapshot. The effects depend on it from now on.
+    /// Adds the key to the read set, and returns its version in the snapshot.
     pub(crate) fn watch(&mut self, key: &[u8]) -> u64 {
         let (version, is_used) = self.keys.get_mut(key).expect("commands use only keys of the snapshot");
         *is_used = true;
@@ -121,7 +121,7 @@ impl Sandbox {
         self.effects_bytes
     }
 
-    /// Whether more may be written. The error says which limit stands against it.
+    /// Fails, with the reason, if the writes so far exceed a limit.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.effects_bytes > EFFECTS_BYTES_MAX {
             return Err(format!("the script's writes have more than {} MiB", EFFECTS_BYTES_MAX >> 20));
@@ -151,7 +151,7 @@ impl Sandbox {
         let versions = |store: &Store| keys.iter().map(|key| store.version(key)).collect::<Vec<_>>();
         let (before, begin) = (versions(&self.store), cpu_time());
         let reply = command.execute(&mut self.store, &words[1..])?;
-        // One that names no key may change any.
+        // A write without key arguments may change any key.
         if keys.is_empty() || versions(&self.store) != before {
             self.apply_time += cpu_time().saturating_sub(begin);
             self.record(command, words, &reply);
@@ -191,12 +191,12 @@ impl Sandbox {
         self.commands.push(owned(&recorded));
     }
 
-    /// The commands so far, which [`finish`](Self::finish) then leaves out.
+    /// Takes the commands recorded so far, which [`finish`](Self::finish) then omits.
     pub(crate) fn take_commands(&mut self) -> Vec<Words> {
         std::mem::take(&mut self.commands)
     }
 
-    /// Also lets go of the values: while they are shared, a shard copies them before it changes them.
+    /// Returns the effects. Also drops the snapshot's values, which a shard must copy on write while they are shared.
     pub(crate) fn finish(mut self) -> Effects {
         let mut written = BTreeSet::new();
         let mut watched = Vec::new();
@@ -217,16 +217,16 @@ impl Sandbox {
     }
 }
 
-/// Reads the answer to the entry of [`Effects`]: whether their keys were unchanged, so that they have taken effect.
+/// Parses the reply to an [`Effects`] entry. Returns false if a watched key had changed, so that nothing was written.
 pub(crate) fn is_committed(answer: &[u8]) -> Result<bool, Error> {
     match Reply::read(answer) {
         Some((Reply::NoList, _)) => Ok(false),
-        // A leader of 3b0b169 that has just become full refuses some of the writes.
+        // A leader of release 3b0b169 that has just reached its memory limit rejects some of the writes.
         Some((Reply::List(replies), _)) => replies.into_iter().try_fold(true, |_, reply| match reply {
             Reply::Error(error) => Err(Error(error.into())),
             _ => Ok(true),
         }),
-        // A repeated entry whose replies were too long to keep.
+        // A retried entry whose replies were too large to cache.
         _ => Ok(true),
     }
 }

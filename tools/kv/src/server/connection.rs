@@ -1,7 +1,7 @@
-//! One client: its commands in order, its replies in the same order.
+//! A client connection: executes its commands and replies in order.
 //!
-//! Clients are tasks on a few threads, which may be those of the shards. A command sees all those before it; those of a pipeline
-//! go to their groups together.
+//! Each connection is a task, on a server thread or a shard's thread. A command sees the effects of all earlier ones.
+//! Pipelined commands are sent to their groups in batches.
 
 use std::future::pending;
 use std::io;
@@ -34,17 +34,17 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::resp::words::{Words, slices};
 use crate::store::slots::slot_of;
 
-/// How many commands of a client are in flight at a time.
+/// The maximum number of commands in flight per client.
 const PENDING_MAX: usize = 1024;
-/// For how long the commands of a pipeline may keep a thread, and after how many of them the clock is read.
+/// How long a pipeline may run before it yields the thread. The clock is read every `CLOCK_EVERY` commands.
 const TIME_SLICE: Duration = Duration::from_micros(200);
 const CLOCK_EVERY: u32 = 8;
-/// The most that a transaction may hold.
+/// The maximum size of the commands queued after `MULTI`.
 const TRANSACTION_BYTES_MAX: usize = 32 << 20;
-/// How long a client may keep its connection without logging in.
+/// How long a client may stay connected without authenticating.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Shares a thread: one read may bring thousands of commands that wait for nothing, and a shard must answer its peers meanwhile.
+/// Cooperative scheduling: one read may bring thousands of commands that never wait, while the shard must serve peers.
 #[derive(Default)]
 struct TimeSlice {
     commands: u32,
@@ -52,7 +52,7 @@ struct TimeSlice {
 }
 
 impl TimeSlice {
-    /// Counts a command, and says whether it is time to let other tasks run.
+    /// Counts a command, and returns whether to yield.
     fn is_over(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.commands += 1;
         if !self.commands.is_multiple_of(CLOCK_EVERY) {
@@ -78,10 +78,10 @@ fn access_for(command: &Command) -> Access {
 pub(super) struct Connection<S> {
     session: Session,
     wire: Wire<S>,
-    /// There while commands are in progress.
+    /// Set while commands are in progress, so that a shutdown waits for them.
     busy: Option<Counted>,
-    /// Since when the commands that were read last wait for the store to open, or for its clock. Those of a pipeline wait once,
-    /// not one after the other.
+    /// When the current pipeline began to wait for the store to open or for the cluster clock. Its commands share one
+    /// timeout.
     waits_since: Option<Instant>,
     writes: Pipeline,
     reads: Reads,
@@ -177,7 +177,7 @@ impl<S: Socket> Connection<S> {
         reply.write(self.session.protocol, &mut self.wire.out);
     }
 
-    /// Sends the replies so far, and ends the connection if the client does not take them.
+    /// Sends the buffered replies. Closes the connection if the client does not read them.
     async fn send(&mut self) {
         match self.wire.make_room().await {
             Ok(true) => {}
@@ -186,7 +186,7 @@ impl<S: Socket> Connection<S> {
         }
     }
 
-    /// The client gets the replies so far, and then the reason.
+    /// Disconnects a slow client. It still gets the buffered replies, followed by the reason.
     fn overflow(&mut self, what: &str) {
         if !self.wire.is_cut_off() {
             tracing::warn!(client = self.session.id, "a client is disconnected: its unread {what}");
@@ -208,7 +208,7 @@ impl<S: Socket> Connection<S> {
         }
     }
 
-    /// Answers everything that was asked so far.
+    /// Executes the pending writes and reads, and buffers their replies.
     async fn settle(&mut self) {
         let Session { cluster, protocol, .. } = &self.session;
         if self.writes.len() > 0 {
@@ -219,7 +219,7 @@ impl<S: Socket> Connection<S> {
             };
             self.writes.flush(cluster, on_reply).await;
         }
-        // Their replies are made a few at a time, as each may be long.
+        // Replies may be large, so produce them in bounded batches.
         while !self.reads.is_empty() && !self.wire.is_cut_off() {
             let (Session { cluster, protocol, takes_stale, .. }, count) = (&self.session, self.reads.len());
             match read::some(cluster, self.reads_from, std::mem::take(&mut self.reads), *protocol, *takes_stale).await {
@@ -244,7 +244,7 @@ impl<S: Socket> Connection<S> {
         Box::pin(self.session.cluster.wait_open(since)).await
     }
 
-    /// A client of RESP2 could not tell other replies from its messages.
+    /// Rejects most commands from a RESP2 subscriber, which could not tell their replies from messages.
     fn check_subscribed(&self, name: &str) -> Result<(), Error> {
         let is_allowed = || name.ends_with("subscribe") || matches!(name, "ping" | "quit" | "reset");
         if self.session.subscriber.is_none() || self.session.protocol == Protocol::Three || is_allowed() {
@@ -325,7 +325,7 @@ impl<S: Socket> Connection<S> {
             let since = self.waits_since();
             Box::pin(write::wait_turn(&self.session.cluster, &entry, since)).await?;
         }
-        // A client that was disconnected meanwhile would never learn of it.
+        // Skip the write if the client was disconnected meanwhile: it would never see the reply.
         if self.session.ends { Ok(()) } else { self.writes.push(&self.session.cluster, group, entry) }
     }
 
@@ -373,7 +373,7 @@ impl<S: Socket> Connection<S> {
             return Ok(());
         }
         let pop = Pop::parse(command.name, &sliced[1..])?;
-        // A move is one entry.
+        // A move is a single entry, so both keys must be in one group.
         if pop.sources.len() < keys.len() {
             group?;
         }
@@ -381,7 +381,7 @@ impl<S: Socket> Connection<S> {
         self.block(&pop).await
     }
 
-    /// Waits for an element, while the client is there.
+    /// Executes a blocking pop: waits for an element, the timeout or a disconnect.
     async fn block(&mut self, pop: &Pop<'_, '_>) -> Result<(), Error> {
         let (service, begin) = (Arc::clone(&self.session.service), Instant::now());
         let (mut blocked, _counted) = (Blocked::new(&service.cluster, pop), service.stats.blocked.count());
@@ -475,7 +475,7 @@ impl<S: Socket> Connection<S> {
 
     async fn finish(&mut self, (reply, chores): (Option<Vec<u8>>, Chores), if_changed: &Reply) {
         self.wire.out.extend(reply.unwrap_or_else(|| if_changed.encoded(self.session.protocol)));
-        // The client need not wait for the rest.
+        // Reply first: the client need not wait for the cleanup.
         self.session.ends |= self.wire.flush().is_err();
         coordinator::do_chores(&self.session.cluster, chores).await;
     }

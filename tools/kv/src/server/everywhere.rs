@@ -1,6 +1,7 @@
-//! Commands that concern all keys.
+//! Commands over the whole keyspace, such as `KEYS`, `SCAN` and `FLUSHALL`.
 //!
-//! Like a node of Redis Cluster, a server lists and counts the keys of its own [slots](super::view): clients ask every primary.
+//! As in Redis Cluster, a server lists and counts only the keys of its own [slots](super::view): clients query every
+//! primary.
 
 use synod::GroupId;
 
@@ -45,7 +46,7 @@ pub(super) async fn execute(session: &Session, command: &Command, words: &[&[u8]
     })
 }
 
-/// Scans one group after the other: a cursor begins with a slot, which only one of them has.
+/// Scans the groups in sequence. A cursor's upper 32 bits are a hash slot, which identifies the group.
 async fn scan(session: &Session, groups: &[GroupId], words: &[&[u8]]) -> Result<Reply, Error> {
     let cluster = &session.cluster;
     let cursor = number::whole(words[1])

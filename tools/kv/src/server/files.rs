@@ -1,4 +1,4 @@
-//! Files that are read again when they change.
+//! Configuration files that are reloaded when they change.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// An error that names a file.
+/// An `InvalidData` error prefixed with the file's path.
 pub(crate) fn wrong(file: &Path, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.display()))
 }
 
-/// A text file's lines, without what editors add around them.
+/// Reads a text file. Removes byte order marks, trims each line, and normalizes line endings.
 pub(crate) fn read_text(file: &Path) -> io::Result<String> {
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
     let found = file.metadata().map_err(named)?;
@@ -28,10 +28,10 @@ pub(crate) fn read_text(file: &Path) -> io::Result<String> {
         .collect())
 }
 
-/// Gets the files with their texts.
+/// Takes the files' paths and contents.
 type Parse<T> = fn(&[PathBuf], &[String]) -> io::Result<T>;
 
-/// A value that is made of some files. While they are wrong, the last good value stays.
+/// A value parsed from files. While the files are invalid, the last valid value stays in use.
 pub(super) struct Watched<T> {
     files: Vec<PathBuf>,
     parse: Parse<T>,

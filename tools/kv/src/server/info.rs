@@ -1,4 +1,4 @@
-//! `INFO`, `CONFIG GET` and `COMMAND`: the server describes itself.
+//! Introspection: `INFO`, `CONFIG GET` and `COMMAND`.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -12,7 +12,7 @@ use crate::command::{self, Args, Command, Keys, is, pattern};
 use crate::resp::Error;
 use crate::resp::reply::Reply;
 
-/// What clients take for the version of Redis: its commands are those of this one, as far as they are here.
+/// The Redis version reported to clients. The supported commands behave as in this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
 
 fn resident_bytes() -> Option<usize> {
@@ -155,7 +155,7 @@ pub(super) fn commands(args: Args<'_, '_>) -> Option<Result<Reply, Error>> {
         [] => Reply::List(names().filter_map(|name| description(name.as_bytes())).collect()),
         [what] if is(what, "count") => Reply::count(names().len()),
         [what] if is(what, "list") => Reply::List(names().map(Reply::text).collect()),
-        // Without descriptions, `redis-cli` completes and explains commands by itself.
+        // Given no docs, `redis-cli` falls back to its built-in completion and help.
         [what, ..] if is(what, "docs") => Reply::Map(Vec::new()),
         [what, names @ ..] if is(what, "info") => {
             Reply::List(names.iter().map(|name| description(name).unwrap_or(Reply::NoList)).collect())

@@ -1,4 +1,4 @@
-//! Commands that the server answers itself: they concern the connection, the node or the cluster.
+//! Commands that the server handles itself: those about the connection, the node or the cluster.
 
 use std::sync::LazyLock;
 
@@ -15,16 +15,16 @@ use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::store::slots::slot_of;
 
-/// From now on, the connection is served as if the server had [`forwards`](crate::Settings::forwards).
+/// Enables [forwarding](crate::Settings::forwards) for this connection.
 pub(crate) const FORWARD: &str = "synod.forward";
-/// `BEGIN` takes a [`Backup`], and replies with its time and its number of keys. `NEXT` gives a chunk, or nothing at the end.
+/// `BEGIN` starts a [`Backup`], and replies with its time and key count. `NEXT` returns a chunk, or null at the end.
 pub(crate) const BACKUP: &str = "synod.backup";
 
 pub(super) struct Own {
     pub(super) name: &'static str,
     /// As [`Command::arity`](crate::Command::arity).
     pub(super) arity: isize,
-    /// `None` if it needs no login.
+    /// The required role; `None` if the command is allowed before authentication.
     pub(super) access: Option<Access>,
 }
 
@@ -82,7 +82,7 @@ impl Own {
         if words == count || self.arity < 0 && words > count { Ok(()) } else { Err(Error::arguments(self.name)) }
     }
 
-    /// Whether it does not wait for the end of a transaction.
+    /// Whether the command runs immediately inside `MULTI`, instead of being queued.
     pub(super) fn is_at_once(&self) -> bool {
         matches!(self.name, "exec" | "discard" | "quit" | "reset" | "watch" | "multi")
     }
@@ -91,7 +91,7 @@ impl Own {
         self.name.ends_with("subscribe")
     }
 
-    /// Whether it must know which group has which keys.
+    /// Whether the command needs the mapping from keys to groups.
     pub(super) fn needs_groups(&self, args: Args<'_, '_>) -> bool {
         match self.name {
             "cluster" => !["info", "keyslot", "myid"].iter().any(|what| is(args[0], what)),
@@ -108,7 +108,7 @@ fn unknown_part(command: &str, args: Args<'_, '_>) -> Error {
     )
 }
 
-/// Executes any of them but `EXEC` and those that change subscriptions.
+/// Executes any built-in command except `EXEC` and those that change subscriptions.
 pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> Answer {
     let unknown = || unknown_part(name, args);
     match name {
@@ -138,7 +138,7 @@ pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -
         "select" if args[0] != b"0" => return Err(Error::new("ERR SELECT is not allowed in cluster mode")),
         "readonly" | "readwrite" => session.takes_stale = name == "readonly",
         FORWARD => session.forwards = true,
-        // These two errors leave the transaction as it is.
+        // These two errors do not abort the transaction.
         "multi" if session.transaction.is_some() => {
             return Ok(Reply::Error("ERR MULTI calls can not be nested".into()));
         }
@@ -278,7 +278,7 @@ async fn backup(session: &mut Session, what: &[u8]) -> Answer {
             [session.cluster.clock.now_ms(), backup.keys].map(|number| Reply::Whole(number as i64)).into(),
         ));
     }
-    // After an error or the end, there is nothing to go on with.
+    // The session keeps the backup only while more chunks can follow.
     let mut backup = session.backup.take().filter(|_| is(what, "next")).ok_or(Error::new("ERR no backup has begun"))?;
     let Some(chunk) = backup.next_chunk().await? else { return Ok(Reply::Nothing) };
     session.backup = Some(backup);

@@ -1,4 +1,4 @@
-//! What all connections of a server share, and the thread that watches its files and reports its numbers.
+//! State shared by all connections, and the thread that reloads files and reports metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,14 +15,14 @@ use crate::cluster::Cluster;
 use crate::script::cache::Scripts;
 
 const WATCH_PERIOD: Duration = Duration::from_millis(500);
-/// The delay of the reply to a wrong password, which limits guessing.
+/// Delays the reply to a wrong password, to slow down guessing.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 
-/// How many there are of something.
+/// A count of live [`GaugeGuard`]s.
 #[derive(Default)]
 pub(super) struct Gauge(Arc<AtomicUsize>);
 
-/// One of them, until this is dropped.
+/// Decrements its gauge on drop.
 pub(super) struct Counted(Arc<AtomicUsize>);
 
 impl Gauge {
@@ -52,7 +52,7 @@ pub(super) struct Stats {
     pub(super) connections: AtomicU64,
     pub(super) commands: AtomicU64,
     pub(super) refused_logins: AtomicU64,
-    /// Clients that were disconnected because they did not read.
+    /// Clients disconnected for exceeding an output buffer limit.
     pub(super) overflows: AtomicU64,
 }
 
@@ -62,13 +62,13 @@ pub(super) struct Service {
     pub(super) since: Instant,
     pub(super) stats: Stats,
     pub(super) scripts: Scripts,
-    /// Of the replies that clients have not taken.
+    /// The total size of the replies queued for all clients.
     pub(super) unsent_bytes: AtomicUsize,
     pub(super) tls: Option<Watched<ServerConfig>>,
     users: Option<Watched<Users>>,
-    /// Counts the changes of the users.
+    /// Incremented whenever the users file changes.
     users_version: AtomicU64,
-    /// Slow hashes take turns, so that a flood of guesses occupies one core at most.
+    /// Serializes slow password hashes, so that a flood of guesses occupies at most one core.
     hashing: tokio::sync::Mutex<()>,
 }
 
@@ -93,7 +93,7 @@ impl Service {
         }
     }
 
-    /// `None` if the server stops: no further command may begin then.
+    /// Marks a connection as busy. `None` during shutdown, when no new command may start.
     pub(super) fn busy(&self) -> Option<Counted> {
         Some(self.stats.busy.count()).filter(|_| !self.cluster.is_stopping())
     }
@@ -106,7 +106,7 @@ impl Service {
         self.users_version.load(Ordering::Acquire)
     }
 
-    /// The same login after a change of the users, unless it was removed.
+    /// Looks a login up again after the users file has changed. `None` if it was removed.
     pub(super) fn renew(&self, login: &Login) -> Option<Arc<Login>> {
         self.users.as_ref()?.get().successor(login)
     }

@@ -1,4 +1,4 @@
-//! What the server knows about a client, and what it lets the client do.
+//! Per-connection state and access control.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::resp::reply::Protocol;
 use crate::resp::words::Words;
 use crate::store::slots::slot_of;
 
-/// The user of `AUTH password`.
+/// The user for `AUTH` without a user name.
 pub(super) const DEFAULT_USER: &[u8] = b"default";
 
 /// Commands between `MULTI` and `EXEC`.
@@ -24,7 +24,7 @@ pub(super) const DEFAULT_USER: &[u8] = b"default";
 pub(super) struct Transaction {
     pub(super) commands: Vec<Words>,
     pub(super) bytes: usize,
-    /// One of them was refused.
+    /// A command was rejected while being queued, so `EXEC` fails.
     pub(super) is_broken: bool,
 }
 
@@ -34,18 +34,18 @@ pub(super) struct Session {
     pub(super) id: u64,
     pub(super) protocol: Protocol,
     pub(super) name: Vec<u8>,
-    /// It takes what this node has, which may be old.
+    /// The client has sent `READONLY`, and accepts stale reads.
     pub(super) takes_stale: bool,
-    /// It is served every key, and never redirected.
+    /// Commands are forwarded; the client is never redirected.
     pub(super) forwards: bool,
     pub(super) ends: bool,
     pub(super) transaction: Option<Transaction>,
-    /// Keys, and their versions when the client said `WATCH`.
+    /// The watched keys, with their versions at the time of `WATCH`.
     pub(super) watched: Vec<(Vec<u8>, u64)>,
-    /// There only while it has subscriptions.
+    /// Set only while the client has subscriptions.
     pub(super) subscriber: Option<(Subscriber, Counted)>,
     pub(super) backup: Option<Backup>,
-    /// With the version of the users that it is from.
+    /// The login, and the version of the users file that it came from.
     login: Option<(Arc<Login>, u64)>,
 }
 
@@ -68,7 +68,7 @@ impl Session {
         }
     }
 
-    /// Follows a change of the users. A client whose password was removed is disconnected, as in Redis.
+    /// Applies a change of the users file. A client whose password was removed is disconnected, as in Redis.
     pub(super) fn renew_login(&mut self) {
         let version = self.service.users_version();
         if let Some((login, _)) = self.login.take_if(|(_, known)| *known != version) {
@@ -85,7 +85,7 @@ impl Session {
         self.login.as_ref().map_or(DEFAULT_USER, |(login, _)| login.name.as_bytes())
     }
 
-    /// Without users, `default` takes any password, as in Redis.
+    /// Without a users file, the user `default` accepts any password, as in Redis.
     pub(super) async fn log_in(&mut self, name: &[u8], password: &[u8]) -> Result<(), Error> {
         if self.service.has_users() || name != DEFAULT_USER {
             let version = self.service.users_version();
@@ -111,7 +111,7 @@ impl Session {
         View::new(self.cluster.topology.nodes(), self.cluster.handle.node(), self.cluster.groups(), self.forwards)
     }
 
-    /// The group that has this slot and all these keys.
+    /// The group that owns `slot`. Fails with `CROSSSLOT` unless it also owns all `keys`.
     pub(super) fn common_group<'k>(
         &self,
         slot: u16,
@@ -121,7 +121,7 @@ impl Session {
         if keys.all(|key| self.cluster.group_of_key(key) == group) { Ok(group) } else { Err(Error::CROSS_SLOT) }
     }
 
-    /// Refuses keys that a client of Redis Cluster must write at another node, or not together.
+    /// Without forwarding: fails with `CROSSSLOT` if the keys span groups, or with `MOVED` if another node leads.
     pub(super) async fn check_leader(&self, keys: &[&[u8]]) -> Result<(), Error> {
         let Some(first) = keys.first().filter(|_| !self.forwards) else { return Ok(()) };
         self.common_group(slot_of(first), keys.iter().copied())?;

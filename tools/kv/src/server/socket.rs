@@ -1,4 +1,4 @@
-//! A client's socket: on one of the server's threads, or on a shard's.
+//! A client's socket, driven by either a server thread or a shard's thread.
 
 use std::future::pending;
 use std::io;
@@ -9,7 +9,7 @@ use synod::ShardStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How many bytes have moved.
+/// The number of bytes transferred.
 pub(super) enum Moved {
     /// 0 at the end of the stream.
     Received(usize),
@@ -17,10 +17,10 @@ pub(super) enum Moved {
 }
 
 pub(super) trait Socket {
-    /// Sends what the socket takes without waiting.
+    /// Sends as much as possible without blocking.
     fn try_send(&mut self, output: &[u8]) -> io::Result<usize>;
 
-    /// Waits until bytes have moved in either direction. An empty buffer rules its direction out. Dropping the future moves none.
+    /// Waits until bytes are received or sent. An empty buffer disables its direction. Cancel-safe.
     async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved>;
 }
 

@@ -1,4 +1,4 @@
-//! A client's side of publish and subscribe.
+//! The pub/sub commands of a connection.
 
 use super::session::Session;
 use crate::cluster::channels::{By, Subscriber};
@@ -6,7 +6,7 @@ use crate::command::pattern::fits;
 use crate::command::{Args, is};
 use crate::resp::reply::{Protocol, Reply};
 
-/// Writes what the server says by itself. RESP3 has a type for that.
+/// Writes a push message: an array in RESP2, and the push type in RESP3.
 fn push(protocol: Protocol, parts: Vec<Reply>, out: &mut Vec<u8>) {
     let start = out.len();
     Reply::List(parts).write(protocol, out);
@@ -15,7 +15,7 @@ fn push(protocol: Protocol, parts: Vec<Reply>, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes waiting messages, until there are about so many bytes.
+/// Writes queued messages until `out` reaches `bytes_max`.
 pub(super) fn deliver(session: &Session, out: &mut Vec<u8>, bytes_max: usize) {
     let Some((subscriber, _)) = &session.subscriber else { return };
     while out.len() < bytes_max
@@ -48,7 +48,7 @@ pub(super) fn change(session: &mut Session, command: &str, args: Args<'_, '_>, o
     }
     let count = subscriber.count();
     confirmed.extend(confirmed.is_empty().then_some((Reply::Nothing, count)));
-    // No message may follow the confirmation that its subscription has ended.
+    // No message may follow the confirmation of an unsubscribe.
     if ends {
         deliver(session, out, usize::MAX);
     }

@@ -1,4 +1,4 @@
-//! TLS on the port for clients.
+//! TLS on the client port.
 
 use std::io;
 use std::path::PathBuf;
@@ -13,24 +13,24 @@ use tokio::net::TcpStream;
 
 use super::files::{Watched, wrong};
 
-/// The first byte of a handshake.
+/// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
 const HANDSHAKE_BYTES_MAX: usize = 64 << 10;
 
-/// The files for TLS on the port for clients, as PEM. They are read again within a second when they change.
+/// The PEM files for TLS on the client port. They are reloaded within a second of a change.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TlsFiles {
-    /// The server's certificate, then any intermediate ones. Clients check it against the address that they dial.
+    /// The server's certificate, followed by any intermediates. Clients verify it against the address they connect to.
     pub certificate: PathBuf,
-    /// Its private key, without a password.
+    /// The server's private key, unencrypted.
     pub key: PathBuf,
-    /// With this, every client must show a certificate that one of these CAs has signed.
+    /// If set, every client must present a certificate signed by one of these CAs.
     pub client_ca: Option<PathBuf>,
 }
 
 impl TlsFiles {
-    /// These files, and no certificates of clients.
+    /// Server authentication only: clients need no certificate.
     pub fn new(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         Self { certificate: certificate.into(), key: key.into(), client_ca: None }
     }
@@ -68,10 +68,10 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
         .map_err(|error| wrong(&files[1], format_args!("this key does not work with {}: {error}", files[0].display())))
 }
 
-/// Shakes hands. A client that speaks plain text is told so in plain text.
+/// Performs the TLS handshake. A plaintext client gets a plaintext error.
 pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) -> io::Result<Box<ServerConnection>> {
     let mut tls = Box::new(ServerConnection::new(config).map_err(io::Error::other)?);
-    // Replies have their own limit.
+    // `Wire` limits the buffered replies.
     tls.set_buffer_limit(None);
     let (mut buffer, mut received) = (vec![0; 4096], 0);
     while tls.is_handshaking() {
@@ -88,7 +88,7 @@ pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) ->
         while processed.is_ok() && !input.is_empty() && tls.read_tls(&mut input)? > 0 {
             processed = tls.process_new_packets().map(drop);
         }
-        // After a failure too: the alert says why.
+        // Also after a failure, so that the client gets the TLS alert.
         while tls.wants_write() {
             tls.write_tls(&mut output)?;
         }

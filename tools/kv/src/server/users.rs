@@ -1,4 +1,4 @@
-//! Users and their passwords, from a file.
+//! The users file.
 //!
 //! A line has a name, a role, and `pbkdf2-sha256$ROUNDS$SALT$HASH` with salt and hash in hex. A name with several lines has
 //! several passwords, each with its own role.
@@ -17,7 +17,7 @@ use synod::tls::Access;
 use super::files::{Watched, wrong};
 
 const SCHEME: &str = "pbkdf2-sha256";
-/// For a password that a person has chosen. One of 256 random bits cannot be guessed, and needs only one.
+/// PBKDF2 rounds for a user-chosen password. A generated one has 256 random bits, and needs only one round.
 const ROUNDS: u32 = 600_000;
 const ROUNDS_MAX: u32 = 10_000_000;
 
@@ -40,19 +40,19 @@ fn random<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A new line for a [file of users](crate::Options::users).
+/// A new line for the [users file](crate::Options::users).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NewUser {
-    /// It has only a hash of the password.
+    /// The line to add. It contains only a hash of the password.
     pub line: String,
-    /// The password.
+    /// The password in plaintext.
     pub password: String,
 }
 
 impl NewUser {
-    /// A user with this password, or else with a random one. A chosen password is hashed slowly, which its first check after each
-    /// start repeats.
+    /// Creates a user with `password`, or else with a random password. A given password gets a slow hash, which the
+    /// server computes again at the first login after each start.
     ///
     /// # Errors
     /// If the name is empty, has spaces or begins with `#`, or the password is empty.
@@ -72,14 +72,14 @@ impl NewUser {
     }
 }
 
-/// One line of the file.
+/// One line of the users file.
 pub(super) struct Login {
     pub(super) name: String,
     pub(super) role: Access,
     rounds: NonZeroU32,
     salt: Vec<u8>,
     hash: Vec<u8>,
-    /// A fast hash of the password, once a client has shown it. From then on, wrong guesses cost next to nothing too.
+    /// A fast hash of the password, cached at the first successful login. Wrong guesses are then cheap too.
     known: OnceLock<(hmac::Key, hmac::Tag)>,
 }
 
@@ -100,7 +100,7 @@ impl Login {
         Ok(Self { name: name.into(), role, rounds, salt, hash, known: OnceLock::new() })
     }
 
-    /// Whether [`accepts`](Self::accepts) takes long.
+    /// Whether [`accepts`](Self::accepts) must compute the slow hash.
     pub(super) fn is_slow(&self) -> bool {
         self.rounds.get() > 1 && self.known.get().is_none()
     }
@@ -133,7 +133,7 @@ impl Users {
             let login = Login::parse(line).map_err(|why| wrong(&files[0], format_args!("line {number}: {why}")))?;
             users.entry(login.name.clone().into_bytes()).or_default().push(Arc::new(login));
         }
-        // An editor may be writing it just now.
+        // An editor may have just truncated the file.
         if users.is_empty() {
             return Err(wrong(&files[0], "there is no user in it: add one with `synod kv user add`"));
         }

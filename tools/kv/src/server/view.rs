@@ -1,8 +1,9 @@
-//! The store as clients of Redis Cluster see it.
+//! The topology as Redis Cluster clients see it.
 //!
-//! There, each node is either a primary with slots, or the replica of one primary. So a node that leads groups is a primary with
-//! their slots, and any other node is the replica of a primary whose groups it has. A store that forwards shows one primary with
-//! all slots: each of its nodes has every key, and a client would find every key once per primary.
+//! In Redis Cluster, each node is either a primary with slots or a replica of one primary. So a node that leads groups
+//! appears as a primary with their slots, and any other node as a replica of a primary whose groups it stores. With
+//! forwarding, one primary has all slots: every node serves every key, so a client would list each key once per
+//! primary.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -13,7 +14,7 @@ use crate::cluster::topology::NodeView;
 use crate::resp::reply::Reply;
 use crate::store::slots::{SLOTS, slots_of};
 
-/// A primary and its replicas.
+/// A Redis Cluster shard (not an engine shard): a primary and its replicas.
 struct Shard {
     /// The primary is first.
     nodes: Vec<NodeView>,

@@ -1,7 +1,7 @@
-//! The bytes of one connection: TLS, and the replies that the client has not taken yet.
+//! A connection's I/O: TLS, and the output buffer.
 //!
-//! A client may send any number of commands before it reads, so the server goes on reading while replies wait. Their memory is
-//! bounded for each client and for all together.
+//! A client may pipeline any number of commands before it reads, so the server keeps reading while replies are queued.
+//! The queued bytes are limited per client and in total.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, Write};
@@ -17,17 +17,17 @@ use crate::cluster::waits::until;
 use crate::resp::request::Requests;
 
 const BUFFER_BYTES: usize = 16 << 10;
-/// So many bytes of replies may always wait.
+/// Up to this many bytes of replies are queued without backpressure.
 pub(super) const OUT_BYTES: usize = 1 << 20;
-/// More may wait, up to this for one client and for all.
+/// The hard limits on queued replies, per client and in total.
 pub(super) const UNSENT_BYTES_MAX: usize = 64 << 20;
 const ALL_UNSENT_BYTES_MAX: usize = 256 << 20;
-/// How long a client gets to read before further replies are queued: so one that does read has backpressure.
+/// How long to wait for a client to read before queueing more replies. Applies backpressure to clients that do read.
 const READER_GRACE: Duration = Duration::from_millis(5);
-/// How long a client may read nothing while its replies are beyond a limit, and while they are not.
+/// How long a client may read nothing while its queued replies are above a hard limit, and while they are below it.
 const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(5);
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much input is kept for a client whose command is blocked.
+/// The maximum input buffered for a blocked client.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Wire<S> {
@@ -38,11 +38,11 @@ pub(super) struct Wire<S> {
     pub(super) requests: Requests,
     /// Replies since the last [`flush`](Self::flush).
     pub(super) out: Vec<u8>,
-    /// Bytes for the socket. Of the first piece, `offset` bytes are sent.
+    /// Buffers queued for the socket. `offset` bytes of the first buffer are sent already.
     unsent: VecDeque<Vec<u8>>,
     offset: usize,
     unsent_bytes: usize,
-    /// The client sends no more.
+    /// The client has closed its side of the connection.
     has_ended: bool,
     is_cut_off: bool,
 }
@@ -68,7 +68,7 @@ impl<S: Socket> Wire<S> {
             has_ended: false,
             is_cut_off: false,
         };
-        // The first commands may have come with the handshake.
+        // The first commands may have arrived with the TLS handshake.
         wire.take_input(0).map(|()| wire)
     }
 
@@ -76,9 +76,9 @@ impl<S: Socket> Wire<S> {
         self.has_ended
     }
 
-    /// No replies are sent after those so far.
+    /// Flushes the buffered replies, and discards all later ones.
     pub(super) fn cut_off(&mut self) {
-        // An error shows again when the connection is closed.
+        // An error recurs when the connection is closed.
         let _ = self.flush();
         self.is_cut_off = true;
     }
@@ -87,12 +87,12 @@ impl<S: Socket> Wire<S> {
         self.is_cut_off
     }
 
-    /// The bytes of all replies that the client has not taken.
+    /// The size of all unsent replies.
     pub(super) fn backlog(&self) -> usize {
         self.unsent_bytes + self.out.len()
     }
 
-    /// Takes the first bytes of the buffer.
+    /// Passes the first `len` bytes of the buffer to the request parser, decrypting them if TLS is on.
     fn take_input(&mut self, len: usize) -> io::Result<()> {
         let mut input = &self.buffer[..len];
         let Some(tls) = &mut self.tls else {
@@ -115,7 +115,7 @@ impl<S: Socket> Wire<S> {
         }
     }
 
-    /// Sends the replies, as far as the socket takes them without waiting, and queues the rest.
+    /// Sends as many replies as possible without blocking, and queues the rest.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         if self.is_cut_off {
             self.out.clear();
@@ -142,7 +142,7 @@ impl<S: Socket> Wire<S> {
         Ok(())
     }
 
-    /// Waits until replies have left, or, if it `reads`, until bytes have arrived. Dropping the future loses nothing.
+    /// Waits until bytes are sent or, if `reads`, received. Cancel-safe.
     async fn exchange(&mut self, reads: bool) -> io::Result<()> {
         let input = &mut self.buffer[..if reads && !self.has_ended { BUFFER_BYTES } else { 0 }];
         match self.socket.exchange(input, self.unsent.front().map_or(&[], |first| &first[self.offset..])).await? {
@@ -160,13 +160,13 @@ impl<S: Socket> Wire<S> {
         Ok(())
     }
 
-    /// Returns whether bytes have moved in time.
+    /// Like [`exchange`](Self::exchange). Returns false on timeout.
     async fn exchange_within(&mut self, reads: bool, timeout: Duration) -> io::Result<bool> {
         let service = Arc::clone(&self.service);
         until(service.cluster.waits.sleep(timeout), self.exchange(reads)).await.transpose().map(|moved| moved.is_some())
     }
 
-    /// Waits until bytes have arrived or left. Dropping the future loses nothing.
+    /// Waits until bytes are received or sent. Cancel-safe.
     pub(super) async fn progress(&mut self) -> io::Result<()> {
         if self.unsent.is_empty() {
             return self.exchange(true).await;
@@ -174,7 +174,7 @@ impl<S: Socket> Wire<S> {
         Box::pin(self.exchange_within(true, SEND_TIMEOUT)).await?.then_some(()).ok_or(io::ErrorKind::TimedOut.into())
     }
 
-    /// Flushes, and waits until more replies may be queued. `false` if the client does not read them.
+    /// Flushes, and applies backpressure. Returns false if the client is above a hard limit and does not read.
     pub(super) async fn make_room(&mut self) -> io::Result<bool> {
         self.flush()?;
         while self.unsent_bytes > OUT_BYTES && !self.is_cut_off {
@@ -187,14 +187,14 @@ impl<S: Socket> Wire<S> {
         Ok(true)
     }
 
-    /// Returns when the client has gone. Commands that it sends meanwhile are kept.
+    /// Resolves when the client disconnects. Commands that arrive meanwhile are buffered.
     pub(super) async fn gone(&mut self) {
         while !self.has_ended {
             self.has_ended |= self.exchange(self.requests.unread() < UNREAD_BYTES_MAX).await.is_err();
         }
     }
 
-    /// Sends the remaining replies. Further commands are dropped, so that a client that is still writing gets to read.
+    /// Sends the remaining replies. Discards further input, so that a client blocked in a write gets to read them.
     pub(super) async fn close(&mut self) -> io::Result<()> {
         self.flush()?;
         self.tls.iter_mut().for_each(|tls| tls.send_close_notify());

@@ -1,4 +1,4 @@
-//! Backups while money moves among the groups: the accounts in each add up.
+//! Backups during cross-group transfers: the balances in each backup must add up.
 
 use synod::Consistency;
 

@@ -1,4 +1,4 @@
-//! What simulated clients and servers do, and what they check.
+//! The workloads and checks of the simulated clients and servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,9 +30,9 @@ pub(super) struct Seen {
     /// When each kind of work last succeeded.
     pub(super) last_ms: BTreeMap<&'static str, u64>,
     pub(super) queue: super::queue::Jobs,
-    /// Who last got the lock: its token, and until when it relies on it.
+    /// The last lock holder's token, and until when it relies on its lease.
     holder: (i64, u64),
-    /// The numbers that scripts have counted.
+    /// The counter values that scripts have returned.
     counted: BTreeSet<i64>,
 }
 
@@ -61,7 +61,7 @@ impl World {
         seen.wrong.extend((!holds).then(|| format!("the {work} at {} ms", NOW_MS.get())));
     }
 
-    /// Repeats a command until it is answered.
+    /// Retries a command until it gets a reply.
     pub(super) async fn commit(&self, numbers: &Numbers, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
         let receipt = numbers.next();
         if self.flaw != Flaw::NoReceipts {
@@ -79,7 +79,7 @@ impl World {
         number(&Reply::read(&self.commit(numbers, group, entry(line)).await)?.0)
     }
 
-    /// One of two clients that count with a script, on any node: each number comes once, and none is left out.
+    /// One of two clients that increment a counter with a script, on any node. Each value must occur exactly once.
     pub(super) async fn script(&self, client: u32) {
         let numbers = Numbers::new(300 + u64::from(client));
         let text = b"local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    /// Moves money among accounts that begin empty, and sees all balances as it does.
+    /// Transfers money among initially empty accounts, and reads all balances in the same transaction.
     pub(super) async fn bank(&self) {
         loop {
             sleep(self.below(100)).await;
@@ -186,7 +186,7 @@ impl World {
         }
     }
 
-    /// Takes a lock again and again, and never gives it back.
+    /// Acquires a lock repeatedly, and never releases it.
     pub(super) async fn lock(&self, client: u32) {
         let numbers = Numbers::new(client.into());
         for turn in 0.. {
@@ -201,7 +201,7 @@ impl World {
         }
     }
 
-    /// What a server does for a group that it leads, but without any patience for transactions under way.
+    /// A leader's maintenance of a group, but without a grace period for transactions in progress.
     pub(super) async fn look_after(&self, at: usize, group: GroupId) {
         let mut watch = Watch::default();
         let speed = if self.flaw == Flaw::ShortLeases { 4 } else { 1 };

@@ -1,4 +1,4 @@
-//! A job queue with blocking pops: each job is handed out once, and none is left waiting while a worker waits too.
+//! A job queue with blocking pops: each job is delivered once, and no job stays queued while a worker is blocked.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ const GROUP: GroupId = 3;
 
 #[derive(Default)]
 pub(super) struct Jobs {
-    /// When each was pushed.
+    /// When each job was pushed.
     pushed_ms: Vec<u64>,
     taken: BTreeSet<i64>,
 }
@@ -44,7 +44,7 @@ impl World {
         self.commit(&numbers, GROUP, entry("rpush q -1")).await;
     }
 
-    /// Registers at a leader until it has a turn. Returns that node.
+    /// Registers at a leader until the waiter gets a grant. Returns that node.
     async fn turn(&self, waiter: &Waiter) -> usize {
         loop {
             let (at, (notify, mut granted), waiter, now_ms) =

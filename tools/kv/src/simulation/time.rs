@@ -1,4 +1,4 @@
-//! Times of day in the simulation: clocks that are set wrong, the servers' votes on them, and a client whose keys expire.
+//! Simulated wall clocks: injected skew, the servers' clock votes, and a client that checks key expiry.
 
 use synod::{Consistency, GroupId};
 
@@ -8,18 +8,18 @@ use crate::cluster::clock::vote::Vote;
 use crate::machine::Machine;
 use crate::resp::reply::Reply;
 
-/// The true time of day when the run begins.
+/// The true Unix time at the start of a run.
 const EPOCH_MS: i64 = 1_800_000_000_000;
 const WRONG_MS: i64 = 2 * 3_600_000;
 const TTL_MS: u64 = 500;
 
 #[derive(Default)]
 pub(super) struct Clocks {
-    /// By how much each node's clock is wrong.
+    /// The error of each node's system clock.
     errors_ms: [i64; NODES_MAX],
-    /// By how much each server's time is wrong, once a majority has agreed on one.
+    /// The error of each server's cluster clock, once a majority has agreed.
     servers_ms: [Option<i64>; NODES_MAX],
-    /// Until then keys may expire at any time: most clocks were wrong.
+    /// Until then, keys may expire at any time, because a majority of the clocks was wrong.
     confused_until_ms: u64,
     /// The latest time that was seen in a group.
     latest_ms: u64,
@@ -35,7 +35,7 @@ impl World {
         self.time_at(self.any_node()).unwrap_or(0).max(self.clocks.borrow().latest_ms)
     }
 
-    /// Sets one clock wrong at a time; in every third run, once all of them.
+    /// Skews one clock at a time. Every third run also skews all clocks at once.
     pub(super) async fn set_clocks(&self, seed: u64) {
         if seed % 3 == 2 {
             sleep(2000).await;
@@ -52,7 +52,7 @@ impl World {
         self.clocks.borrow_mut().errors_ms = [0; NODES_MAX];
     }
 
-    /// What a server does to know the time.
+    /// A server's clock vote loop.
     pub(super) async fn keep_time(&self, at: usize) {
         let mut vote = Vote::default();
         loop {
@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    /// What a leader does about its group's time.
+    /// A leader's maintenance of its group's time.
     pub(super) fn look_after_time(&self, at: usize, group: GroupId, (now_ms, latest_ms): (u64, u64)) {
         let mut clocks = self.clocks.borrow_mut();
         clocks.latest_ms = clocks.latest_ms.max(latest_ms);
@@ -82,7 +82,7 @@ impl World {
         time.into_iter().for_each(|time| drop(self.send(group, &Machine::set_back(time))));
     }
 
-    /// A key lives for as long as it was told to, and no longer.
+    /// Checks that a key lives for its TTL, and no longer.
     pub(super) async fn expire(&self) {
         let numbers = crate::machine::receipts::Numbers::new(200);
         loop {

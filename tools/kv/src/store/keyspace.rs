@@ -1,7 +1,7 @@
-//! All keys of a group, by hash slot. A copy is cheap, and never changes.
+//! A group's keys, ordered by hash slot. A clone is a cheap copy-on-write snapshot.
 //!
-//! A key is one record of a tree: flags, its version, perhaps a deadline, and then a small value itself or the handle of a
-//! large one.
+//! Each key is one tree record: flags, the version, an optional deadline, and then either a small inline value or the
+//! handle of a large value.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,24 +14,24 @@ use super::table::order_of;
 use super::tree::Tree;
 use super::value::{INLINE_BYTES_MAX, Type, Value};
 
-/// The other bits of the flags are the [`Type`].
+/// The low three bits of the flags are the [`Type`].
 const IS_LARGE: u8 = 8;
 const HAS_DEADLINE: u8 = 16;
 const CHUNK: usize = 256;
-/// The memory of a large value beside its content.
+/// The memory overhead of a large value.
 const LARGE_OVERHEAD_BYTES: usize = 160;
 
-/// What a key holds, and for how long.
+/// A key's value, deadline and version.
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
-    /// Shared with snapshots, and copied if it changes meanwhile.
+    /// Shared with snapshots, and copied on write.
     pub(crate) value: Arc<Value>,
     pub(crate) deadline_ms: Option<u64>,
-    /// The index of the entry that has changed it last.
+    /// The index of the entry that last changed the key.
     pub(crate) version: u64,
 }
 
-/// An [`Item`] where it is stored.
+/// A borrowed view of a stored [`Item`].
 #[derive(Clone, Copy)]
 pub(crate) struct ItemRef<'a> {
     pub(crate) kind: Type,
@@ -76,7 +76,7 @@ impl<'a> ItemRef<'a> {
         }
     }
 
-    /// The size of its value, which is the same on all replicas.
+    /// The size of the value, which is the same on all replicas.
     pub(crate) fn content_bytes(&self) -> usize {
         self.value().content_bytes()
     }
@@ -90,7 +90,7 @@ impl<'a> ItemRef<'a> {
     }
 }
 
-/// The head of a key's record.
+/// The header of a key's record.
 struct Head {
     kind: Type,
     deadline_ms: Option<u64>,
@@ -118,7 +118,7 @@ impl Head {
     }
 }
 
-/// Large values by handle, in chunks that copies share.
+/// Large values by handle, in copy-on-write chunks.
 #[derive(Clone, Debug, Default)]
 struct LargeValues {
     chunks: Vec<Arc<[Option<Arc<Value>>; CHUNK]>>,
@@ -166,7 +166,7 @@ impl LargeValues {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Keyspace {
-    /// By hash slot and checksum. That order is the cursor of `SCAN`.
+    /// Ordered by hash slot and then by the key's checksum. That sort key is the `SCAN` cursor.
     keys: Tree<8>,
     large: LargeValues,
 }
@@ -242,7 +242,7 @@ impl Keyspace {
         self.write(key, &Head { kind: Type::Text, deadline_ms, version, handle: None }, text)
     }
 
-    /// Gives up its share of a key's value, so that the caller can change the value without a copy. The caller must then
+    /// Moves a key's value out, so that the caller can modify it without a copy. The caller must then
     /// [`put`](Self::put) or [`remove`](Self::remove) the key.
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Item> {
         let (Head { kind, deadline_ms, version, handle }, inline) = Head::decode(self.keys.get(order(key), key)?);
@@ -261,8 +261,8 @@ impl Keyspace {
         Some(deadline_ms)
     }
 
-    /// Whoever reads a copy from its beginning removes the keys that it has read. Their memory is then free as soon as the
-    /// original changes them.
+    /// The reader of a snapshot removes the keys it has read, so that their memory is freed as soon as the live store
+    /// changes them.
     pub(crate) fn remove_range(&mut self, ranks: std::ops::Range<usize>) {
         let handles = self.keys.range(ranks.clone()).filter_map(|record| Head::decode(record.value).0.handle);
         handles.for_each(|handle| self.large.release(handle));

@@ -1,4 +1,4 @@
-//! How many groups share the hash slots.
+//! The store's layout: the number of groups that share the hash slots.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,12 +6,12 @@ use super::Store;
 use super::slots::{SLOTS, slots_of};
 use crate::resp::reply::Reply;
 
-/// What the first group's log says.
+/// Stored in the log of group 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layout {
-    /// 0 until it is decided.
+    /// 0 until the number is decided.
     pub(crate) groups: u16,
-    /// All of them were made.
+    /// All groups have been created.
     pub(crate) is_whole: bool,
 }
 
@@ -27,10 +27,10 @@ impl Layout {
         (groups <= SLOTS).then_some(Self { groups, is_whole: is_whole == 1 })
     }
 
-    /// Executes an entry with this layout. The first number counts.
+    /// Applies a layout entry. The first number of groups in the log wins.
     pub(crate) fn record(self, store: &mut Store) -> Reply {
         if store.layout.groups == 0 && self.groups > 0 {
-            // Keys can be older than the record.
+            // Keys may predate the layout entry, and must stay in this group's hash slots.
             if store.has_keys_from(slots_of(1, self.groups.into()).end) {
                 return Reply::Error(format!("ERR it has keys already, in fewer than {} groups", self.groups));
             }

@@ -1,7 +1,7 @@
-//! Records packed into one immutable allocation: the leaves of a [tree](super::tree), and whole small collections.
+//! Records packed into one shared allocation: a leaf of a [tree](super::tree), or an entire small collection.
 //!
-//! The bytes are the number of records (2), each record's order (`W`), each record's offset (2), and the records. A record is
-//! the length of its name as a varint, the name, and the value.
+//! Layout: the number of records (2 bytes), each record's `order` (`W`), each record's offset (2), and the records. A
+//! record is its name's length as a varint, the name, and the value.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> u64 {
 }
 
 impl Record<'_> {
-    /// Without its order and offset.
+    /// The encoded size, without the order and offset.
     pub(super) fn bytes(&self) -> usize {
         (self.name.len() | 1).ilog2() as usize / 7 + 1 + self.name.len() + self.value.len()
     }
@@ -54,13 +54,13 @@ impl Record<'_> {
     }
 }
 
-/// Records for a new leaf.
+/// A source of records for a new leaf.
 pub(super) enum Run<'a, const W: usize> {
     Of(&'a Leaf<W>, Range<usize>),
     One(Record<'a>),
 }
 
-/// At least one record. All but the last begin within 64 KiB.
+/// Never empty. Offsets have 16 bits, so every record must start within the first 64 KiB.
 #[derive(Clone, Debug)]
 pub(super) struct Leaf<const W: usize>(Arc<[u8]>);
 
@@ -87,7 +87,7 @@ impl<const W: usize> Leaf<W> {
         packed_len(&self.0)
     }
 
-    /// The size of its records, which is the same however they are divided among leaves.
+    /// The size of the records, which does not depend on how they are split among leaves.
     pub(super) fn bytes(&self) -> usize {
         self.0.len() - HEAD_BYTES
     }
@@ -103,7 +103,7 @@ impl<const W: usize> Leaf<W> {
         HEAD_BYTES + self.len() * (W + 2)
     }
 
-    /// How many bytes the records before this one have.
+    /// The total size of the records before `index`.
     pub(super) fn offset(&self, index: usize) -> usize {
         if index == self.len() {
             return self.0.len() - self.base();
@@ -123,7 +123,7 @@ impl<const W: usize> Leaf<W> {
         Record { order: self.order(index), name, value }
     }
 
-    /// The index of a record, or the index that it would get.
+    /// Binary search: the record's index, or else its insertion point.
     pub(super) fn find(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -137,14 +137,14 @@ impl<const W: usize> Leaf<W> {
         Err(low)
     }
 
-    /// Brings the record with this order into the CPU's cache, or a neighbour.
+    /// Loads the record with this order, or a neighbor, into the CPU cache.
     pub(super) fn touch(&self, order: u64) -> u8 {
         let index = (1..self.len()).take_while(|index| self.order(*index) <= order).count();
         let span = self.span(index..index + 1);
         self.0[span.start] ^ self.0[span.end - 1]
     }
 
-    /// Replaces a record without an allocation, if the new one has its size and no copy shares the leaf.
+    /// Replaces a record in place, if the size is unchanged and no snapshot shares the leaf. Returns whether it did.
     pub(super) fn overwrite(&mut self, index: usize, record: Record<'_>) -> bool {
         let span = self.span(index..index + 1);
         let out = Arc::get_mut(&mut self.0).filter(|_| span.len() == record.bytes());

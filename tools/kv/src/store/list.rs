@@ -45,7 +45,7 @@ impl List {
         self.insert(if at_front { 0 } else { self.len() }, item);
     }
 
-    /// Removes at most `count` items from one end, and returns them from that end on.
+    /// Removes up to `count` items from one end, and returns them in pop order.
     pub(crate) fn pop(&mut self, count: usize, at_front: bool) -> Vec<Vec<u8>> {
         let count = count.min(self.len());
         let indexes = if at_front { 0..count } else { self.len() - count..self.len() };
@@ -57,7 +57,7 @@ impl List {
         items
     }
 
-    /// Removes all other items.
+    /// Removes all items outside `indexes`.
     pub(crate) fn keep(&mut self, indexes: Range<usize>) {
         self.remove(indexes.end..self.len());
         self.remove(0..indexes.start);

@@ -1,28 +1,28 @@
-//! Locks with leases: who holds them, who waits, and whose time is over.
+//! Distributed locks with leases and FIFO wait queues.
 //!
-//! The log knows no time for them. A lease is measured by the node that leads the group, with its own clock, from when it sees the
-//! lease on: when it is over, the leader proposes an entry that ends it. A new leader sees all leases for the first time, and so
-//! grants their full time again. So clocks that differ or are set never end a lease early.
+//! Lease expiry does not use the log's time. The leader times each lease on its monotonic clock, from when it first
+//! sees the lease, and then proposes an entry that ends it. A new leader restarts all timers. So clock skew and clock
+//! changes never end a lease early.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The most who may wait for a lock.
+/// The maximum number of waiters per lock.
 const WAITING_MAX: usize = 10_000;
 
-/// Somebody who holds a lock or waits for it.
+/// The lease of a lock's holder or waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Turn {
     pub(crate) owner: Vec<u8>,
     pub(crate) lease_ms: u64,
-    /// The index of the entry that has begun the lease again.
+    /// The index of the entry that last renewed the lease.
     pub(crate) renewed: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lock {
-    /// The index of the entry that gave it to its holder.
+    /// The fencing token: the index of the entry that granted the lock to its holder.
     pub(crate) token: u64,
-    /// The first one holds it; the others wait, in the order in which they came.
+    /// The holder, followed by the waiters in arrival order.
     pub(crate) turns: VecDeque<Turn>,
 }
 
@@ -31,8 +31,8 @@ pub(crate) struct Lock {
 pub(crate) struct Locks(pub(crate) BTreeMap<Vec<u8>, Lock>);
 
 impl Locks {
-    /// Takes a lock, or a turn, or begins a lease again. Returns how many are before this owner; `None` if it is refused, as
-    /// others are before it, and it does not wait or too many do.
+    /// Acquires the lock, joins its queue, or renews the owner's lease. Returns the queue position, 0 for the holder.
+    /// `None` if another owner has the lock, and `waits` is false or the queue is full.
     pub(crate) fn take(&mut self, name: &[u8], owner: &[u8], lease_ms: u64, waits: bool, index: u64) -> Option<usize> {
         let turn = Turn { owner: owner.into(), lease_ms, renewed: index };
         let lock = self.0.entry(name.into()).or_default();
@@ -50,8 +50,8 @@ impl Locks {
         Some(before)
     }
 
-    /// Ends an owner's turn. If it held the lock, the next one does now. With `renewed`, only if the lease has not begun again
-    /// since that entry.
+    /// Removes an owner's claim; if the owner held the lock, the next waiter gets it. With `renewed`, does nothing if
+    /// the lease has been renewed since that entry.
     pub(crate) fn leave(&mut self, name: &[u8], owner: &[u8], renewed: Option<u64>, index: u64) -> bool {
         let Some(lock) = self.0.get_mut(name) else { return false };
         let is_meant = |turn: &Turn| turn.owner == owner && renewed.is_none_or(|renewed| renewed == turn.renewed);
@@ -65,7 +65,7 @@ impl Locks {
         true
     }
 
-    /// How many are before this owner.
+    /// The owner's queue position, 0 for the holder.
     pub(crate) fn place(&self, name: &[u8], owner: &[u8]) -> Option<usize> {
         self.0.get(name)?.turns.iter().position(|turn| turn.owner == owner)
     }
@@ -75,15 +75,15 @@ impl Locks {
     }
 }
 
-/// What a leader remembers about the leases of a group.
+/// The leader's timers for a group's lock leases.
 #[derive(Default)]
 pub(crate) struct Watch {
-    /// By lock and owner: the lease, and since when it is seen.
+    /// By lock and owner: the index of the last renewal, and when the leader first saw that renewal.
     seen: BTreeMap<(Vec<u8>, Vec<u8>), (u64, u64)>,
 }
 
 impl Watch {
-    /// Looks at the leases, and returns those that are over.
+    /// Updates the timers from the current leases, and returns the expired leases.
     pub(crate) fn look(&mut self, leases: Vec<(Vec<u8>, Turn)>, now_ms: u64) -> Vec<(Vec<u8>, Turn)> {
         let mut seen = BTreeMap::new();
         let is_over = |(name, turn): &(Vec<u8>, Turn)| {
@@ -99,7 +99,7 @@ impl Watch {
     }
 }
 
-/// For how long a holder may rely on a lease, from when it asked for it. The rest is for clocks that run at different speeds.
+/// How long a holder may rely on a lease, counted from its request. The remaining tenth allows for clock drift.
 pub(crate) fn usable_ms(lease_ms: u64) -> u64 {
     lease_ms - lease_ms / 10
 }
@@ -108,30 +108,30 @@ pub(crate) fn usable_ms(lease_ms: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// What a client believes.
+    /// A client's view of its lease.
     #[derive(Clone, Debug, Default)]
     struct Client {
         token: u64,
         until_ms: u64,
-        /// A request on its way: when it was sent, and when it arrives.
+        /// A request in flight: when it was sent, and when it arrives.
         asks: Option<(u64, u64)>,
-        /// Its answer: the token, when the request was sent, and when the answer arrives.
+        /// A response in flight: the token, when the request was sent, and when the response arrives.
         told: Option<(u64, u64, u64)>,
     }
 
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
     enum Flaw {
         None,
-        /// The client counts from the answer on.
+        /// The client times its lease from the response.
         CountsFromAnswer,
-        /// The leader ends leases that have begun again.
+        /// The leader ends leases that have been renewed.
         RenewalIsMissed,
-        /// A new leader believes that all leases have run for long.
+        /// A new leader assumes that all leases have almost expired.
         LeaseIsCutShort,
     }
 
-    /// Clients that come, wait, renew, fall asleep and leave; leaders that change. At any time at most one may believe that it
-    /// holds the lock, and tokens only grow.
+    /// Simulates clients that acquire, renew, stall and release, and leader changes. At most one client may believe
+    /// that it holds the lock at any time, and tokens must never decrease.
     fn run(seed: u64, flaw: Flaw) -> Result<u64, String> {
         const LEASE_MS: u64 = 1000;
         let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
@@ -161,7 +161,7 @@ mod tests {
             }
             for (number, client) in clients.iter_mut().enumerate() {
                 let owner = [number as u8];
-                // Some take longer than the lease.
+                // Some delays exceed the lease.
                 let delay = if below(10) == 0 { below(3000) } else { below(50) };
                 match (client.asks, client.told) {
                     (Some((sent_ms, arrives_ms)), _) if arrives_ms <= now_ms => {

@@ -1,9 +1,8 @@
-//! The hash slots of Redis Cluster, and how groups share them.
+//! Redis Cluster's hash slots, and their division among groups.
 
-/// How many slots there are.
 pub(crate) const SLOTS: u16 = 16_384;
 
-/// The hash slot of a key: that of what stands between the first `{` and the next `}`, if there is anything.
+/// A key's hash slot. If the key has a non-empty hash tag, between the first `{` and the next `}`, only that is hashed.
 pub(crate) fn slot_of(key: &[u8]) -> u16 {
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
         let rest = &key[open + 1..];
@@ -12,13 +11,13 @@ pub(crate) fn slot_of(key: &[u8]) -> u16 {
     crc16(tag.unwrap_or(key)) % SLOTS
 }
 
-/// The slots of one of so many groups, which are counted from 1.
+/// The hash slots of `group`, which is in `1..=groups`.
 pub(crate) fn slots_of(group: u64, groups: u64) -> std::ops::Range<u16> {
     let begin = |group: u64| (group * u64::from(SLOTS)).div_ceil(groups) as u16;
     begin(group - 1)..begin(group)
 }
 
-/// What the upper byte of a checksum becomes.
+/// The CRC lookup table.
 const STEPS: [u16; 256] = {
     let mut steps = [0; 256];
     let mut byte = 0;

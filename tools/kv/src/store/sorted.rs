@@ -1,4 +1,4 @@
-//! Sorted sets: members by name, and by score.
+//! Sorted sets, indexed both by member name and by score.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ pub(crate) struct Sorted {
 
 const SIGN: u64 = 1 << 63;
 
-/// A number that is ordered like the score.
+/// Maps a score to an integer with the same ordering.
 fn order(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     if bits & SIGN == 0 { bits | SIGN } else { !bits }
@@ -66,23 +66,23 @@ impl Sorted {
         self.ranks.range(ranks).map(member)
     }
 
-    /// The rank of a member with this score, or the rank that it would get.
+    /// The rank of a member with this score, or else its insertion rank.
     pub(crate) fn rank(&self, name: &[u8], score: f64) -> Result<usize, usize> {
         self.ranks.rank(order(score), name)
     }
 
-    /// How many members have a lower score, or also the same one.
+    /// The number of members with a lower score, or with `or_equal`, a lower or equal score.
     pub(crate) fn count_below(&self, score: f64, or_equal: bool) -> usize {
         self.ranks.count_below(order(score) + u64::from(or_equal))
     }
 
-    /// The score of all members, if they have the same.
+    /// The members' score, if all have the same one.
     pub(crate) fn common_score(&self) -> Option<f64> {
         let [first, last] = [0, self.len().checked_sub(1)?].map(|rank| member(self.ranks.at(rank)).1);
         (first == last).then_some(first)
     }
 
-    /// Gives a member a score, and returns the one that it had.
+    /// Sets a member's score, and returns the previous score.
     pub(crate) fn insert(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = self.scores.0.insert(Record { order: order_of(name), name, value: &score.to_le_bytes() }, decode);
         if let Some(old) = old {

@@ -1,6 +1,6 @@
-//! Values by name: hashes, sets, and the scores of sorted sets.
+//! A map from names to values, used for hashes, sets, and the scores of sorted sets.
 //!
-//! Names are ordered by their checksums, which are the cursors of `HSCAN`. Scripts in stored logs see this order, so it stays.
+//! Names are ordered by checksum, which is the `HSCAN` cursor. The order must not change: replayed scripts observe it.
 
 use super::leaf::Record;
 use super::tree::Tree;
@@ -33,7 +33,7 @@ impl Table {
         self.0.at(rank).name
     }
 
-    /// The first name at or after a cursor, or else the first of all. The table must not be empty.
+    /// The first name at or after `cursor`, wrapping around. The table must not be empty.
     pub(crate) fn name_from(&self, cursor: u64) -> &[u8] {
         self.name_at(self.0.count_below(cursor) % self.len())
     }

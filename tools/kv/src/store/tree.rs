@@ -1,7 +1,7 @@
-//! The ordered collection behind all others: a B+ tree of [packed leaves](super::leaf) that knows the rank of each record.
+//! The basis of all collections: a copy-on-write B+ tree of [packed leaves](super::leaf), also indexed by rank.
 //!
-//! A copy costs one pointer. Whoever changes a shared tree copies only the path to one leaf, so checkpoints, backups and scripts
-//! take their snapshots without a pause.
+//! A clone copies one pointer, and a change to a shared tree copies only the path to one leaf. So checkpoints, backups
+//! and scripts take snapshots without a pause.
 //!
 //! Invariants: all leaves have the same depth, no node is empty, and a record of more than [`LONG_BYTES`] has a leaf to itself.
 
@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use super::leaf::{Leaf, Record, Run};
 
-/// Every change copies a leaf, and every leaf costs about 80 bytes more than its records.
+/// A trade-off: every change copies a leaf, and every leaf has about 80 bytes of overhead.
 const LEAF_BYTES: usize = 2048;
 const LONG_BYTES: usize = LEAF_BYTES / 2;
 const CHILDREN_MAX: usize = if cfg!(test) { 8 } else { 64 };
 
-/// Records whose orders have `W` bytes. One tree is changed either by key or by rank.
+/// `W` is the width of a record's `order` in bytes. A given tree is modified either only by key or only by rank.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tree<const W: usize>(Option<Node<W>>);
 
 #[derive(Clone, Debug)]
 struct Node<const W: usize> {
-    /// The lower bound of its keys. That of a branch's first child is not used.
+    /// With `name`, the lower bound of the node's keys. Unused in a branch's first child.
     order: u64,
     name: Box<[u8]>,
     len: usize,
@@ -36,10 +36,10 @@ enum Body<const W: usize> {
     Branch(Arc<Vec<Node<W>>>),
 }
 
-/// Where a record is put.
+/// Where to insert a record.
 #[derive(Clone, Copy)]
 enum Position {
-    /// By its key, in place of a record with the same key.
+    /// By key, replacing any record with the same key.
     Key,
     Before(usize),
     InPlaceOf(usize),
@@ -49,7 +49,7 @@ fn child_by_key<const W: usize>(children: &[Node<W>], order: u64, name: &[u8]) -
     children[1..].partition_point(|child| child.order < order || child.order == order && *child.name <= *name)
 }
 
-/// The child that has a rank, and the rank within it. The end belongs to the last child.
+/// The child that contains `rank`, and the rank within that child. The end position belongs to the last child.
 fn child_by_rank<const W: usize>(children: &[Node<W>], mut rank: usize) -> (usize, usize) {
     for (index, child) in children[..children.len() - 1].iter().enumerate() {
         let Some(rest) = rank.checked_sub(child.len) else { return (index, rank) };
@@ -63,7 +63,7 @@ impl<const W: usize> Node<W> {
         Self { order: 0, name: Box::default(), len: leaf.len(), bytes: leaf.bytes(), body: Body::Leaf(leaf) }
     }
 
-    /// The leaf after `before`, with the shortest bound that separates them.
+    /// A node for the leaf that follows `before`, with the shortest separator key.
     fn leaf_after(before: &Leaf<W>, leaf: Leaf<W>) -> Self {
         let (last, first) = (before.get(before.len() - 1), leaf.get(0));
         let common = last.name.iter().zip(first.name).take_while(|(last, first)| last == first).count();
@@ -130,7 +130,7 @@ impl<const W: usize> Node<W> {
         vec![upper]
     }
 
-    /// Removes some of its records, but not all.
+    /// Removes a range of records, which must not cover the whole node.
     fn remove(&mut self, ranks: Range<usize>) {
         let children = match &mut self.body {
             Body::Branch(children) => Arc::make_mut(children),
@@ -163,7 +163,7 @@ impl<const W: usize> Node<W> {
         }
     }
 
-    /// Takes over the records of the next node, if both together would still have room to grow.
+    /// Merges the next sibling into this node if the result is at most half full. Returns whether it did.
     fn absorb(&mut self, next: &Self) -> bool {
         match (&mut self.body, &next.body) {
             (Body::Leaf(leaf), Body::Leaf(other)) if self.bytes + next.bytes <= LONG_BYTES => {
@@ -180,7 +180,7 @@ impl<const W: usize> Node<W> {
     }
 }
 
-/// The leaves that hold a leaf's records once some of them are replaced by another.
+/// Replaces a range of a leaf's records with `record`, and returns the result, split into up to three leaves.
 fn splice<const W: usize>(
     leaf: &Leaf<W>,
     replaced: Range<usize>,
@@ -205,7 +205,7 @@ impl<const W: usize> Tree<W> {
         self.0.as_ref().map_or(0, |root| root.len)
     }
 
-    /// The size of its records. Unlike the tree's shape, it is the same on all replicas.
+    /// The size of the records. Unlike the tree's shape, this is the same on all replicas.
     pub(crate) fn bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |root| root.bytes)
     }
@@ -219,7 +219,7 @@ impl<const W: usize> Tree<W> {
         Self(Some(Node::leaf(Leaf::from_packed(packed))))
     }
 
-    /// The leaf for a key. `on_passed` gets the nodes before it.
+    /// The leaf for a key. `on_passed` gets the subtrees to the left of the search path.
     fn leaf_by_key(&self, order: u64, name: &[u8], mut on_passed: impl FnMut(&[Node<W>])) -> Option<&Leaf<W>> {
         let mut node = self.0.as_ref()?;
         loop {
@@ -239,7 +239,7 @@ impl<const W: usize> Tree<W> {
         leaf.find(order, name).ok().map(|index| leaf.get(index).value)
     }
 
-    /// The rank of a record, or the rank that it would get.
+    /// The record's rank, or else its insertion rank.
     pub(crate) fn rank(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
         let mut before = 0;
         let leaf = self.leaf_by_key(order, name, |passed| before += passed.iter().map(|node| node.len).sum::<usize>());
@@ -251,8 +251,8 @@ impl<const W: usize> Tree<W> {
         self.rank(order, &[]).unwrap_or_else(|rank| rank)
     }
 
-    /// Brings the records with these orders into the CPU's cache. A search mostly waits for memory; the waits overlap if each
-    /// step is taken for all keys before the next.
+    /// Loads the records with these orders into the CPU cache. Lookups are dominated by cache misses, which overlap if
+    /// each step runs for all keys before the next step.
     pub(crate) fn prefetch(&self, orders: impl Iterator<Item = u64>) {
         let leaves: Vec<_> = orders.filter_map(|order| Some((self.leaf_by_key(order, &[], |_| ())?, order))).collect();
         let head = |leaf: &Leaf<W>| leaf.packed().iter().step_by(64).take(3).fold(0, |sum, byte| sum ^ byte);
@@ -260,7 +260,7 @@ impl<const W: usize> Tree<W> {
         black_box(leaves.iter().fold(0, |sum, (leaf, order)| sum ^ leaf.touch(*order)));
     }
 
-    /// The leaf that has a rank, and the rank of its first record.
+    /// The leaf that contains `rank`, and the rank of its first record.
     fn leaf_by_rank(&self, rank: usize) -> (&Leaf<W>, usize) {
         let (mut node, mut within) = (self.0.as_ref().expect("the rank is in the tree"), rank);
         loop {
@@ -290,8 +290,8 @@ impl<const W: usize> Tree<W> {
         })
     }
 
-    /// At least `count` records from an order on, and all others with the last one's order. Also the order at which to
-    /// continue, or 0 at the end. A scan sees each record that is there all the time, and none twice.
+    /// Returns `count` records starting at order `from`, plus any that tie with the last, and the next cursor, 0 at the
+    /// end. A full scan returns every record that exists throughout, and none twice.
     pub(crate) fn scan(&self, from: u64, count: usize) -> (u64, Vec<Record<'_>>) {
         let mut found: Vec<Record<'_>> = Vec::new();
         for record in self.range(self.count_below(from)..self.len()) {
@@ -311,7 +311,7 @@ impl<const W: usize> Tree<W> {
         }
     }
 
-    /// Adds a record by its key. If it replaces one, returns what `read_old` makes of that one's value.
+    /// Inserts a record by key. If it replaces a record, returns `read_old` of the old value.
     pub(crate) fn insert<T>(&mut self, record: Record<'_>, read_old: impl Fn(&[u8]) -> T) -> Option<T> {
         let mut old = None;
         self.put(Position::Key, record, &mut |record| old = Some(read_old(record.value)));
@@ -331,7 +331,7 @@ impl<const W: usize> Tree<W> {
         self.rank(order, name).map(|rank| self.remove_range(rank..rank + 1)).is_ok()
     }
 
-    /// Leaves within the range are dropped whole.
+    /// Leaves inside the range are dropped without visiting their records.
     pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
         match &mut self.0 {
             _ if ranks.is_empty() => {}
@@ -381,7 +381,7 @@ mod tests {
     fn by_key_it_is_an_ordered_map_and_its_copies_never_change() {
         let (dice, mut tree, mut model, mut copies) = (Store::default(), Tree::<4>::default(), BTreeMap::new(), vec![]);
         for step in 0..20_000 {
-            // Few orders, so that names decide too.
+            // Few distinct orders, so that names break ties.
             let (order, name) = (dice.below(40) as u64, dice.below(100).to_string().repeat(dice.below(3)).into_bytes());
             let (key, grows) = ((order, name.clone()), step % 10_000 < 6_000);
             let rank = model.range(..&key).count();

@@ -1,4 +1,4 @@
-//! What a key can hold.
+//! The value types.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +7,7 @@ use super::sorted::Sorted;
 use super::table::Table;
 use super::tree::Tree;
 
-/// A value of at most so many bytes is stored within the record of its key.
+/// Values up to this size are stored inline in their key's record.
 pub(super) const INLINE_BYTES_MAX: usize = 512;
 
 /// The type of a value. Checkpoints and backups store its number.
@@ -23,7 +23,7 @@ pub(crate) enum Type {
 impl Type {
     pub(crate) const ALL: [Self; 5] = [Self::Text, Self::Hash, Self::List, Self::Set, Self::Sorted];
 
-    /// As `TYPE` says it.
+    /// The name that `TYPE` returns.
     pub(crate) fn name(self) -> &'static str {
         ["string", "hash", "list", "set", "zset"][self as usize]
     }
@@ -53,7 +53,7 @@ impl Value {
         }
     }
 
-    /// The bytes of a string, or the elements of a collection.
+    /// A string's length in bytes, or a collection's number of elements.
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
@@ -63,12 +63,12 @@ impl Value {
         }
     }
 
-    /// A collection without elements is as good as none.
+    /// Whether this is an empty collection, which is equivalent to a missing key.
     pub(crate) fn is_empty(&self) -> bool {
         self.len() == 0 && self.kind() != Type::Text
     }
 
-    /// The size of its string or its records, which is the same on all replicas.
+    /// The size of the string or the records, which is the same on all replicas.
     pub(super) fn content_bytes(&self) -> usize {
         match self {
             Self::Text(text) => text.len(),
@@ -78,7 +78,7 @@ impl Value {
         }
     }
 
-    /// Its bytes for the record of its key, if it is small enough.
+    /// The value's inline encoding, if it is small enough.
     pub(super) fn inline(&self) -> Option<&[u8]> {
         let packed = match self {
             Self::Text(text) => Some(&text[..]),

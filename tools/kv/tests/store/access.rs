@@ -1,4 +1,4 @@
-//! Passwords and TLS on the port for clients.
+//! Authentication and TLS on the client port.
 
 use std::fs;
 use std::path::Path;

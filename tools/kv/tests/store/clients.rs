@@ -1,4 +1,4 @@
-//! Clients that others wrote, on a store of three nodes. Those that are not installed are left out, with a line that says so.
+//! Third-party Redis clients against a three-node store. Clients that are not installed are skipped with a message.
 
 use std::io::Write;
 use std::process::Command;
@@ -7,7 +7,7 @@ use redis::cluster::ClusterClient;
 
 use crate::nodes::Cluster;
 
-/// Whether a program is there.
+/// Whether a program is installed.
 fn has(program: &str, args: &[&str]) -> bool {
     let is_there = Command::new(program).args(args).output().is_ok_and(|output| output.status.success());
     if !is_there {

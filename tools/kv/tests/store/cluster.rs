@@ -1,4 +1,4 @@
-//! What clients are promised, with and without all nodes.
+//! The guarantees to clients, with all nodes up and with nodes down.
 
 use std::io::Read;
 use std::net::SocketAddr;

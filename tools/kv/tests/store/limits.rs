@@ -1,4 +1,4 @@
-//! Memory for keys and for replies.
+//! Memory limits for keys and for replies.
 
 use crate::nodes::{Cluster, framed};
 

@@ -1,4 +1,4 @@
-//! What clients see of single keys, while leaders change and nodes come and go, has one order that explains it.
+//! Single-key operations are linearizable under leader changes and node restarts.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const KEYS: usize = 4;
 const CLIENTS: u32 = 6;
 const OPERATIONS: u32 = 250;
 
-/// What happens to each key, in order.
+/// The history of each key.
 type Histories = [Mutex<Vec<Event>>; KEYS];
 
 fn connect(cluster: &Cluster, node: u64) -> Option<Connection> {
@@ -20,7 +20,7 @@ fn connect(cluster: &Cluster, node: u64) -> Option<Connection> {
     client.get_connection_with_timeout(Duration::from_secs(1)).ok()
 }
 
-/// Reads, writes, and writes if the value is the one that was read last.
+/// Issues reads, writes, and compare-and-sets against the last value read.
 fn work(cluster: &Cluster, client: u32, histories: &Histories) {
     let cas = "if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end redis.call('set', KEYS[1], ARGV[2]) return 1";
     let (mut connection, mut seen) = (None, [0; KEYS]);

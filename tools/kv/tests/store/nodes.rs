@@ -28,7 +28,7 @@ pub(crate) struct Cluster {
     pub(crate) clients: BTreeMap<u64, SocketAddr>,
     running: BTreeMap<u64, (Server, Node)>,
     forwards: bool,
-    /// Those of each node's server. Whatever the machine is, some nodes have one, and others serve on their shards.
+    /// Each server's thread count. On any host, some nodes use a server thread and others serve on their shards.
     pub(crate) threads: BTreeMap<u64, usize>,
     pub(crate) options: synod_kv::Options,
     pub(crate) clients_max: usize,
@@ -47,7 +47,7 @@ impl Cluster {
         cluster
     }
 
-    /// One node with two shards and two groups, whose server has so many threads.
+    /// One node with two shards and two groups, whose server has `threads` threads.
     pub(crate) fn alone(threads: usize) -> Self {
         let mut cluster = Self::stopped_with(1, 2, false, 2);
         cluster.threads.insert(1, threads);
@@ -55,7 +55,7 @@ impl Cluster {
         cluster
     }
 
-    /// New nodes, none of which runs.
+    /// Initializes nodes without starting them.
     pub(crate) fn stopped(nodes: u64, groups: u64, forwards: bool) -> Self {
         Self::stopped_with(nodes, groups, forwards, 1)
     }
@@ -94,7 +94,7 @@ impl Cluster {
         self.running.insert(node, (self.serve(&running, self.configs[0].groups, self.clients[&node]), running));
     }
 
-    /// Once a node's server answers for all groups.
+    /// Connects once the node's server responds for all groups.
     pub(crate) fn client(&self, node: u64) -> Client {
         let mut client = Client::connect(self.clients[&node]).unwrap();
         client.0.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
@@ -148,7 +148,7 @@ impl Cluster {
         Server::start_with(node.handle(), settings, self.options.clone()).unwrap()
     }
 
-    /// Hands the first group over to a node, if its leader can do that now.
+    /// Transfers the leadership of group 1 to a node, if possible now.
     pub(crate) fn lead(&self, to: u64) {
         let handle = self.running[&1].1.handle();
         if let Some((_, leader)) = handle.leader(1).and_then(|leader| self.running.get(&leader)) {
@@ -162,7 +162,7 @@ impl Cluster {
         node.shutdown();
     }
 
-    /// Asks as a client that knows clusters, until there is an answer.
+    /// Sends a command as a cluster-aware client, and retries until there is a reply.
     pub(crate) fn ask(&self, line: &str) -> String {
         let start = Instant::now();
         let mut address = self.clients[self.running.keys().next().unwrap()];
@@ -183,7 +183,7 @@ impl Cluster {
     }
 }
 
-/// A client that knows no cluster.
+/// A client that is not cluster-aware.
 pub(crate) struct Client(pub(crate) BufReader<TcpStream>);
 
 impl Client {
@@ -191,12 +191,12 @@ impl Client {
         TcpStream::connect(address).map(|stream| Self(BufReader::new(stream)))
     }
 
-    /// A server that refuses this client may have closed the connection: then there is no reply.
+    /// Ignores write errors: a server that rejects this client may have closed the connection.
     pub(crate) fn send(&mut self, text: &str) {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
 
-    /// A reply, its parts in one line.
+    /// Reads a reply, flattened to one line.
     pub(crate) fn told(&mut self) -> String {
         let mut line = String::new();
         let _ = self.0.read_line(&mut line);
@@ -219,7 +219,7 @@ impl Client {
     }
 }
 
-/// A command whose words may be long.
+/// Encodes a command as a RESP array, which allows long arguments.
 pub(crate) fn framed(words: &[&str]) -> String {
     let framed = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
     [format!("*{}\r\n", words.len())].into_iter().chain(framed).collect()

@@ -1,4 +1,4 @@
-//! More nodes than copies.
+//! A store with more nodes than replicas per group.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;

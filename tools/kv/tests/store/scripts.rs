@@ -1,4 +1,4 @@
-//! Scripts run on one node, and their writes take effect once, on all.
+//! Scripts run on one node, and their writes take effect once on every replica.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Wrong clocks, and time that passes while nobody writes or a node is frozen.
+//! Clock skew, and key expiry while nobody writes or a node is frozen.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ fn now() -> i64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs() as i64
 }
 
-/// Answers heartbeats for a node without a server, as if its clock differed from this host's by so many seconds and it applied no
-/// newer format than 3b0b169. Other calls stay unanswered.
+/// Responds to heartbeats for a node without a server. Reports a clock that is `offset` seconds off, and the entry
+/// format of release 3b0b169. Ignores other calls.
 fn pretend(node: &Node, offset: Arc<AtomicI64>) {
     let unanswered = std::sync::Mutex::new(Vec::new());
     node.handle().on_call(move |call| {

@@ -1,4 +1,4 @@
-//! Sets the server's [`Clock`](super::Clock) by the readings of the other nodes' clocks, and says what is wrong with them.
+//! Sets the cluster [`Clock`](super::Clock) from readings of the peers' clocks, and reports clock skew.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -13,14 +13,14 @@ use super::{AHEAD_MS_MAX, monotonic_us, own_offset_us};
 use crate::cluster::Cluster;
 use crate::machine::entry::FORMAT_VERSION;
 
-/// For how long a reading counts.
+/// Older readings are discarded.
 const READING_AGE_MAX: Duration = Duration::from_secs(2);
-/// For how long a majority of clocks may be missing although groups have leaders, before the server goes on without and says so.
+/// How long the server waits for a majority of clocks while group 1 has a leader. It then warns and proceeds without.
 const GRACE: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Reading {
-    /// The node's clock minus this node's monotonic one.
+    /// The peer's system time minus this node's monotonic time.
     pub(crate) offset_us: i64,
     pub(crate) format: u32,
     pub(crate) taken: Instant,
@@ -34,11 +34,11 @@ struct State {
     readings: BTreeMap<NodeId, Reading>,
     vote: Vote,
     is_agreed: bool,
-    /// Since when there is a leader, but no majority of clocks.
+    /// Since when there has been a leader, but no majority of agreeing clocks.
     unconfirmed_since: Option<Instant>,
-    /// The group whose time is latest, and that time.
+    /// The group with the highest time, and that time.
     foremost: (GroupId, u64),
-    /// The kinds of problems that were last logged.
+    /// The kinds of problem that were last logged.
     logged: [bool; 3],
 }
 
@@ -51,7 +51,7 @@ impl Keeper {
         self.state().is_agreed
     }
 
-    /// Whether a node is up and can apply entries of this release's format.
+    /// Whether a node is up and supports this release's entry format.
     pub(crate) fn is_current(&self, node: NodeId) -> bool {
         self.state().readings.get(&node).is_some_and(|reading| reading.format >= FORMAT_VERSION)
     }
@@ -60,7 +60,7 @@ impl Keeper {
         self.state().foremost = (group, now_ms);
     }
 
-    /// `None` if the node has not answered: it may come back with another clock, or another release.
+    /// `None` if the node did not respond. Its reading is dropped: it may restart with another clock or release.
     pub(crate) fn set_reading(&self, node: NodeId, reading: Option<Reading>) {
         match reading {
             Some(reading) => self.state().readings.insert(node, reading),
@@ -69,7 +69,7 @@ impl Keeper {
     }
 
     pub(crate) fn review(&self, cluster: &Cluster) {
-        // Without the list of nodes, this one would be a majority.
+        // Without the list of nodes, this node alone would count as a majority.
         if !cluster.topology.is_known() {
             return;
         }

@@ -1,9 +1,10 @@
-//! Which of the nodes' clocks to believe. Sans-IO: a clock is its offset from this node's monotonic time, in microseconds.
+//! Majority vote on the time. Sans-IO: each clock is given as its offset from this node's monotonic time, in
+//! microseconds.
 
 /// Clocks that differ by no more than this agree.
 pub(crate) const TOLERANCE_US: i64 = 1_000_000;
 
-/// What a node remembers from one vote to the next.
+/// The state that a node keeps between votes.
 #[derive(Default)]
 pub(crate) struct Vote {
     /// The last offset that a majority has confirmed.
@@ -13,25 +14,26 @@ pub(crate) struct Vote {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub(crate) offset_us: i64,
-    /// A majority of all nodes agrees with it now.
+    /// A majority of all nodes currently agrees with the offset.
     pub(crate) is_agreed: bool,
 }
 
 impl Vote {
-    /// Of `nodes` in all, these `peers` have answered lately. The groups' logs say that the time is at least `floor`.
+    /// `peers` has the recent readings, and `nodes` is the cluster size. `floor` is the highest time in the groups'
+    /// logs.
     pub(crate) fn take(&mut self, own: i64, peers: &[i64], nodes: usize, floor: i64) -> Verdict {
         let mut clocks = [&[own], peers].concat();
         clocks.sort_unstable();
         let ends = |majority: &[i64]| (majority[0], majority[majority.len() - 1]);
         let agreeing = || clocks.windows(nodes / 2 + 1).filter(|of| ends(of).1 - ends(of).0 <= TOLERANCE_US);
-        // The own clock is the most exact one, since no network is in between.
+        // Prefer the local clock: its reading has no network delay.
         let agreed = if agreeing().any(|majority| majority.contains(&own)) {
             Some(own)
         } else {
             agreeing().next().map(|majority| majority[majority.len() / 2])
         };
         self.confirmed = agreed.or(self.confirmed);
-        // A time that is too early can be made up for; keys that have expired are gone.
+        // Prefer an early time: it can be corrected later, whereas expired keys cannot be restored.
         let earliest = || clocks.iter().copied().find(|clock| *clock >= floor - TOLERANCE_US).unwrap_or(own);
         Verdict { offset_us: self.confirmed.unwrap_or_else(earliest), is_agreed: agreed.is_some() }
     }
@@ -47,7 +49,7 @@ mod tests {
     fn a_majority_decides_and_without_one_the_time_runs_on() {
         let mut vote = Vote::default();
         for (own, peers, offset_us, is_agreed) in [
-            // Never confirmed: the earliest clock that is not before the log.
+            // No majority yet: use the earliest clock that is not behind the log.
             (2 * HOUR, &[0][..], 0, false),
             (-9 * HOUR, &[0], 0, false),
             (5, &[0, 2 * HOUR], 5, true),

@@ -1,7 +1,7 @@
-//! Transactions across groups under everything that can happen to them: answers that get lost, entries that come late or never,
-//! clients that are gone at any step, groups that start again, and others that clean up while a client is still at work.
+//! Simulates cross-group transactions with lost responses, delayed or lost entries, coordinators that fail at any step,
+//! group restarts, and recovery that races with a live coordinator.
 //!
-//! A seed gives the same run again.
+//! Runs are deterministic for a given seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,26 +13,26 @@ use crate::resp::reply::Reply;
 const GROUPS: GroupId = 3;
 const CLIENTS: u64 = 5;
 const TRANSACTIONS: u64 = 60;
-/// What is in all accounts together.
+/// The sum of all balances.
 const TOTAL: i64 = 300;
 
-/// Bugs that the checks must find.
+/// Injected bugs that the checks must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flaw {
     None,
-    /// Locks that seem to be left over are released without asking the home.
+    /// Apparently abandoned locks are released without asking the home.
     HomeIsNotAsked,
-    /// The home forgets before all others are finished.
+    /// The home deletes its record before all participants have finished.
     HomeForgetsEarly,
     /// A part whose outcome is unknown is proposed again.
     PreparedTwice,
-    /// Watched keys may have changed.
+    /// Watched keys are not checked.
     NothingIsWatched,
-    /// The home may commit what it has aborted.
+    /// The home may commit a transaction that it has aborted.
     AbortsAreForgotten,
-    /// The home commits what is staged there without a look at the others.
+    /// The home commits a staged transaction without probing the participants.
     NobodyIsProbed,
-    /// The home aborts what is staged, though the client may have its answer.
+    /// The home aborts a staged transaction, though the client may have its reply.
     StagedIsAborted,
     /// Staged parts are finished before the home has decided.
     DecidedLate,
@@ -56,24 +56,24 @@ struct World {
     groups: BTreeMap<GroupId, Machine>,
     index: u64,
     now_ms: u64,
-    /// Entries that are chosen later than anybody waits for them.
+    /// Entries that are chosen after their proposer has stopped waiting.
     late: Vec<Proposal>,
     flaw: Flaw,
 }
 
 enum Work {
     Nothing,
-    /// A transaction, and what it asked for, and the answers so far to the entries that are under way.
+    /// A transaction, its operation, and the responses so far to its entries in flight.
     Transaction(Transaction, Asked, BTreeMap<usize, Option<Told>>),
     Chores(Chores),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Asked {
-    /// All balances.
+    /// Reads all balances.
     Sum,
     Transfer,
-    /// Takes from one of two accounts what both have together.
+    /// Withdraws the combined balance of two accounts from one of them.
     Withdrawal,
 }
 
@@ -81,7 +81,7 @@ fn words(line: &str) -> Words {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
-/// A balance as a client reads it.
+/// Parses a balance from a reply.
 fn whole(reply: &[u8]) -> i64 {
     std::str::from_utf8(reply).unwrap().lines().nth(1).unwrap().parse().unwrap()
 }
@@ -102,14 +102,14 @@ impl World {
         self.apply(group, Machine::entry(&words, Protocol::Two));
     }
 
-    /// A group's log has this entry next.
+    /// Applies the next entry of a group's log.
     fn apply(&mut self, group: GroupId, entry: Vec<u8>) -> Option<Told> {
         self.index += 1;
         let entry = Machine::at(entry, self.now_ms);
         Told::decode(&self.groups.get_mut(&group).unwrap().execute(self.index, &entry).expect("it is an entry"))
     }
 
-    /// What is in an account, unless it is locked. Its group is the last digit of its name.
+    /// An account's balance, unless it is locked. The last digit of its name is its group.
     fn balance(&self, name: &str) -> Option<i64> {
         match self.read(name[1..].parse().unwrap(), &format!("get {name}")) {
             Reply::Bytes(text) => std::str::from_utf8(&text).ok()?.parse().ok(),
@@ -122,7 +122,7 @@ impl World {
         self.groups[&group].read(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
-    /// Proposes an entry. The answer may get lost, and so may the entry; or it comes late.
+    /// Proposes an entry. The response may be lost, and the entry may be lost or delayed.
     fn propose(&mut self, (group, entry): Proposal) -> Option<Told> {
         match self.random.below(40) {
             0 => None,
@@ -138,7 +138,7 @@ impl World {
         }
     }
 
-    /// Time passes, late entries arrive, groups start again.
+    /// Advances time, delivers delayed entries, and restarts groups.
     fn happen(&mut self) {
         self.now_ms += if self.random.is(1) { 50_000 } else { 10 };
         if !self.late.is_empty() && self.random.is(10) {
@@ -199,7 +199,7 @@ impl World {
         (transaction, asked)
     }
 
-    /// Somebody looks for what is left over in a group.
+    /// Picks recovery work for an unfinished transaction in a group.
     fn look_after(&mut self, group: GroupId) -> Option<Chores> {
         let mut all = Chores::of(group, &self.groups[&group].ledger);
         let at = self.random.below(all.len().max(1) as u64) as usize;
@@ -286,7 +286,7 @@ impl World {
     }
 }
 
-/// Whether all these orders agree with a single one.
+/// Whether these orders are consistent with one total order.
 fn have_common_order(orders: &[Vec<TransactionId>]) -> bool {
     let mut fronts: Vec<&[TransactionId]> = orders.iter().map(Vec::as_slice).collect();
     loop {

@@ -1,11 +1,11 @@
-//! How long the commands of a replayed script take, in about nanoseconds, and the same on all replicas.
+//! A deterministic cost model for the commands of a replayed script, in approximate nanoseconds.
 
 use crate::command::Command;
 use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
-/// The work that the reply does not show.
+/// The cost of the work that the reply's size does not reflect.
 pub(super) fn of_command(store: &Store, command: &Command, words: &[&[u8]]) -> u64 {
     let len = |key: &&[u8]| store.item(key).map_or(0, |item| item.len());
     let keys = command.keys_of(words);
@@ -28,7 +28,7 @@ pub(super) fn of_command(store: &Store, command: &Command, words: &[&[u8]]) -> u
     cost as u64
 }
 
-/// For the size of a command's keys. A command is charged with its increase.
+/// The cost for the size of a command's keys. A command is charged for the increase.
 pub(super) fn of_size(store: &Store, command: &Command, words: &[&[u8]]) -> u64 {
     let items = command.keys_of(words).into_iter().filter_map(|key| store.item(key));
     items.map(|item| 2 * item.content_bytes() as u64).sum()
