@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::machine::dump::Piece;
-use crate::server::own::BACKUP;
+use crate::server::builtin::BACKUP;
 use backup_file::{Reader, Writer};
 pub use copy::{CopyOptions, copy};
 pub use endpoint::Endpoint;

@@ -21,17 +21,17 @@ pub(crate) mod channels;
 pub(crate) mod clock;
 pub(crate) mod coordinator;
 mod holds;
-mod lanes;
 pub(crate) mod legacy;
+mod maintenance;
 mod open;
 mod peers;
 pub(crate) mod read;
 mod requests;
 pub(crate) mod runner;
+pub(crate) mod runtime;
+mod script_queues;
 pub(crate) mod topology;
 pub(crate) mod transaction;
-mod upkeep;
-pub(crate) mod waits;
 pub(crate) mod write;
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 
 use synod::{GroupId, Handle, NodeId};
 
-use crate::machine::receipts::Numbers;
+use crate::machine::dedup::Numbers;
 use crate::resp::Error;
 use crate::script::running::Running;
 use crate::store::slots::{SLOTS, slot_of, slots_of};
@@ -56,10 +56,10 @@ use channels::Channels;
 use clock::Clock;
 use clock::keeper::Keeper;
 use holds::Holds;
-use lanes::Lanes;
 use legacy::Legacy;
+use runtime::Waits;
+use script_queues::Lanes;
 use topology::Topology;
-use waits::Waits;
 
 /// How long a command waits for a leader, or for a locked key.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -144,7 +144,7 @@ impl Cluster {
         threads.spawn("synod-kv-peers", peers::run)?;
         threads.spawn("synod-kv-upkeep", move |cluster| {
             open::run(&cluster, groups);
-            upkeep::run(&cluster);
+            maintenance::run(&cluster);
         })?;
         Ok((cluster, threads))
     }

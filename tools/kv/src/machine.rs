@@ -9,13 +9,13 @@
 //! | `memory`, `waiters`, `parked` | replica-local state: not checkpointed, and never affects an entry's result |
 
 mod checkpoint;
+pub(crate) mod dedup;
 pub(crate) mod dump;
 pub(crate) mod entry;
-pub(crate) mod ledger;
 mod memory;
 pub(crate) mod parked;
 pub(crate) mod reads;
-pub(crate) mod receipts;
+pub(crate) mod two_phase;
 pub(crate) mod waiters;
 
 use std::cell::RefCell;
@@ -28,21 +28,21 @@ use synod::{Checkpoint, CommittedBatch, Format, Formats, MachineError, StateMach
 use crate::command::{Command, Run};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::split;
+use crate::resp::strings::split;
 use crate::store::keyspace::{Item, ItemRef};
 use crate::store::layout::Layout;
 use crate::store::locks::Turn;
 use crate::store::{Store, reclaim};
 use checkpoint::Frozen;
+use dedup::{Receipts, Seen};
 use entry::{
     FLAG_ACROSS, FLAG_ADMITTED, FLAG_EXACT, FLAG_FULL, FLAG_REMOTE, FLAG_THREE, FLAG_TOGETHER, FORMAT, LAYOUT_NAME,
     Part, decode, decode_set_back, joined_words, receipt_of,
 };
-use ledger::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
 pub use memory::MemoryLimit;
 use memory::Share;
 use parked::Parked;
-use receipts::{Receipts, Seen};
+use two_phase::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
 use waiters::Waiters;
 
 /// The error for a read of a key that a cross-group transaction has locked.

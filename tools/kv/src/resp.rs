@@ -4,7 +4,7 @@ pub(crate) mod frames;
 pub(crate) mod number;
 pub(crate) mod reply;
 pub(crate) mod request;
-pub(crate) mod words;
+pub(crate) mod strings;
 
 use std::borrow::Cow;
 

@@ -7,11 +7,11 @@
 //! | `builtin`, `info`, `view`, `all_keys`, `subscriptions` | commands without keys |
 //! | `service`, `users`, `files` | state shared by all connections |
 
+mod all_keys;
+pub(crate) mod builtin;
 mod connection;
-mod everywhere;
 pub(crate) mod files;
 mod info;
-pub(crate) mod own;
 mod service;
 mod session;
 mod socket;
@@ -38,13 +38,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use crate::cluster::coordinator::{self, Plan};
+use crate::cluster::runtime::{Waits, block_on, until};
 use crate::cluster::topology::address_text;
-use crate::cluster::waits::{Waits, block_on, until};
 use crate::cluster::{Cluster, Threads, read, runner};
 use crate::lua::STACK_BYTES;
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, owned};
+use crate::resp::strings::{Words, owned};
 use crate::store::slots::SLOTS;
 use connection::Connection;
 use service::Service;

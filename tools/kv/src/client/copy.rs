@@ -9,8 +9,8 @@ use super::loader::{Loader, MARKER};
 use super::{Endpoint, Error, Progress};
 use crate::machine::dump::Piece;
 use crate::resp::request::WORD_BYTES_MAX;
-use crate::resp::words::{Words, slices};
-use crate::server::own::FORWARD;
+use crate::resp::strings::{Words, slices};
+use crate::server::builtin::FORWARD;
 use crate::store::value::Type;
 
 /// The batch sizes for reading keys, and for reading one key's elements.

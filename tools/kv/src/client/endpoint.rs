@@ -10,8 +10,8 @@ use redis::{
 };
 
 use super::Error;
+use crate::server::builtin::FORWARD;
 use crate::server::files::read_text;
-use crate::server::own::FORWARD;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A backup may take a minute to find a consistent cut.

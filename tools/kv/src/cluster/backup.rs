@@ -11,7 +11,7 @@ use super::holds::Hold;
 use super::requests::{self, Query, Request};
 use super::{Cluster, random};
 use crate::machine::dump::{Dump, Summary, cut};
-use crate::machine::ledger::TransactionId;
+use crate::machine::two_phase::TransactionId;
 use crate::resp::Error;
 use crate::store::reclaim;
 

@@ -15,7 +15,7 @@ use crate::machine::Machine;
 use crate::machine::waiters::{Ticket, Waiter};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, slices};
+use crate::resp::strings::{Words, slices};
 
 /// A blocked client. Dropping it deregisters the client.
 pub(crate) struct Blocked<'a> {

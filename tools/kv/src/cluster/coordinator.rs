@@ -14,10 +14,10 @@ use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, TIMEOUT, channels, random};
 use crate::command::blocking::is_blocking;
 use crate::command::{Command, is};
-use crate::machine::ledger::{Told, TransactionId};
+use crate::machine::two_phase::{Told, TransactionId};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, slices};
+use crate::resp::strings::{Words, slices};
 use crate::script::sandbox::Effects;
 use crate::store::Store;
 

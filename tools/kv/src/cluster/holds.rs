@@ -13,9 +13,9 @@ use synod::GroupId;
 use tokio::sync::Notify;
 
 use super::requests::{self, Request};
-use super::waits::{Waits, until};
+use super::runtime::{Waits, until};
 use super::{Cluster, TIMEOUT};
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 
 const HOLD_MAX: Duration = Duration::from_secs(60);
 

@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 
 use super::Cluster;
 use super::peers::{HEARTBEAT_TIMEOUT, Heartbeat};
+use super::runtime::Waits;
 use super::topology::Status;
-use super::waits::Waits;
 use super::write::{Answer, Failure, propose_here};
 use crate::machine::Machine;
 use crate::resp::reply::{Protocol, Reply};

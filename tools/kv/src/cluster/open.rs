@@ -13,7 +13,7 @@ use synod::limits::GROUPS_MADE_MAX;
 use synod::{GroupError, GroupId, Handle};
 
 use super::requests::{Query, ask};
-use super::waits::block_on_while;
+use super::runtime::block_on_while;
 use super::{Cluster, RETRY_PAUSE, peers, write};
 use crate::machine::Machine;
 use crate::resp::reply::Reply;

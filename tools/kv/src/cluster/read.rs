@@ -14,7 +14,7 @@ use crate::machine::reads::{self, Reads};
 use crate::machine::{Machine, Usage};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, slices};
+use crate::resp::strings::{Words, slices};
 
 /// The replies to a client's first reads, and the reads deferred because of a locked key or the reply size limit.
 pub(crate) type Progress = (Vec<u8>, Reads);

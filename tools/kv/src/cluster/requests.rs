@@ -16,15 +16,15 @@ use tokio::sync::oneshot::channel;
 use super::clock::monotonic_ms;
 use super::holds::Holder;
 use super::peers::Heartbeat;
-use super::waits::until;
+use super::runtime::until;
 use super::{Cluster, RETRY_PAUSE, TIMEOUT, runner, write};
 use crate::machine::Machine;
-use crate::machine::ledger::TransactionId;
 use crate::machine::reads::{self, Reads};
+use crate::machine::two_phase::TransactionId;
 use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
 use crate::resp::Error;
 use crate::resp::reply::Protocol;
-use crate::resp::words::{Words, slices};
+use crate::resp::strings::{Words, slices};
 
 /// The RPC timeout while the peer still responds to heartbeats. Long, because it may run scripts for a minute.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);

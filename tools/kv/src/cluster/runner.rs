@@ -12,8 +12,8 @@ use tokio::sync::oneshot::channel;
 
 use super::coordinator::{self, Plan};
 use super::holds::Hold;
-use super::lanes::{Job, LaneId};
 use super::requests::{Query, ask, local};
+use super::script_queues::{Job, LaneId};
 use super::transaction::Chores;
 use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, channels, random};
@@ -22,7 +22,7 @@ use crate::lua::Script;
 use crate::machine::{REPLIES_BYTES_MAX, Snapshot};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, owned, slices};
+use crate::resp::strings::{Words, owned, slices};
 use crate::script::interpreter;
 use crate::script::sandbox::{Effects, Sandbox, is_committed};
 

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use synod::GroupId;
 
 use crate::machine::Machine;
-use crate::machine::ledger::{Act, Decision, Ledger, Order, Told, TransactionId};
+use crate::machine::two_phase::{Act, Decision, Ledger, Order, Told, TransactionId};
 use crate::resp::reply::Protocol;
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 
 /// The time from a transaction's start to its commit deadline.
 const TIME_MS: u64 = 60_000;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use synod::{CallError, Entries, GroupId, NodeId, ProposeError, Rejection, SubmitError};
 
 use super::requests::{self, Query, Request, lacks_group};
-use super::waits::until;
+use super::runtime::until;
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, RETRY_PAUSE, TIMEOUT, batcher};
 use crate::machine::entry::ENTRY_BYTES_MAX;
 use crate::machine::parked::PARKED_ANSWER;

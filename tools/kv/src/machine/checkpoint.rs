@@ -12,8 +12,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use synod::Checkpoint;
 
-use crate::machine::ledger::{Decision, Ledger, Prepared};
-use crate::machine::receipts::{Receipts, Replies};
+use crate::machine::dedup::{Receipts, Replies};
+use crate::machine::two_phase::{Decision, Ledger, Prepared};
 use crate::store::Store;
 use crate::store::keyspace::{Item, Keyspace};
 use crate::store::layout::Layout;

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 use synod::GroupId;
 
 use super::Machine;
-use super::ledger::{Decision, Ledger, TransactionId};
+use super::two_phase::{Decision, Ledger, TransactionId};
 use crate::resp::number;
-use crate::resp::words::{Slices, join, split, unpack};
+use crate::resp::strings::{Slices, join, split, unpack};
 use crate::store::keyspace::Keyspace;
 use crate::store::value::{Set, Type, Value};
 

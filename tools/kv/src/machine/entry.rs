@@ -9,11 +9,11 @@
 use synod::Format;
 
 use super::Machine;
-use super::ledger::Order;
-use super::receipts::Receipt;
+use super::dedup::Receipt;
+use super::two_phase::Order;
 use crate::command::Command;
 use crate::resp::reply::Protocol;
-use crate::resp::words::{Slices, join, joined_len, unpack};
+use crate::resp::strings::{Slices, join, joined_len, unpack};
 use crate::store::Store;
 use crate::store::layout::Layout;
 

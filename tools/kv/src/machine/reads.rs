@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{LOCKED, Machine, PREFETCHED};
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{join, joined_len, split};
+use crate::resp::strings::{join, joined_len, split};
 
 /// Once the replies exceed this size, the remaining reads are deferred until those replies are sent.
 const OUT_BYTES_MAX: usize = 1 << 20;

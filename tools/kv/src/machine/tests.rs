@@ -1,5 +1,5 @@
+use super::dedup::Receipt;
 use super::entry::ENTRY_HEAD;
-use super::receipts::Receipt;
 use super::*;
 
 /// Executes a command line at `now_ms`, and returns the RESP2 reply.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::Sender;
 
 use super::Machine;
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 use crate::store::Store;
 use crate::store::value::Type;
 

@@ -3,7 +3,7 @@
 //! Size limits are enforced before the data is buffered.
 
 use crate::resp::frames::{BAD_LENGTH, Frames};
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 
 /// The maximum size of an argument: a command must fit into one log entry.
 pub(crate) const WORD_BYTES_MAX: usize = 32 << 20;

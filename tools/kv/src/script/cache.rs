@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::command::is;
 use crate::lua::name_of;
 use crate::resp::Error;
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 
 /// The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 16 << 20;

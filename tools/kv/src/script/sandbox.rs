@@ -15,7 +15,7 @@ use crate::command::{Answer, Command};
 use crate::machine::{Machine, Snapshot};
 use crate::resp::Error;
 use crate::resp::reply::Reply;
-use crate::resp::words::{Words, joined_len, owned};
+use crate::resp::strings::{Words, joined_len, owned};
 use crate::store::Store;
 
 /// The maximum size of the recorded commands: they must fit into one entry.

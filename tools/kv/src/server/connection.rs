@@ -17,12 +17,12 @@ use super::service::Counted;
 use super::session::Session;
 use super::socket::Socket;
 use super::wire::{OUT_BYTES, UNSENT_BYTES_MAX, Wire};
-use super::{everywhere, own, subscriptions};
+use super::{all_keys, builtin, subscriptions};
 use crate::cluster::blocking::Blocked;
 use crate::cluster::channels::INBOX_BYTES_MAX;
 use crate::cluster::coordinator::{self, Plan};
+use crate::cluster::runtime::until;
 use crate::cluster::transaction::Chores;
-use crate::cluster::waits::until;
 use crate::cluster::write::{self, Pipeline};
 use crate::cluster::{read, runner};
 use crate::command::Command;
@@ -31,7 +31,7 @@ use crate::machine::Machine;
 use crate::machine::reads::Reads;
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::words::{Words, slices};
+use crate::resp::strings::{Words, slices};
 use crate::store::slots::slot_of;
 
 /// The maximum number of commands in flight per client.
@@ -255,7 +255,7 @@ impl<S: Socket> Connection<S> {
     }
 
     async fn take(&mut self, words: &mut Words) -> Result<(), Error> {
-        if let Some(own) = own::find(&words[0]) {
+        if let Some(own) = builtin::find(&words[0]) {
             own.check(words.len())?;
             own.access.map_or(Ok(()), |access| self.session.authorize(own.name, access))?;
             self.check_subscribed(own.name)?;
@@ -329,7 +329,7 @@ impl<S: Socket> Connection<S> {
         if self.session.ends { Ok(()) } else { self.writes.push(&self.session.cluster, group, entry) }
     }
 
-    async fn take_own(&mut self, own: &own::Own, args: &[&[u8]]) -> Result<(), Error> {
+    async fn take_own(&mut self, own: &builtin::Own, args: &[&[u8]]) -> Result<(), Error> {
         self.settle().await;
         if own.needs_groups(args) {
             self.wait_open().await?;
@@ -340,7 +340,7 @@ impl<S: Socket> Connection<S> {
         if own.changes_subscriptions() {
             subscriptions::change(&mut self.session, own.name, args, &mut self.wire.out);
         } else {
-            let reply = own::run(&mut self.session, own.name, args).await?;
+            let reply = builtin::run(&mut self.session, own.name, args).await?;
             self.reply(&reply);
         }
         Ok(())
@@ -354,8 +354,8 @@ impl<S: Socket> Connection<S> {
             return Ok(());
         }
         let reply = match command.is_publish() {
-            true => own::publish(&self.session, &slices(words)[1..]),
-            false => everywhere::execute(&self.session, command, &slices(words)).await?,
+            true => builtin::publish(&self.session, &slices(words)[1..]),
+            false => all_keys::execute(&self.session, command, &slices(words)).await?,
         };
         self.reply(&reply);
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use synod::tls::Access;
 
-use super::own;
+use super::builtin;
 use super::session::Session;
 use crate::cluster::read;
 use crate::command::{self, Args, Command, Keys, is, pattern};
@@ -123,7 +123,7 @@ fn describe(name: &str, arity: isize, keys: Keys, flags: &[&'static str]) -> Rep
 
 fn description(name: &[u8]) -> Option<Reply> {
     const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
-    if let Some(own) = own::find(name) {
+    if let Some(own) = builtin::find(name) {
         let keys = if own.name == "watch" { Keys { first: 1, last: -1, step: 1 } } else { NO_KEYS };
         let flag = match own.access {
             None => "no_auth",
@@ -149,7 +149,7 @@ fn description(name: &[u8]) -> Option<Reply> {
 pub(super) fn commands(args: Args<'_, '_>) -> Option<Result<Reply, Error>> {
     let names = || {
         let of_keys = command::all().map(|command| command.name).chain(["evalsha"]);
-        of_keys.chain(own::names()).collect::<std::collections::BTreeSet<_>>().into_iter()
+        of_keys.chain(builtin::names()).collect::<std::collections::BTreeSet<_>>().into_iter()
     };
     Some(Ok(match args {
         [] => Reply::List(names().filter_map(|name| description(name.as_bytes())).collect()),
@@ -167,7 +167,7 @@ pub(super) fn commands(args: Args<'_, '_>) -> Option<Result<Reply, Error>> {
 
 fn keys_of(name: &[u8], args: Args<'_, '_>) -> Result<Reply, Error> {
     let words = [&[if is(name, "evalsha") { b"eval" } else { name }], args].concat();
-    let keys = match own::find(name) {
+    let keys = match builtin::find(name) {
         Some(own) => {
             if own.name == "watch" {
                 args.to_vec()

@@ -13,7 +13,7 @@ use crate::cluster::backup::Backup;
 use crate::cluster::channels::Subscriber;
 use crate::resp::Error;
 use crate::resp::reply::Protocol;
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 use crate::store::slots::slot_of;
 
 /// The user for `AUTH` without a user name.

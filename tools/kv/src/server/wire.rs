@@ -13,7 +13,7 @@ use rustls::ServerConnection;
 
 use super::service::Service;
 use super::socket::{Moved, Socket};
-use crate::cluster::waits::until;
+use crate::cluster::runtime::until;
 use crate::resp::request::Requests;
 
 const BUFFER_BYTES: usize = 16 << 10;

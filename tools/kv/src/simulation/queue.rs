@@ -9,7 +9,7 @@ use super::clients::entry;
 use super::{CALM_MS, Flaw, NOW_MS, STORM_MS, World, hear, sleep};
 use crate::command::blocking::Pop;
 use crate::machine::Machine;
-use crate::machine::receipts::Numbers;
+use crate::machine::dedup::Numbers;
 use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
 use crate::resp::number;
 use crate::resp::reply::{Protocol, Reply};

@@ -84,7 +84,7 @@ impl World {
 
     /// Checks that a key lives for its TTL, and no longer.
     pub(super) async fn expire(&self) {
-        let numbers = crate::machine::receipts::Numbers::new(200);
+        let numbers = crate::machine::dedup::Numbers::new(200);
         loop {
             let begin_ms = NOW_MS.get();
             self.execute(&numbers, 2, &format!("set e 1 px {TTL_MS}")).await;

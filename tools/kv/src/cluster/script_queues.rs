@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::oneshot::Sender;
 
 use crate::resp::reply::Protocol;
-use crate::resp::words::Words;
+use crate::resp::strings::Words;
 
 pub(super) type LaneId = u64;
 

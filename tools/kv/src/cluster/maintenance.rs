@@ -15,7 +15,7 @@ use super::coordinator::do_chores;
 use super::peers::GROUPS_AT_ONCE;
 use super::transaction::Chores;
 use super::{Cluster, RETRY_PAUSE};
-use crate::machine::ledger::TransactionId;
+use crate::machine::two_phase::TransactionId;
 use crate::machine::{Machine, Usage};
 use crate::resp::reply::Protocol;
 use crate::store::EXPIRED_MAX;

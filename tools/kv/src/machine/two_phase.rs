@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 
 use synod::GroupId;
 
-use crate::resp::words::{join, unpack};
+use crate::resp::strings::{join, unpack};
 use crate::store::keyspace::Item;
 
 /// A globally unique transaction id.
