@@ -1,13 +1,12 @@
-//! Real processes under real faults: a durable cluster of three processes, clients over TCP, something that breaks it,
-//! and a judge.
+//! Chaos tests: a durable cluster of three real processes, with TCP clients, fault injection and a history checker.
 //!
-//! [`run`] carries out one [`Plan`]: it starts the nodes (this program again, see [`child`]), lets clients append and read
-//! throughout, breaks what the plan says, heals everything, kills all nodes once more, and then judges what the clients
-//! saw: nothing acknowledged is lost or duplicated, the history is linearizable, all replicas have the same stream, and
-//! every group commits again.
+//! [`run`] executes one [`Plan`]. It starts the nodes (this program again, see [`child`]), keeps clients appending and
+//! reading, injects the plan's faults, heals them, and kills all nodes once more. It then checks that no acknowledged
+//! entry is lost or duplicated, the history is linearizable, all replicas have the same log, and every group commits
+//! again.
 //!
-//! Invariants: nothing depends on how long something takes, but whatever must happen has [`PATIENCE`](crate::PATIENCE) to
-//! do so; everything made in the system (processes, mounts, namespaces) goes with the value that made it, even on a panic.
+//! Invariants: no check depends on timing, except for the generous timeout [`PATIENCE`](crate::PATIENCE). System
+//! resources (processes, mounts, namespaces) are released when their owner is dropped, even on a panic.
 
 pub mod child;
 mod cluster;
@@ -39,16 +38,16 @@ pub use netns::Namespaces;
 pub use record::Told;
 use world::World;
 
-/// The nodes of every cluster here.
+/// The number of nodes.
 const NODES: u64 = 3;
-/// The groups of every cluster here; more than nodes, so that every node leads one.
+/// The number of groups: more than nodes, so that every node leads one.
 const GROUPS: u64 = 4;
-/// The most memory a node may have used, in any plan.
+/// The limit on a node's peak resident memory.
 const RESIDENT_BYTES_MAX: u64 = 256 << 20;
-/// The percentage of the planned faults that must have happened for the run to prove anything.
+/// The percentage of the planned faults that must occur for the run to count.
 const FAULTS_PERCENT_MIN: u64 = 80;
 
-/// What is broken.
+/// The kind of fault to inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Plan {
     /// Nodes die by SIGKILL.
@@ -57,7 +56,7 @@ pub enum Plan {
     Pauses,
     /// Packets are dropped between network namespaces.
     Partitions,
-    /// Bytes between nodes are delayed, lost, duplicated or changed.
+    /// A TCP proxy between the nodes delays, drops, duplicates or corrupts bytes.
     Relay,
     /// One node's disk is full.
     FullDisk,
@@ -97,45 +96,45 @@ impl fmt::Display for Plan {
 pub struct Settings {
     /// The program that the nodes run: it must call [`child::run`] for `node`.
     pub program: PathBuf,
-    /// Where the run's directory is made.
+    /// The parent of the run's directory.
     pub dir: PathBuf,
-    /// Decides which faults come, and in which order.
+    /// The seed of the fault sequence.
     pub seed: u64,
-    /// About how long faults keep coming; not used for kills.
+    /// The approximate duration of fault injection; not used for kills.
     pub seconds: u64,
-    /// How many kills there are.
+    /// The number of kills.
     pub kills: u64,
-    /// Keep the run's directory even when all is well.
+    /// Keep the run's directory even if the run passes.
     pub keep: bool,
     /// Report progress every second or so.
     pub progress: bool,
 }
 
-/// How a run ended, if nothing was wrong.
+/// The result of a run that did not fail.
 #[derive(Clone, Debug)]
 pub enum Ended {
-    /// All promises were kept.
+    /// All checks passed.
     Passed(Box<Report>),
-    /// It cannot be run here.
+    /// The plan cannot run on this host, for this reason.
     Skipped(String),
 }
 
-/// What a run has shown.
+/// The statistics of a passed run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What was broken.
+    /// The plan.
     pub plan: Plan,
-    /// Which faults came, and how often.
+    /// The injected faults.
     pub faults: Faults,
-    /// What the clients were answered.
+    /// The responses that clients received.
     pub told: Told,
-    /// What was judged.
+    /// What the checkers covered.
     pub judged: Judged,
-    /// The most memory that any node used, in bytes.
+    /// The peak resident memory of any node.
     pub resident_bytes: u64,
-    /// The longest time that any group went without an acknowledgement while things were broken.
+    /// The longest time that a group acknowledged nothing during the faults.
     pub silence: Duration,
-    /// From start to verdict.
+    /// The duration of the run.
     pub took: Duration,
 }
 
@@ -145,27 +144,27 @@ pub enum Trouble {
     /// A file or directory could not be used.
     #[error("{what}: {error}")]
     Io {
-        /// What was tried.
+        /// The failed operation.
         what: String,
-        /// Why it failed.
+        /// The cause.
         error: std::io::Error,
     },
-    /// A node died by itself, or did not start.
+    /// A node exited unexpectedly, or did not start.
     #[error("node {node} ended unasked ({status}); the end of its log:\n{tail}")]
     Died {
-        /// Which.
+        /// The node id.
         node: u64,
-        /// How it ended.
+        /// Its exit status.
         status: String,
         /// The end of its log.
         tail: String,
     },
-    /// Something that must happen did not.
+    /// A wait timed out.
     #[error("waited {waited:?} in vain for {what}\n{evidence}")]
     Stalled {
-        /// For what.
+        /// The awaited condition.
         what: String,
-        /// How long.
+        /// The time waited.
         waited: Duration,
         /// The state of the groups, and the end of the nodes' logs.
         evidence: String,
@@ -178,18 +177,18 @@ pub enum Trouble {
         /// How many were planned.
         planned: u64,
     },
-    /// A promise was broken.
+    /// A guarantee was violated.
     #[error("{0}")]
     Violation(String),
     /// The run was interrupted by a signal.
     #[error("interrupted")]
     Interrupted,
-    /// A tool of the system failed.
+    /// An external command failed.
     #[error("{command} failed: {text}")]
     Tool {
-        /// What was called.
+        /// The command line.
         command: String,
-        /// What it said.
+        /// Its error output.
         text: String,
     },
 }
@@ -198,20 +197,20 @@ pub enum Trouble {
 #[derive(Debug, thiserror::Error)]
 #[error("plan {plan}, seed {seed}: {trouble}\nlogs and histories are in {}", dir.display())]
 pub struct Failure {
-    /// What was run.
+    /// The plan.
     pub plan: Plan,
-    /// With which seed.
+    /// The seed.
     pub seed: u64,
-    /// Where its logs, logs of nodes and histories are.
+    /// The directory with the nodes' data, their log output and the histories.
     pub dir: PathBuf,
-    /// What was wrong.
+    /// The cause.
     pub trouble: Trouble,
 }
 
-/// Runs one plan to its verdict.
+/// Runs one plan and checks the result.
 ///
 /// # Errors
-/// When a promise was broken, or the run came to no verdict.
+/// If a guarantee was violated, or the run could not finish.
 pub fn run(plan: Plan, settings: &Settings) -> Result<Ended, Box<Failure>> {
     let dir = settings.dir.join(format!("{plan}-{}-{}", settings.seed, std::process::id()));
     let failure = |trouble| Box::new(Failure { plan, seed: settings.seed, dir: dir.clone(), trouble });
@@ -242,10 +241,10 @@ pub fn run(plan: Plan, settings: &Settings) -> Result<Ended, Box<Failure>> {
     Ok(Ended::Passed(Box::new(report)))
 }
 
-/// What a plan needs besides the nodes, or why it cannot be run here.
+/// Sets up a plan's environment, or returns why the plan cannot run on this host.
 fn lay_ground(plan: Plan, settings: &Settings, dir: &Path) -> Result<Result<Ground, String>, Trouble> {
     let mut configs = default_configs(dir);
-    // With every other seed heartbeats go by UDP.
+    // Odd seeds use UDP heartbeats.
     configs.iter_mut().for_each(|config| config.udp_lane = !settings.seed.is_multiple_of(2));
     match plan {
         Plan::Kills | Plan::Pauses => Ok(Ok(Ground::plain(configs))),

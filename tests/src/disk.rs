@@ -1,4 +1,4 @@
-//! The engine's simulated disk, and the real log on it.
+//! The engine's simulated disk, and the production WAL on top of it.
 
 mod log;
 

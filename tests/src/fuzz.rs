@@ -1,11 +1,12 @@
-//! Fuzzing of every decoder of bytes from disk and wire.
+//! Fuzz targets for every decoder of disk and wire formats.
 //!
-//! A [`Target`] turns a fuzzer's input into the bytes of a decoder ([`shape`](Target::shape)), passes them on and checks
-//! what comes out ([`run`](Target::run)): no panic, what was decoded survives encoding and decoding, and no more memory than
-//! the target's [`Memory`] allows. [`TARGETS`] has them all; [`hunt`] is a fuzzer for the stable toolchain, and
+//! A [`Target`] turns a fuzzer input into decoder input ([`shape`](Target::shape)) and decodes it
+//! ([`run`](Target::run)). The decoder must not panic, decoded values must round-trip, and peak memory must stay within
+//! the target's [`Memory`] bound. [`TARGETS`] lists all targets. [`hunt`] is a fuzzer for the stable toolchain;
 //! `tests/fuzz` has the same targets for cargo-fuzz.
 //!
-//! Random bytes hardly ever pass a checksum, so the first byte of an input says how to read the others: see [`shape`].
+//! Random bytes almost never pass a checksum, so an input's first byte selects how the rest is interpreted: see
+//! [`shape`].
 
 mod checkpoint;
 mod engine;
@@ -22,10 +23,10 @@ pub use hunt::{Found, Progress, hunt, shorten};
 pub use mutate::mutate;
 pub use shape::{Mode, shape};
 
-/// Runs a function and returns the most bytes that it held at one time, as counted by an allocator.
+/// Runs a function and returns its peak heap usage in bytes.
 pub type Measure = fn(&mut dyn FnMut()) -> u64;
 
-/// How much a decoder may hold at one time: a fixed amount, and more for each byte of its input.
+/// The bound on a decoder's peak heap usage: a constant plus a factor of the input size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Memory {
     /// Bytes allowed for any input.
@@ -46,16 +47,16 @@ impl Memory {
 pub struct Target {
     /// Its name on the command line, and of its corpus.
     pub name: &'static str,
-    /// What it decodes.
+    /// A description of the decoded format.
     pub about: &'static str,
     /// Turns a fuzzer's input into the decoder's.
     pub shape: fn(&[u8]) -> Vec<u8>,
-    /// Decodes and checks. False when the bytes were refused.
+    /// Decodes and checks. Returns false if the decoder rejected the bytes.
     ///
     /// # Panics
-    /// When the decoder breaks a promise.
+    /// If a check fails.
     pub run: fn(&[u8]) -> bool,
-    /// What `run` may hold.
+    /// The memory bound for `run`.
     pub memory: Memory,
 }
 
@@ -91,14 +92,14 @@ pub fn target(name: &str) -> Option<&'static Target> {
 }
 
 impl Target {
-    /// Gives one input to the decoder. True when it was accepted, false when it was refused.
+    /// Runs the decoder on one input. Returns whether the input was accepted.
     ///
     /// # Errors
-    /// What the decoder did wrong.
+    /// The decoder's panic message, or the exceeded memory bound.
     pub fn check(&self, input: &[u8], measure: Measure) -> Result<bool, String> {
         let bytes = (self.shape)(input);
         let mut result = Ok(false);
-        // Caught inside, so that the count of memory always ends.
+        // Catches the panic inside `measure`, so that the measurement always finishes.
         let held = measure(&mut || {
             result = catch_unwind(AssertUnwindSafe(|| (self.run)(&bytes))).map_err(|panic| {
                 let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -112,10 +113,10 @@ impl Target {
         result
     }
 
-    /// Like [`check`](Self::check), for a fuzzer that waits for a panic.
+    /// Like [`check`](Self::check), for fuzzers that detect failures by panics.
     ///
     /// # Panics
-    /// When the decoder breaks a promise.
+    /// If a check fails.
     pub fn check_or_panic(&self, input: &[u8], measure: Measure) {
         if let Err(failure) = self.check(input, measure) {
             panic!("{}: {failure}", self.name);

@@ -1,4 +1,4 @@
-//! A cluster of one node: what its log says about a new group, and proposals that wait for a slot.
+//! Single-node scenarios: the durability of a new group, the queueing timeout, and large entries.
 
 use synod::{Outcome, Overload, ProposeError, Rejection};
 
@@ -9,8 +9,8 @@ use crate::sim::machine::Kind;
 
 const GROUP: u64 = 5;
 
-/// If the directory's summary did not come before the group's first record, the records after it would belong to no group
-/// after a restart, and the group would start from nothing.
+/// The catalog's summary must precede the group's first record in the WAL. Otherwise recovery would ignore the group's
+/// records, and the group would restart empty.
 fn a_vote_is_never_in_the_log_without_its_group() {
     let mut acknowledged = 0;
     for turns in 0..60 {
@@ -46,14 +46,14 @@ fn a_vote_is_never_in_the_log_without_its_group() {
     assert!(acknowledged > 30, "hardly anything was acknowledged: {acknowledged}");
 }
 
-/// A proposal that waits for its slot longer than `queue_ms_max` is refused, with a hint, and was never proposed.
+/// A proposal that waits for a slot longer than `queue_ms_max` is rejected with a retry hint, and is never proposed.
 fn what_waits_for_longer_than_queue_ms_max_is_refused() {
     let mut lone = Shards::lone(1, |config| config.queue_ms_max = 50);
     lone.step_until(0, "it does not lead", |lone| lone.leads(0));
     for _ in 0..500 {
         lone.step_ms(0);
     }
-    // The disk does not answer: the first is in its slot, and waits there; the others wait for a frame.
+    // The disk stalls: the first proposal has a slot, and the others wait for a WAL frame.
     let epoch = lone.shard(0).epoch(1).unwrap();
     lone.nodes[0].stalled = true;
     let in_slot = lone.submit(1, 0, b"entry");
@@ -76,7 +76,7 @@ fn what_waits_for_longer_than_queue_ms_max_is_refused() {
         }
     }
     assert!(!is_told(&in_slot), "what is in its slot has no such limit");
-    // Later ones are accepted again, and the refused ones have left no trace. The ordered handle stays closed.
+    // Later proposals are accepted again, and the rejected ones left no trace. The ordered handle stays closed.
     let again = lone.submit(1, 0, b"entry");
     lone.nodes[0].stalled = false;
     lone.release_disk(0);
@@ -87,8 +87,7 @@ fn what_waits_for_longer_than_queue_ms_max_is_refused() {
     assert!(matches!(index(&closed), Err(ProposeError::Rejected(_))), "{:?}", index(&closed));
 }
 
-/// However many parts an entry has, each turn takes only a limited number, and the next turn does not wait for a tick or
-/// for news.
+/// Each turn reassembles a bounded number of parts, and the next turn follows without waiting for a tick or a message.
 fn a_large_entry_is_put_together_without_the_clock() {
     let setup = Setup { part_bytes: 16, machines: Some(Kind::InMemory), ..Setup::default() };
     let mut lone = Shards::lone_of(setup, |_| ());
@@ -98,7 +97,7 @@ fn a_large_entry_is_put_together_without_the_clock() {
     assert_eq!(lone.machine_index(0), 1);
 }
 
-/// All of them.
+/// The schedules of this module.
 pub const SCHEDULES: &[Schedule] = schedules! {
     a_vote_is_never_in_the_log_without_its_group shows GroupsAreNotRecorded,
     what_waits_for_longer_than_queue_ms_max_is_refused,

@@ -1,15 +1,14 @@
-//! The real Paxos core under every schedule of a small scope: three voters, two of which campaign.
+//! Model checking of the production Paxos core: all interleavings of three voters, two of which campaign.
 //!
-//! A state holds three real replicas ([`synod_core::Replica`]), what each has on disk and in the cache before it, and the
-//! set of all packets ever sent. A packet stays in the set: it may arrive late, again, out of order, or never, so the set
-//! models a network that drops, duplicates and reorders. Records become durable one by one, in order; a vote enters the
-//! network when its record is durable; a crash loses the rest of the cache and starts a new replica from the disk. The
-//! protocol is not restated here: the oracle only looks at durable votes.
+//! A state holds three real replicas ([`synod_core::Replica`]), the disk and write cache of each, and the set of all
+//! packets ever sent. Packets stay in the set and may be delivered any number of times, which models loss, duplication
+//! and reordering. Records become durable one by one, in order; a vote enters the network when its record is durable; a
+//! crash loses the write cache and restarts the replica from disk. The protocol is not restated here: the oracle sees
+//! only durable votes.
 //!
-//! Two steps are shorter than in reality, and neither hides a schedule that matters to safety: a pre-vote, which changes
-//! nothing at the voter asked, is asked and answered at once ([`Step::Campaign`]); what a peer serves to a learning replica
-//! is sent at once. And where a sync can do nothing but add votes to the network, it goes before everything else
-//! (`State::syncs_first`).
+//! Three reductions shrink the state space without hiding a safety violation. A pre-vote changes nothing at the
+//! receiver, so its round trip is one step ([`Step::Campaign`]). Catch-up responses are sent immediately. And a sync
+//! that can only add votes to the network runs before any other step (`State::syncs_first`).
 
 mod memo;
 mod oracle;
@@ -32,7 +31,7 @@ pub use state::State;
 /// A bug that the harness plants, to show that the check can fail.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
-    /// Votes leave before their records are durable.
+    /// Votes are sent before their records are durable.
     EarlyVotes,
     /// A restart forgets the promise.
     ForgottenPromise,
@@ -42,7 +41,7 @@ pub enum Bug {
     EmptyReports,
 }
 
-/// How much may happen.
+/// The bounds of the model.
 #[derive(Clone, Debug)]
 pub struct Scope {
     /// The first this many voters campaign.
@@ -53,15 +52,15 @@ pub struct Scope {
     pub proposals: usize,
     /// How many crashes there are in all.
     pub crashes: u8,
-    /// How often candidates ask again in phase 1.
+    /// How often candidates retry phase 1.
     pub retries: u8,
-    /// Whether leaders announce what is chosen other than by their next proposal.
+    /// Whether leaders announce the commit index in heartbeats, as well as in their next proposal.
     pub heartbeats: bool,
-    /// A bug of the harness.
+    /// The planted bug, if any.
     pub bug: Option<Bug>,
 }
 
-/// What can happen next. Voters are numbered from 0 here.
+/// A transition of the model. Voters are numbered from 0.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// A packet that was sent arrives, maybe not for the first time.
@@ -70,11 +69,11 @@ pub enum Step {
     Sync(usize),
     /// The first voter's election timer fires, and the second grants its pre-vote.
     Campaign(usize, usize),
-    /// A candidate's timer fires in phase 1: it asks again, with another attempt.
+    /// A candidate's timer fires in phase 1: it resends Prepare with a new attempt number.
     Retry(usize),
     /// A leader proposes its next batch.
     Propose(usize),
-    /// A leader announces what is chosen.
+    /// A leader announces the commit index.
     Heartbeat(usize),
     /// A voter crashes and starts again from its disk.
     Crash(usize),
@@ -92,8 +91,8 @@ impl Check {
         Self { scope, memo: Memo::default() }
     }
 
-    /// Where the search begins: with nothing; with a leader that has all its batches under way; and just before the void
-    /// rule matters: the batches are on the first leader's disk only, a second leader has led without them, and the first
+    /// The initial states: (1) empty; (2) a leader with all its batches in flight; (3) just before the void rule
+    /// applies: the batches are only on the first leader's disk, a second leader has led without them, and the first
     /// campaigns again.
     fn beginnings(&self) -> Vec<State> {
         let step = |state: State, step| state.next(&self.scope, &self.memo, &step).expect("it leads on");

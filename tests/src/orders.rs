@@ -1,5 +1,5 @@
-//! An operator's orders to real nodes: given to the directory's leader, and repeated when there was none. If that leader
-//! changes meanwhile, the outcome of an order is unknown.
+//! Admin commands to real nodes: sent to the catalog's leader, and retried until there is one. If that leader changes
+//! meanwhile, a command's outcome is unknown.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use synod::{GroupError, GroupId, GroupOutcome, Handle, MadeGroup, Pending};
 
 use crate::PATIENCE;
 
-/// Gives an order to the one of these nodes that leads the directory.
+/// Sends an admin command to whichever of these nodes leads the catalog.
 ///
 /// # Panics
-/// When none of them does in time.
+/// If no node leads the catalog in time.
 pub fn order(nodes: &[Handle], ask: impl Fn(&Handle) -> Pending<GroupOutcome>) -> GroupOutcome {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -25,10 +25,10 @@ pub fn order(nodes: &[Handle], ask: impl Fn(&Handle) -> Pending<GroupOutcome>) -
     }
 }
 
-/// Creates a group.
+/// Creates a group, retrying if the outcome is unknown.
 ///
 /// # Errors
-/// Why not.
+/// If the catalog rejects the command.
 pub fn create(nodes: &[Handle], group: GroupId) -> GroupOutcome {
     let mut lost = false;
     loop {
@@ -44,10 +44,10 @@ pub fn create(nodes: &[Handle], group: GroupId) -> GroupOutcome {
     }
 }
 
-/// Drops a group; an order whose outcome is unknown is repeated.
+/// Drops a group, retrying if the outcome is unknown.
 ///
 /// # Errors
-/// Why not.
+/// If the catalog rejects the command.
 pub fn drop_group(nodes: &[Handle], group: GroupId) -> Result<(), GroupError> {
     let mut lost = false;
     loop {
@@ -59,10 +59,10 @@ pub fn drop_group(nodes: &[Handle], group: GroupId) -> Result<(), GroupError> {
     }
 }
 
-/// Places a group on a shard.
+/// Migrates a group to a shard.
 ///
 /// # Errors
-/// Why not.
+/// If the catalog rejects the command.
 pub fn place(nodes: &[Handle], group: GroupId, shard: usize) -> Result<MadeGroup, GroupError> {
     loop {
         match order(nodes, |handle| handle.place_group(group, shard, PATIENCE)) {

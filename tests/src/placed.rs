@@ -1,7 +1,9 @@
-//! Clusters of simulated [`Shards`] whose groups are on some of the nodes, and move.
+//! Placement tests: clusters of simulated [`Shards`] in which each group is on a subset of the nodes, and replicas
+//! move.
 //!
-//! A message takes one step, and so does a write: a crash can fall between any two. After each step the `judge` looks at all
-//! nodes. [`run`] draws a cluster, orders and faults from a seed; `schedules` has what takes exact timing.
+//! A message or a disk write takes one step, so a crash can fall between any two. The `checker` inspects all nodes
+//! after each step. [`run`] generates a cluster, admin commands and faults from a seed; `schedules` has the scenarios
+//! that need exact timing.
 
 mod admin;
 mod capacity;
@@ -24,15 +26,15 @@ pub use random::{Counts, run};
 pub(crate) use schedules::SCHEDULES;
 
 const STEP_MS: u64 = 5;
-/// How long anything may take once nothing goes wrong.
+/// The timeout of every wait, in simulated time.
 const PATIENCE_MS: u64 = 60_000;
 
-/// Three founders and the nodes that joined them. Node n is in zone n modulo 3.
+/// Three initial members and the nodes that joined them. Node n is in zone n modulo 3.
 struct World {
     shards: Shards,
     judge: Judge,
     steps: u64,
-    /// Nodes whose disks finish nothing.
+    /// Nodes whose disks hang.
     hanging: Vec<usize>,
 }
 
@@ -127,12 +129,12 @@ impl World {
         panic!("waited in vain for {what}: {:?}", groups.map(describe).collect::<Vec<_>>());
     }
 
-    /// From now on a node hears of its groups, but not of the directory.
+    /// Drops the catalog's messages to a node, but not those of its other groups.
     fn lag(&mut self, at: usize) {
         self.shards.nodes[at].misses = Some(directory_uid(&self.shards.nodes[at].config, 0));
     }
 
-    /// Records are lost only with their connections, so those break.
+    /// Ends `lag`. Breaks the node's connections, because TCP loses messages only when a connection breaks.
     fn end_lag(&mut self, at: usize) {
         if self.shards.nodes[at].misses.take().is_some() {
             self.shards.connected(at).into_iter().for_each(|other| self.shards.lose(at, other));
@@ -153,7 +155,7 @@ impl World {
         epochs.max().filter(|(epoch, _)| *epoch > 0).map(|(_, at)| at)
     }
 
-    /// As the directory's leader knows it.
+    /// The layout according to the catalog's leader.
     fn layout(&self) -> Option<Layout> {
         self.shards.nodes[self.leader(DIRECTORIES)?].shard.as_ref().map(SimShard::layout)
     }
@@ -162,7 +164,8 @@ impl World {
         self.running().filter(|(_, shard)| shard.uid(group).is_some()).map(|(at, _)| at as u64 + 1).collect()
     }
 
-    /// Whether a group is led, and exactly its nodes have it, vote, and have applied the same.
+    /// Whether a group has a leader, exactly its assigned nodes hold voting replicas, and all have applied the same
+    /// log.
     fn is_settled(&self, of: &GroupLayout) -> bool {
         let infos: Vec<_> =
             self.running().filter_map(|(at, shard)| Some((at as u64 + 1, shard.info(of.group)?))).collect();
@@ -179,7 +182,7 @@ impl World {
         });
     }
 
-    /// Gives orders to the directory's leader, until each is taken or refused.
+    /// Sends admin commands to the catalog's leader, retrying until each has a final outcome.
     fn order_all(&mut self, orders: &[Order]) -> Vec<PlacementOutcome> {
         let (mut outcomes, mut open) = (vec![None; orders.len()], Vec::new());
         let mut left: Vec<usize> = (0..orders.len()).rev().collect();
@@ -211,7 +214,7 @@ impl World {
         self.order(Order::Place { group, replicas: Replicas::Nodes(nodes.to_vec()), force: true }).expect("it can be");
     }
 
-    /// Proposes an entry to every node that believes that it leads, and reads there.
+    /// Proposes an entry and starts a read at every node that considers itself the leader.
     fn load(&mut self, group: GroupId, bytes: usize) {
         let leaders: Vec<usize> =
             self.running().filter(|(_, shard)| shard.epoch(group).is_some()).map(|(at, _)| at).collect();

@@ -1,4 +1,4 @@
-//! A relay for TCP connections to a node, which can stall them: nothing is lost, and nothing moves.
+//! A TCP proxy in front of a node that can stall its connections without losing bytes.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How often it checks whether bytes may move again.
+/// The poll interval during a stall.
 const LOOK: Duration = Duration::from_millis(2);
 
-/// It sits between a node and those that dial it. Its threads end with the process, or with their connections.
+/// The proxy. Its threads end with their connections, or with the process.
 #[derive(Debug)]
 pub struct Relay {
     address: SocketAddr,
@@ -17,10 +17,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Listens at an address, for connections to `target`.
+    /// Listens on `address` and forwards connections to `target`.
     ///
     /// # Panics
-    /// When the address cannot be had.
+    /// If the address cannot be bound.
     pub fn start(address: SocketAddr, target: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).unwrap_or_else(|error| panic!("a relay at {address}: {error}"));
         let address = listener.local_addr().expect("it is bound");
@@ -33,7 +33,7 @@ impl Relay {
                 for from in 0..2 {
                     let (ends, stands) = (Arc::clone(&ends), Arc::clone(&stands));
                     std::thread::spawn(move || {
-                        // However it ends, the other direction ends too.
+                        // When one direction ends, for any reason, close the other too.
                         let _ = pump(&ends[from], &ends[1 - from], &stands);
                         ends.iter().for_each(|end| drop(end.shutdown(Shutdown::Both)));
                     });
@@ -43,12 +43,12 @@ impl Relay {
         Self { address, still }
     }
 
-    /// Where it listens.
+    /// The listen address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// From now on nothing moves, or everything goes on.
+    /// Stalls or resumes all connections.
     pub fn stand_still(&self, still: bool) {
         self.still.store(still, Ordering::SeqCst);
     }

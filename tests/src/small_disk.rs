@@ -1,4 +1,4 @@
-//! A small file system, to run out of room on.
+//! A small file system, for full-disk tests.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -7,18 +7,18 @@ use std::process::Command;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// The names of small disks: this, and the id of the process that made them.
+/// The mount source is this prefix plus the id of the mounting process.
 const PREFIX: &str = "synod-disk-";
 
-/// It is unmounted when it is dropped.
+/// A mounted file system. Unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts one, and unmounts those that killed processes have left behind.
+    /// Mounts a tmpfs, and unmounts any that killed processes have left behind.
     ///
     /// # Errors
-    /// Why this process cannot do so.
+    /// If this process cannot mount.
     pub fn mount(at: PathBuf, mib: u64) -> Result<Self, String> {
         fs::create_dir_all(&at).and_then(|()| unmount_stale()).map_err(|error| error.to_string())?;
         let (size, name) = (format!("size={mib}m"), format!("{PREFIX}{}", std::process::id()));
@@ -26,18 +26,18 @@ impl SmallDisk {
         Ok(Self(at))
     }
 
-    /// Like [`mount`](Self::mount), for a test that is skipped, with a message, where mounting is impossible. The next two
-    /// work the same way.
+    /// Like [`mount`](Self::mount), but prints a skip message and returns `None` if mounting is impossible.
     pub fn mount_or_skip(at: PathBuf, mib: u64) -> Option<Self> {
         or_skip(Self::mount(at, mib))
     }
 
-    /// One that writes to new blocks each time (btrfs), in a file next to its mount point.
+    /// Like [`mount_or_skip`](Self::mount_or_skip), for a copy-on-write file system (btrfs) in an image beside the
+    /// mount point.
     pub fn copying_or_skip(at: PathBuf, mib: u64) -> Option<Self> {
         or_skip(Self::mount_copying(at, mib))
     }
 
-    /// One that keeps its files on another file system, that of the directory it is in (overlayfs).
+    /// Like [`mount_or_skip`](Self::mount_or_skip), for an overlayfs backed by the parent directory's file system.
     pub fn overlay_or_skip(at: PathBuf) -> Option<Self> {
         or_skip(Self::mount_overlay(at))
     }
@@ -70,10 +70,10 @@ impl SmallDisk {
         &self.0
     }
 
-    /// Takes all room but `left` bytes, even if others are writing there meanwhile.
+    /// Fills the disk until only `left` bytes are free, even with concurrent writers.
     ///
     /// # Errors
-    /// When the file that takes the room cannot be written.
+    /// If the ballast file cannot be written.
     pub fn fill(&self, left: u64) -> io::Result<()> {
         let file = File::options().create(true).append(true).open(self.ballast())?;
         let mut most = u64::MAX;
@@ -84,17 +84,17 @@ impl SmallDisk {
                 return Ok(());
             }
             match fallocate(&file, FallocateFlags::empty(), length, bytes).map_err(io::Error::from) {
-                // Another writer was faster, or the file system reports more room than it has.
+                // Another writer was faster, or the file system overstates its free space.
                 Err(error) if error.kind() == ErrorKind::StorageFull => most = bytes / 2,
                 result => result?,
             }
         }
     }
 
-    /// Gives back what [`fill`](Self::fill) took.
+    /// Frees the space that [`fill`](Self::fill) took.
     ///
     /// # Errors
-    /// When it took nothing.
+    /// If the disk was not filled.
     pub fn free(&self) -> io::Result<()> {
         fs::remove_file(self.ballast())
     }
@@ -122,7 +122,7 @@ fn run(command: &mut Command) -> Result<(), String> {
     }
 }
 
-/// Lazily: a killed node may not have ended yet.
+/// Unmounts lazily: a killed node may not have exited yet.
 fn unmount(at: &Path) {
     let _ = Command::new("umount").arg("-l").arg(at).status();
 }

@@ -1,4 +1,4 @@
-//! State machines in memory that count and sum what they are given, for nodes in this process.
+//! In-memory state machines that count and checksum their entries, for in-process nodes.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use synod::{Checkpoint, CommittedBatch, GroupId, MachineError, MachineFactory, NodeId, StateMachine};
 
-/// How many entries a machine holds, and a checksum over all of them.
+/// The number of applied entries, and a checksum over all of them.
 pub type Sum = (u64, u32);
 
 /// The sum after one more entry.
@@ -14,7 +14,7 @@ pub fn sum_with(sum: Sum, entry: &[u8]) -> Sum {
     (sum.0 + 1, crc32c::crc32c_append(sum.1, entry))
 }
 
-/// What the machines of all nodes hold.
+/// The sums of all nodes' state machines.
 #[derive(Clone, Debug, Default)]
 pub struct Sums {
     held: Arc<Mutex<HashMap<(NodeId, GroupId), Sum>>>,
@@ -22,29 +22,29 @@ pub struct Sums {
 }
 
 impl Sums {
-    /// Machines whose checkpoints are larger by this many bytes.
+    /// State machines whose checkpoints are padded by this many bytes.
     pub fn with_filling(bytes: usize) -> Self {
         Self { filling: bytes, ..Self::default() }
     }
 
-    /// The machines of a starting node.
+    /// The state machine factory for a starting node.
     pub fn machines(&self, node: NodeId) -> MachineFactory {
         let sums = self.clone();
         Arc::new(move |group| Ok(Some(Box::new(Machine { at: (node, group), sum: (0, 0), sums: sums.clone() }))))
     }
 
-    /// What a group's machine holds on a node, once it has received something.
+    /// A group's sum on a node; `None` until its state machine has applied or restored something.
     ///
     /// # Panics
-    /// When a machine has panicked.
+    /// If a state machine has panicked.
     pub fn of(&self, node: NodeId, group: GroupId) -> Option<Sum> {
         self.held.lock().expect("no holder panics").get(&(node, group)).copied()
     }
 
-    /// A node has ended, and with it its machines.
+    /// Forgets the sums of a stopped node.
     ///
     /// # Panics
-    /// When a machine has panicked.
+    /// If a state machine has panicked.
     pub fn forget(&self, node: NodeId) {
         self.held.lock().expect("no holder panics").retain(|(of, _), _| *of != node);
     }

@@ -13,24 +13,23 @@ Plans:
   pauses      SIGSTOP for 0.1 to 5 s
   partitions  packets dropped between network namespaces: both ways, one way, around a leader,
               between two of three, 30 % of all (root, iproute2, nftables)
-  relay       a relay between the nodes delays, cuts, resets, swallows, corrupts, doubles, slows
-  full-disk   one node's disk has no room for a while (root)
-  io-errors   a sync fails with EIO: the node must stop (strace)
+  relay       a TCP proxy between the nodes delays, cuts, resets, drops, corrupts, duplicates, throttles
+  full-disk   one node's disk is full for a while (root)
+  io-errors   a sync fails with EIO: the node must exit (strace)
   slow-disk   a sync takes 1.5 s now and then (strace)
 
-Three durable nodes with four groups run as processes of their own; clients append and read over
-TCP all the while and write down what they are told. In the end all is healed, all nodes are killed
-once more, and the history is judged: nothing acknowledged lost or doubled, linearizable, the same
-log on all replicas. A plan that cannot be run here says SKIPPED and why.
-
-A failed run keeps its directory: the nodes' logs, and the histories as Porcupine reads them.
+Three durable nodes with four groups run as separate processes, while clients append and read over TCP
+and record a history. At the end all faults are healed, all nodes are killed once more, and the history
+is checked: no acknowledged entry lost or duplicated, linearizable, the same log on all replicas.
+A plan that cannot run on this host prints SKIPPED and the reason. A failed run keeps its directory,
+with the nodes' logs and the histories in Porcupine's format.
 
 Examples:
   cargo run --release -p synod-sim --bin chaos -- --plan kills --kills 100
   cargo run --release -p synod-sim --bin chaos -- --plan all --seconds 12
   RUST_LOG=synod=debug cargo run --release -p synod-sim --bin chaos -- --plan relay --keep";
 
-/// Runs real clusters of three processes under real faults, and judges what their clients saw.
+/// Runs real clusters of three processes under real faults, and checks the clients' histories.
 #[derive(Parser)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -42,22 +41,22 @@ struct Arguments {
 
 #[derive(Args)]
 struct Run {
-    /// What is broken
+    /// The kind of fault to inject
     #[arg(long, value_enum, default_value_t = Which::All)]
     plan: Which,
-    /// About how long each plan breaks things (kills go by their number)
+    /// Approximate duration of each plan's faults (`kills` uses --kills instead)
     #[arg(long, value_name = "N", default_value_t = 15)]
     seconds: u64,
     /// How many kills
     #[arg(long, value_name = "N", default_value_t = 100)]
     kills: u64,
-    /// Decides which faults come; drawn at random and printed if not given
+    /// The seed of the fault sequence; random and printed if not given
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
-    /// Where the directories of runs are made; on a real disk, or nothing is durable
+    /// Parent of the runs' directories; must be on a real disk, or nothing is durable
     #[arg(long, value_name = "D", default_value = "target/chaos")]
     dir: PathBuf,
-    /// Keep logs and data even when all is well
+    /// Keep logs and data even if the run passes
     #[arg(long)]
     keep: bool,
 }

@@ -15,14 +15,14 @@ use synod_sim::fuzz::{Found, Progress, TARGETS, Target, hunt, shorten, target};
 /// Inputs that a thread claims at a time.
 const BLOCK_EXECS: u64 = 2_000;
 
-/// Gives changed inputs to every decoder of bytes from disk and wire, and looks for panics, unbounded memory, and values
-/// that do not survive encoding and decoding.
+/// Fuzzes every decoder of disk and wire formats, looking for panics, unbounded memory, and values that do not
+/// round-trip.
 ///
-/// An input's first byte says how to read the rest: as it is, with its checksums corrected, or as edits of a valid
-/// specimen, so that the fuzzer gets past the checksums. The same seed tries the same inputs. An input that breaks a
-/// decoder is shortened, written to a file, and printed as a command that tries it again.
+/// An input's first byte selects how the rest is interpreted: raw, with corrected checksums, or as edits of a valid
+/// encoding, so that the fuzzer gets past the checksums. A seed always generates the same inputs. A failing input is
+/// minimised, written to a file, and printed as a command that replays it.
 ///
-/// `--release` is fastest; without it, arithmetic overflows are caught too. For fuzzing with feedback see
+/// `--release` is fastest; without it, arithmetic overflows are caught too. For coverage-guided fuzzing see
 /// docs/internals/fuzzing.md.
 #[derive(Parser)]
 struct Args {
@@ -32,13 +32,13 @@ struct Args {
     /// Only the targets with these names.
     #[arg(long, value_delimiter = ',')]
     target: Vec<String>,
-    /// The seed of the changes.
+    /// The seed of the mutations.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// List the targets and exit.
     #[arg(long)]
     list: bool,
-    /// Try only what this file holds; needs one `--target`.
+    /// Run only the input in this file; needs one `--target`.
     #[arg(long, requires = "target")]
     input: Option<PathBuf>,
     /// Where the corpora are, a directory for each target.

@@ -1,7 +1,7 @@
-//! The child's side: one node, until its parent lets go of it or kills it.
+//! The child process: runs one node until the parent exits or kills it.
 //!
-//! Invariant: a node never outlives its parent, even with another process (a tracer, say) between the two: it dies with its
-//! parent process, and ends when its stdin does.
+//! Invariant: a node never outlives the test, even with another process (such as a tracer) in between: it gets SIGKILL
+//! when its parent dies, and exits when its stdin closes.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -17,11 +17,11 @@ const ORPHANED: i32 = 3;
 /// Runs a node. It prints `ready` on stdout once it serves; its log goes to stderr.
 ///
 /// # Errors
-/// When it cannot start, with what to do.
+/// If the node cannot start.
 pub fn run(config: &Path) -> Result<(), String> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|e| format!("cannot be bound to the parent: {e}"))?;
     std::thread::spawn(|| {
-        // Nothing is ever written to stdin: it ends when the parent does.
+        // Nothing is ever written to stdin: the read returns when the parent exits.
         let _ = std::io::stdin().lock().read(&mut [0]);
         std::process::exit(ORPHANED);
     });
@@ -40,7 +40,7 @@ pub fn run(config: &Path) -> Result<(), String> {
     }
 }
 
-/// Plants the bug that the environment names, to prove that a run can fail.
+/// Enables the planted bug named in `SYNOD_PLANTED`, to prove that a run can fail.
 #[cfg(feature = "planted")]
 fn plant() -> Result<(), String> {
     let Ok(name) = std::env::var("SYNOD_PLANTED") else { return Ok(()) };

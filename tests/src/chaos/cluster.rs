@@ -1,4 +1,4 @@
-//! The nodes of a run: their configurations and processes.
+//! The nodes of a run: their configs and processes.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use super::{GROUPS, NODES, Trouble};
 use crate::free_addresses;
 use crate::small_disk::SmallDisk;
 
-/// What the nodes run on, besides this machine.
+/// The configs and system resources that the nodes run on.
 pub(super) struct Ground {
-    /// By node number less one. The addresses of the other nodes may be those of a relay.
+    /// Indexed by node id - 1. Peer addresses may point to proxies.
     pub(super) configs: Vec<Config>,
     /// Where clients reach the nodes.
     pub(super) members: Vec<Member>,
     /// The namespaces that the nodes are in.
     pub(super) namespaces: Option<Namespaces>,
-    /// The relays between the nodes.
+    /// The proxies between the nodes.
     pub(super) proxies: Option<Proxies>,
     /// The small file system of one node.
     pub(super) disk: Option<SmallDisk>,
@@ -34,7 +34,7 @@ impl Ground {
     }
 }
 
-/// Durable nodes on loopback with small segments, so that many are created and opened; the whole log is kept.
+/// Durable nodes on loopback that retain the whole log. Segments are small, so that the WAL rolls over often.
 pub(super) fn default_configs(dir: &Path) -> Vec<Config> {
     let id = new_cluster_id();
     let member = |(node, address)| Member { node, address };
@@ -42,7 +42,7 @@ pub(super) fn default_configs(dir: &Path) -> Vec<Config> {
     let config = |node| {
         let mut config = Config::new(id, node, dir.join(format!("node-{node}")), members.clone());
         config.groups = GROUPS;
-        // A node of two shards on two cores would be pinned to them, and so would the other nodes.
+        // No CPU pinning: on a two-core host all three nodes would pin their shards to the same CPUs.
         (config.shards, config.pin) = (2, Some(false));
         (config.segment_mib, config.spare_segments, config.cache_mib) = (8, 1, 16);
         (config.retain_mib, config.wal_mib_max) = (4096, 8192);
@@ -51,21 +51,21 @@ pub(super) fn default_configs(dir: &Path) -> Vec<Config> {
     (1..=NODES).map(config).collect()
 }
 
-/// The nodes.
+/// The node processes.
 pub(super) struct Nodes {
     program: PathBuf,
     dir: PathBuf,
     wrappers: Vec<Vec<String>>,
-    /// By node number less one; `None` for a killed one.
+    /// Indexed by node id - 1; `None` while down.
     running: Vec<Option<NodeProcess>>,
-    /// Whether each may end by itself.
+    /// Whether each node is allowed to exit on its own.
     may_end: Vec<bool>,
-    /// The most memory that any of them has used.
+    /// The peak resident memory of any node.
     pub(super) resident_bytes: u64,
 }
 
 impl Nodes {
-    /// Makes the nodes' directories; none runs yet.
+    /// Initialises the data directories and config files, without starting a node.
     pub(super) fn init(program: &Path, dir: &Path, ground: &Ground) -> Result<Self, Trouble> {
         let mut wrappers = Vec::new();
         for config in &ground.configs {
@@ -80,7 +80,7 @@ impl Nodes {
         Ok(Self { program: program.to_owned(), dir: dir.to_owned(), wrappers, running, may_end, resident_bytes: 0 })
     }
 
-    /// Starts a node that does not run; it is ready some time later.
+    /// Spawns a node, without waiting until it is ready.
     pub(super) fn start(&mut self, node: u64) -> Result<(), Trouble> {
         let at = at(node);
         assert!(self.running[at].is_none(), "node {node} runs already");
@@ -112,7 +112,7 @@ impl Nodes {
         self.running[at(node)].as_ref().is_some_and(NodeProcess::is_ready)
     }
 
-    /// Fails if a node that should run has ended.
+    /// Fails if a node has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<(), Trouble> {
         for node in 1..=NODES {
             if !self.may_end[at(node)]
@@ -124,30 +124,29 @@ impl Nodes {
         Ok(())
     }
 
-    /// Whether a node may end by itself from now on: see [`take_ended`](Self::take_ended).
+    /// Sets whether a node is allowed to exit on its own: see [`take_ended`](Self::take_ended).
     pub(super) fn may_end(&mut self, node: u64, may_end: bool) {
         self.may_end[at(node)] = may_end;
     }
 
-    /// A node's process.
     pub(super) fn pid(&self, node: u64) -> Option<u32> {
         self.running[at(node)].as_ref().map(NodeProcess::id)
     }
 
-    /// How a node ended by itself, if it has; from then on it counts as not running.
+    /// The exit status of a node that has exited on its own. The node then counts as down.
     pub(super) fn take_ended(&mut self, node: u64) -> Option<std::process::ExitStatus> {
         let ended = self.running[at(node)].as_mut().and_then(NodeProcess::ended)?;
         self.running[at(node)] = None;
         Some(ended)
     }
 
-    /// Notes the memory that each node uses.
+    /// Samples the nodes' peak memory.
     pub(super) fn weigh(&mut self) {
         let most = self.running.iter().flatten().filter_map(NodeProcess::resident_bytes).max();
         self.resident_bytes = self.resident_bytes.max(most.unwrap_or(0));
     }
 
-    /// Fails if a node has panicked on any thread, with what it logged.
+    /// Fails if a node's log output shows a panic on any thread.
     pub(super) fn panics(&self) -> Result<(), Trouble> {
         for node in 1..=NODES {
             let log = self.log(node);
@@ -160,7 +159,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// A node's log.
+    /// The file with a node's log output.
     pub(super) fn log(&self, node: u64) -> PathBuf {
         self.dir.join(format!("node-{node}.log"))
     }

@@ -1,4 +1,4 @@
-//! Which faults came, and how often.
+//! Counts of the injected faults.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,7 +15,7 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// A fault of a kind has happened; it adds `count` to `done`.
+    /// Records a fault of this kind, and adds `count` to `done`.
     pub(super) fn happened(&mut self, kind: &'static str, count: u64) {
         self.done += count;
         *self.kinds.entry(kind).or_default() += 1;

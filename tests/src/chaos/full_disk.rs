@@ -1,4 +1,5 @@
-//! One node's disk fills up, with and without the others' help, and gets room again.
+//! The `full-disk` plan: one node's disk fills up and is freed again, also while another node is down and across a
+//! restart.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,16 +17,16 @@ use crate::small_disk::SmallDisk;
 
 /// The size of the small disk: a few segments for each shard.
 const DISK_MIB: u64 = 96;
-/// What is left free on a full disk, so that a node can still count its boots.
+/// The space left on a full disk, so that a node can still persist its boot counter.
 const LEFT_BYTES: u64 = 256 << 10;
 /// Entries that must be acknowledged between two faults.
 const ENTRIES_BETWEEN: u64 = 300;
 /// The node with the small disk.
 const NODE: u64 = NODES;
 
-/// What a node logs once its disk is full.
+/// The log message of a full disk.
 const FULL: &str = "no room for a further segment";
-/// And when it has found room, or has started again.
+/// The log messages of a disk that has space again, and of a restart.
 const HAS_ROOM: [&str; 2] = ["there is room for the log again", "the log is recovered"];
 
 /// Loopback, with one node on a small disk, if it can be mounted here.
@@ -39,7 +40,7 @@ pub(super) fn ground(mut configs: Vec<Config>, dir: &Path) -> Result<Result<Grou
     };
     let config = &mut configs[NODE as usize - 1];
     config.dir = disk.path().join(format!("node-{NODE}"));
-    // What its groups keep must fit on that disk.
+    // The retained log must fit on the small disk.
     (config.segment_mib, config.retain_mib) = (4, 16);
     Ok(Ok(Ground { disk: Some(disk), ..Ground::plain(configs) }))
 }
@@ -56,14 +57,15 @@ pub(super) fn run(world: &mut World, seconds: u64) -> Result<(), Trouble> {
         disk(world).fill(LEFT_BYTES).map_err(of_disk)?;
         let segments = segments(world)?;
         world.wait_for("the small disk to be full", |world| {
-            // Or its log goes on in old segments that its groups no longer need: there is no room for new ones.
+            // The WAL may instead recycle old segments, and so never report a full disk.
             Ok(before < times_full(world)? || !self::segments(world)?.is_subset(&segments))
         })?;
         go_on(world, "commits while a disk is full")?;
         match round % 3 {
             0 => world.faults.happened("a full disk", 1),
             1 => {
-                // Nothing of the log may be trimmed now, and the full node's vote is needed: proposals may be refused.
+                // With a node down nothing may be trimmed, and the full node's vote is needed: proposals may be
+                // rejected.
                 world.nodes.kill(1);
                 world.sleep(Duration::from_millis(1500))?;
                 world.start_node(1)?;
@@ -85,7 +87,7 @@ fn of_disk(error: std::io::Error) -> Trouble {
     Trouble::Io { what: "the small disk".into(), error }
 }
 
-/// The files of the node's logs.
+/// The node's WAL segment files.
 fn segments(world: &World) -> Result<BTreeSet<PathBuf>, Trouble> {
     let node = disk(world).path().join(format!("node-{NODE}"));
     let files = ["shard-0", "shard-1"].map(|shard| std::fs::read_dir(node.join(shard)));
@@ -94,12 +96,12 @@ fn segments(world: &World) -> Result<BTreeSet<PathBuf>, Trouble> {
     Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "seg")).collect())
 }
 
-/// Waits until every group commits again: a full node leads none while another one has room.
+/// Waits until every group commits again. A full node leads no group while another node has space.
 fn go_on(world: &mut World, what: &str) -> Result<(), Trouble> {
     go_on_or_end(world, what, &mut None)
 }
 
-/// Like [`go_on`], but the full node may end meanwhile.
+/// Like [`go_on`], but the full node may exit meanwhile.
 fn go_on_or_end(world: &mut World, what: &str, ended: &mut Option<ExitStatus>) -> Result<(), Trouble> {
     let before = world.records.acknowledged();
     world.wait_for(what, |world| {
@@ -111,7 +113,7 @@ fn go_on_or_end(world: &mut World, what: &str, ended: &mut Option<ExitStatus>) -
     })
 }
 
-/// A node may come back on its full disk, or report that it needs room and end; nothing else.
+/// Restarts the node on its full disk. It must either start, or exit with an out-of-space error.
 fn restart(world: &mut World) -> Result<(), Trouble> {
     world.nodes.kill(NODE);
     world.start_node(NODE)?;
@@ -121,7 +123,7 @@ fn restart(world: &mut World) -> Result<(), Trouble> {
         ended = world.nodes.take_ended(NODE);
         Ok(ended.is_some() || world.nodes.is_ready(NODE))
     })?;
-    // A ready node is not fully open yet: it may find a little later that it lacks room.
+    // A ready node may still find a little later that it lacks space.
     go_on_or_end(world, "commits after a restart on a full disk", &mut ended)?;
     world.nodes.may_end(NODE, false);
     if let Some(status) = ended {
@@ -140,7 +142,7 @@ fn disk(world: &World) -> &SmallDisk {
     world.ground.disk.as_ref().expect("the ground of this plan has one")
 }
 
-/// What the node has logged.
+/// The node's log output.
 fn log(world: &World) -> Result<String, Trouble> {
     let log = world.nodes.log(NODE);
     let text = std::fs::read(&log).map_err(|error| Trouble::Io { what: log.display().to_string(), error })?;
@@ -152,7 +154,7 @@ fn times_full(world: &World) -> Result<usize, Trouble> {
     Ok(log(world)?.matches(FULL).count())
 }
 
-/// Whether the last thing it logged is not that the disk is full.
+/// Whether the node has logged free space or a restart since it last logged a full disk.
 fn has_room(world: &World) -> Result<bool, Trouble> {
     let log = log(world)?;
     Ok(HAS_ROOM.iter().filter_map(|text| log.rfind(text)).max() > log.rfind(FULL))

@@ -1,5 +1,5 @@
-//! A sync that fails, or takes very long: strace attaches to a leading node and tampers with its system calls. The nodes of
-//! these plans use blocking disk I/O, since io_uring cannot be traced.
+//! The `io-errors` and `slow-disk` plans: strace attaches to a leader and injects errors or delays into `fdatasync`.
+//! These plans use blocking disk I/O, because strace cannot intercept io_uring operations.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -19,10 +19,10 @@ const ENTRIES_BETWEEN: u64 = 300;
 /// How long a sync takes on a slow disk.
 const SLOW: Duration = Duration::from_millis(1500);
 
-/// A process that tampers with the system calls of another, until it is dropped.
+/// An strace process that injects faults until it is dropped.
 struct Tracer {
     process: Child,
-    /// The trace that it writes.
+    /// Its output file.
     trace: PathBuf,
 }
 
@@ -37,7 +37,7 @@ impl Tracer {
         Ok(Self { process, trace: trace.to_owned() })
     }
 
-    /// Whether it has tampered with a call.
+    /// Whether it has injected a fault.
     fn has_acted(&self) -> bool {
         let trace = std::fs::read(&self.trace).unwrap_or_default();
         let trace = String::from_utf8_lossy(&trace);
@@ -74,7 +74,7 @@ pub(super) fn ground(mut configs: Vec<Config>) -> Result<Ground, String> {
     }
 }
 
-/// One sync of a node fails; the node must stop and say why, and come back when it is restarted.
+/// Fails one sync of a node. The node must exit with an error message, and recover when restarted.
 pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
     let rounds = (seconds / 3).max(2);
     world.plan(rounds, Duration::from_secs(seconds));
@@ -105,7 +105,7 @@ pub(super) fn run_errors(world: &mut World, dice: &mut Dice, seconds: u64) -> Re
     Ok(())
 }
 
-/// Now and then a sync of a leader takes very long: another node leads meanwhile, and commits go on.
+/// Delays some of a leader's syncs. Another node must take over, and commits must continue.
 pub(super) fn run_slow(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
     let rounds = (seconds / 5).max(2);
     world.plan(rounds, Duration::from_secs(seconds));

@@ -1,4 +1,4 @@
-//! The verdict: all replicas have the same stream, and it explains every answer that clients got.
+//! The final check: all replicas have the same log, and that log explains every client response.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::check::stream::Streams;
 /// Hashes kept per group: as many as there may be entries.
 const WINDOW: usize = 8 << 20;
 
-/// What was judged.
+/// What the final check covered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Judged {
     /// Entries in the logs of all groups.
@@ -27,7 +27,7 @@ pub struct Judged {
     pub acknowledged: u64,
     /// Entries in the log whose append had no known outcome.
     pub recovered: u64,
-    /// Appends that are not in the log: refused, or unknown.
+    /// Appends that are not in the log: rejected, or unknown.
     pub absent: u64,
     /// Reads that were answered.
     pub reads: u64,
@@ -45,15 +45,14 @@ impl fmt::Display for Judged {
     }
 }
 
-/// Judges a world in which nothing is broken, all nodes run, and the clients have stopped.
+/// Checks a run. All faults must be healed, all nodes running, and the clients stopped.
 pub(super) fn judge(world: &mut World) -> Result<Judged, Trouble> {
     let groups = await_agreement(world)?;
     let mut judged = Judged::default();
     let mut streams = Streams::new(WINDOW);
     for Agreed { group, end, mut nodes } in groups {
         let mut log = Vec::new();
-        // A node that was away while others trimmed their logs may begin later: it is compared with those that have
-        // everything.
+        // A node that was down while others trimmed may start at a later index, so the complete logs are read first.
         nodes.sort_unstable();
         for (_, node) in nodes {
             let (first, payloads) = read_all(world, &mut streams, node, group, end)?;
@@ -80,16 +79,16 @@ pub(super) fn judge(world: &mut World) -> Result<Judged, Trouble> {
     Ok(judged)
 }
 
-/// A group in which all replicas have applied the same.
+/// A group whose replicas have all applied the same log.
 struct Agreed {
     group: u64,
     /// The last index.
     end: u64,
-    /// Where each node's log begins, and the node.
+    /// (first index, node id) of each replica.
     nodes: Vec<(u64, u64)>,
 }
 
-/// Waits until all replicas have applied the same.
+/// Waits until all replicas have applied the same log.
 fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, Trouble> {
     let mut agreed = Vec::new();
     let mut client = Client::new(world.cluster.clone());
@@ -114,7 +113,7 @@ fn await_agreement(world: &mut World) -> Result<Vec<Agreed>, Trouble> {
     Ok(agreed)
 }
 
-/// Reads a group from one node to its end, into the streams. Returns the first index that is left, and the payloads.
+/// Reads a group's log from one node into `streams`. Returns the first untrimmed index and the payloads.
 fn read_all(world: &World, streams: &mut Streams, node: u64, group: u64, end: u64) -> Result<(u64, Vec<u64>), Trouble> {
     let failed = |error: ClientError| Trouble::Violation(format!("group {group} cannot be read: {error}"));
     let wrong = |error: &dyn fmt::Display| Trouble::Violation(error.to_string());
@@ -149,7 +148,8 @@ fn read_all(world: &World, streams: &mut Streams, node: u64, group: u64, end: u6
     Ok((first, payloads))
 }
 
-/// The log as far as reads have shown it: all there is to write down when a run ends before its verdict.
+/// The log prefix that reads have observed. A run that fails before the final check exports its histories with this
+/// log.
 pub(super) fn seen(history: &History) -> Vec<u64> {
     let mut log: Vec<u64> = Vec::new();
     let mut reads: Vec<_> = history.reads().iter().filter(|read| 0 < read.last()).collect();

@@ -1,4 +1,4 @@
-//! Nodes die by SIGKILL: any, the leader, two at once, all at once, and while they recover.
+//! The `kills` plan: SIGKILL for a random node, a leader, two nodes, all nodes, or a recovering node.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(super) const ENTRIES_PER_KILL: u64 = 1000;
 /// Kills nodes this many times.
 pub(super) fn run(world: &mut World, dice: &mut Dice, kills: u64) -> Result<(), Trouble> {
     world.plan(kills, Duration::from_millis(600) * kills as u32);
-    // Every kind gets its turn: the dice only shuffle.
+    // Draws without replacement, so that every kind of kill occurs.
     let mut deck: Vec<u8> = Vec::new();
     while world.faults.done < kills && world.has_time() {
         let before = world.faults.done;
@@ -50,7 +50,7 @@ fn one(
         0 => {}
         1 => world.sleep(millis(dice, 10..300))?,
         2 => world.sleep(millis(dice, 0..30))?,
-        // The others go on without it. They may be recovering themselves: then this waits for them.
+        // The others must commit without this node. If they are still recovering, this waits for them.
         _ => world.await_progress("commits without the killed node", 0)?,
     }
     world.start_all()

@@ -1,5 +1,5 @@
-//! The clients: for each group, one that proposes independent batches, several in flight, and one in a session that repeats
-//! proposals of unknown outcome; for each node, one that reads all groups from it.
+//! The workload. Each group has a client that pipelines independent batches, and a session client that retries unknown
+//! outcomes. Each node has a client that reads all groups from it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const BATCH: usize = 16;
 const SESSION_BATCH: usize = 4;
 /// Independent batches that one client has in flight.
 const WINDOW: usize = 4;
-/// The least time between two batches of a client: the machine is shared, and the whole log is kept.
+/// The least time between a client's batches, because the host is shared and the whole log is retained.
 const PACE: Duration = Duration::from_millis(5);
-/// How long a client waits for a silent node before it gives up.
+/// The response timeout.
 const GIVE_UP: Duration = Duration::from_secs(1);
 const CONNECT: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_millis(10);
 
-/// An entry: its payload, which identifies it, and its place in a session.
+/// An entry holds its unique payload, its session and its sequence number.
 const ENTRY_BYTES: usize = 24;
 
 /// The bytes of an entry.
@@ -41,7 +41,7 @@ pub(super) fn entry(payload: u64, sequence: Option<Sequence>) -> [u8; ENTRY_BYTE
     bytes
 }
 
-/// What an entry holds; `None` for bytes that no client has sent.
+/// Decodes an entry; `None` if it has the wrong length.
 pub(super) fn meaning(entry: &[u8]) -> Option<(u64, Option<Sequence>)> {
     let bytes: &[u8; ENTRY_BYTES] = entry.try_into().ok()?;
     let mut numbers = bytes.chunks_exact(8).map(|n| u64::from_le_bytes(n.try_into().expect("eight bytes")));
@@ -56,7 +56,6 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// Starts them.
     pub(super) fn start(cluster: &Cluster, records: &Arc<Records>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let mut threads = Vec::new();
@@ -79,7 +78,7 @@ impl Load {
         Self { stop, threads }
     }
 
-    /// Stops them and waits for them: what is in flight gets its outcome first, if it can be had.
+    /// Stops and joins the clients. Requests in flight complete or time out first.
     pub(super) fn finish(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -97,7 +96,7 @@ impl Drop for Load {
     }
 }
 
-/// What every client has.
+/// The state that every kind of client has.
 struct Seat {
     number: u32,
     cluster: Cluster,
@@ -123,10 +122,10 @@ impl Seat {
 struct Plain {
     seat: Seat,
     group: u64,
-    /// The node that it takes for the leader, as an index into the list.
+    /// The presumed leader, as an index into the member list.
     believes: usize,
     connection: Option<NodeClient>,
-    /// Whether it sends nothing more on this connection.
+    /// The connection is draining: no more requests are sent on it.
     leaving: bool,
     flying: BTreeMap<u64, (Instant, Vec<AppendId>)>,
     last: Instant,
@@ -210,7 +209,7 @@ impl Plain {
         }
     }
 
-    /// The connection is gone: the outcome of what is in flight will never be known.
+    /// Drops the connection, and records the requests in flight as unknown.
     fn lose(&mut self) {
         for (_, ids) in std::mem::take(&mut self.flying).into_values() {
             self.seat.records.returned(self.group, &ids, Outcome::Unknown);
@@ -233,7 +232,7 @@ impl Plain {
                         Some(hinted) => self.believes = hinted,
                         None => self.believe_next(),
                     }
-                    // Do not ask a cluster without a leader in a tight loop.
+                    // Backs off, in case the cluster has no leader.
                     std::thread::sleep(RETRY);
                 }
                 self.leaving = true;
@@ -274,7 +273,7 @@ fn append_in_session(mut seat: Seat, group: u64) {
     }
 }
 
-/// Returns how far the session got.
+/// Retries one batch until its outcome is known or the run stops. Returns how many sequence numbers it used.
 fn append_once(
     client: &mut Client,
     seat: &Seat,

@@ -1,7 +1,7 @@
 //! Network namespaces: one for each node, and a hub with a bridge, where the clients are.
 //!
-//! Invariants: no packet leaves the namespaces that were made here; names contain this process's id, so that leftovers of a
-//! killed run are found and removed; everything goes with the value.
+//! Invariants: no packet leaves these namespaces; their names contain the process id, so that leftovers of a killed run
+//! are found and removed; dropping [`Namespaces`] deletes them.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use super::{NODES, Trouble};
 const PREFIX: &str = "synod-chaos-";
 const PORT: u16 = 7400;
 
-/// The namespaces of a run. The thread that made them is in the hub, and so are the threads that it starts.
+/// The namespaces of a run. The creating thread enters the hub, and its child threads inherit that.
 pub struct Namespaces {
     names: Vec<String>,
     /// The namespace that this thread came from.
@@ -26,7 +26,7 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Makes them, and enters the hub.
+    /// Creates the namespaces, and enters the hub.
     ///
     /// # Errors
     /// Without root, or without `ip`.
@@ -57,12 +57,12 @@ impl Namespaces {
         SocketAddr::from(([10, 231, 77, node as u8], PORT))
     }
 
-    /// The words that go before a command to run it in a node's namespace.
+    /// The command prefix that runs a program in a node's namespace.
     pub fn enter_words(&self, node: NodeId) -> Vec<String> {
         ["ip", "netns", "exec", &self.names[node as usize]].map(String::from).to_vec()
     }
 
-    /// From now on a node drops what matches these rules of nftables, and nothing else.
+    /// Replaces a node's nftables rules: it drops the incoming packets that match `rules`.
     pub(super) fn drop_at(&self, node: NodeId, rules: &[String]) -> Result<(), Trouble> {
         let rules: String = rules.iter().map(|rule| format!("    {rule} counter drop\n")).collect();
         let hook = "type filter hook input priority 0; policy accept;";

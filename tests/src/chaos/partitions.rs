@@ -1,5 +1,5 @@
-//! Packets are dropped between nodes, each in a network namespace of its own: both ways or one way, around a leader or any
-//! node, between two of three, and at random. Clients reach all nodes throughout.
+//! The `partitions` plan: each node has a network namespace, and packets between nodes are dropped in one or both
+//! directions, around a leader or a random node, between two nodes, or at random. Clients reach all nodes throughout.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ const KINDS: [(&str, bool); 8] = [
     ("30 % of all packets lost", false),
 ];
 
-/// Namespaces, if they can be made here.
+/// Sets up the namespaces, if this host allows it.
 pub(super) fn ground(mut configs: Vec<Config>) -> Result<Result<Ground, String>, Trouble> {
     if let Some(why) = lacks_root() {
         return Ok(Err(format!("{why}: network namespaces")));
@@ -74,7 +74,7 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
         if goes_on {
             world.await_progress(&format!("commits by the others: {kind}"), 0)?;
         }
-        // Rules that matched no packet have separated nobody: a link may still be down from the last partition.
+        // A partition counts only once a rule has matched a packet: the link may still be down from the last one.
         world.wait_for("a packet to be dropped", |world| {
             let dropped = (1..=NODES).map(|node| namespaces(world).dropped_at(node));
             Ok(0 < dropped.sum::<Result<u64, Trouble>>()?)
@@ -86,12 +86,12 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
     Ok(())
 }
 
-/// Who does not hear whom.
+/// The packets to drop.
 #[derive(Default)]
 struct Unheard {
-    /// (who, whom)
+    /// (receiver, sender)
     pairs: Vec<(NodeId, NodeId)>,
-    /// Everyone loses some packets.
+    /// Random packet loss at every node.
     loss: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Nodes are stopped (SIGSTOP) and go on as if nothing had happened: the operating system keeps their connections.
+//! The `pauses` plan: nodes get SIGSTOP and later SIGCONT. The kernel keeps their connections open meanwhile.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ fn draw(dice: &mut Dice, time: Duration) -> Vec<(&'static str, Duration)> {
             2 => millis(dice, 700..2000),
             _ => millis(dice, 2000..5000),
         };
-        // What follows a pause takes time too.
+        // Allows for the recovery after each pause.
         total += length + Duration::from_millis(500);
         pauses.push((kind, length));
     }

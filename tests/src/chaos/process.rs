@@ -21,13 +21,13 @@ const TAIL_BYTES: u64 = 16 << 10;
 pub(super) struct NodeProcess {
     child: Child,
     ready: Arc<AtomicBool>,
-    /// Closed when this value is dropped: the node ends then, if nothing else ends it.
+    /// Closed on drop, which makes the node exit even if the kill missed it.
     _stdin: ChildStdin,
 }
 
 impl NodeProcess {
-    /// Starts `program node --config FILE`, preceded by the words of `wrapper`, which must execute it in its own process.
-    /// Its log is appended to `log`.
+    /// Spawns `program node --config FILE` under the command prefix `wrapper`, which must `exec` it. Appends stderr to
+    /// `log`.
     pub(super) fn start(program: &Path, wrapper: &[String], config: &Path, log: &Path) -> std::io::Result<Self> {
         let stderr = OpenOptions::new().create(true).append(true).open(log)?;
         let mut words = wrapper.iter().map(PathBuf::from).chain([program.to_owned()]);
@@ -56,12 +56,11 @@ impl NodeProcess {
         self.ready.load(Ordering::Acquire)
     }
 
-    /// Its process id.
     pub(super) fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// The exit status, if the process has exited.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().ok().flatten()
     }
@@ -75,14 +74,14 @@ impl NodeProcess {
         alive
     }
 
-    /// Stops it (SIGSTOP), or lets it go on. True if the signal was delivered.
+    /// Sends SIGSTOP or SIGCONT. True if the signal was delivered.
     pub(super) fn pause(&self, paused: bool) -> bool {
         let signal = if paused { Signal::STOP } else { Signal::CONT };
         let pid = i32::try_from(self.id()).ok().and_then(Pid::from_raw);
         pid.is_some_and(|pid| kill_process(pid, signal).is_ok())
     }
 
-    /// The most memory that it has used, in bytes.
+    /// The peak resident memory.
     pub(super) fn resident_bytes(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -1,7 +1,7 @@
-//! A relay between two nodes, which passes bytes on, or does not.
+//! A fault-injecting TCP proxy between two nodes.
 //!
-//! Invariant: a connection that has lost or changed bytes is closed when its fault is over, if the nodes have not done so:
-//! no node has to go on with half a stream.
+//! Invariant: a connection that has lost or altered bytes is closed when its fault ends, if the nodes have not closed
+//! it: no node has to continue on a broken stream.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -18,28 +18,27 @@ const LOOK: Duration = Duration::from_millis(20);
 const CONNECT: Duration = Duration::from_secs(1);
 const CHUNK: usize = 64 << 10;
 
-/// What happens to the bytes of a link.
+/// The fault on a link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
-    /// They pass.
     None,
-    /// They are delayed by this much, and up to twice that.
+    /// Bytes are delayed by one to two times this duration.
     Delay(Duration),
     /// Connections are closed cleanly in the middle of a frame.
     Cut,
     /// Connections are reset in the middle of a frame.
     Reset,
-    /// They vanish, without any error.
+    /// Bytes are dropped silently.
     Swallow,
-    /// One bit in each piece is changed.
+    /// One bit in each chunk is flipped.
     Corrupt,
-    /// Each piece is passed on twice.
+    /// Each chunk is sent twice.
     Double,
-    /// They are read slowly.
+    /// Bandwidth is throttled.
     Slow,
 }
 
-/// The relays of all links.
+/// The proxies of all links.
 pub(super) struct Proxies {
     links: Vec<Arc<Link>>,
     stop: Arc<AtomicBool>,
@@ -49,7 +48,7 @@ struct Link {
     address: SocketAddr,
     target: SocketAddr,
     fault: Mutex<Fault>,
-    /// Pieces that a fault has touched.
+    /// The number of chunks that a fault has affected.
     touched: AtomicU64,
     seed: u64,
 }
@@ -61,7 +60,7 @@ struct Pair {
 }
 
 impl Proxies {
-    /// A relay to each of these addresses.
+    /// Starts a proxy to each of these addresses.
     pub(super) fn start(targets: &[SocketAddr], seed: u64) -> Result<Self, Trouble> {
         let stop = Arc::new(AtomicBool::new(false));
         let mut links = Vec::new();
@@ -88,22 +87,21 @@ impl Proxies {
         Ok(Self { links, stop })
     }
 
-    /// Where the relay of a link listens.
+    /// The listen address of a link's proxy.
     pub(super) fn address(&self, link: usize) -> SocketAddr {
         self.links[link].address
     }
 
-    /// How many relays there are.
     pub(super) fn len(&self) -> usize {
         self.links.len()
     }
 
-    /// From now on the bytes of a link suffer this fault.
+    /// Sets the fault on a link.
     pub(super) fn set(&self, link: usize, fault: Fault) {
         *self.links[link].fault.lock().expect("no holder panics") = fault;
     }
 
-    /// How many pieces faults have touched so far, on all links.
+    /// How many chunks faults have affected so far, on all links.
     pub(super) fn touched(&self) -> u64 {
         self.links.iter().map(|link| link.touched.load(Ordering::Relaxed)).sum()
     }
@@ -127,7 +125,7 @@ fn accept(listener: &TcpListener, link: &Arc<Link>, stop: &Arc<AtomicBool>) {
                     let mut dice = Dice::new(link.seed ^ number << 32);
                     let (pair, link, stop) = (Arc::clone(&pair), Arc::clone(link), Arc::clone(stop));
                     std::thread::spawn(move || {
-                        // However it ends, the other direction ends too.
+                        // When one direction ends, for any reason, close the other too.
                         let _ = pump(&pair, from, &link, &mut dice, &stop);
                         pair.dead.store(true, Ordering::Relaxed);
                     });
@@ -143,7 +141,7 @@ fn pump(pair: &Pair, from: usize, link: &Link, dice: &mut Dice, stop: &AtomicBoo
     let (mut reader, mut writer) = (&pair.ends[from], &pair.ends[1 - from]);
     reader.set_nonblocking(false)?;
     reader.set_read_timeout(Some(LOOK))?;
-    // A node that does not read must not hold this thread for good.
+    // A node that does not read must not block this thread forever.
     writer.set_write_timeout(Some(CONNECT))?;
     writer.set_nodelay(true)?;
     let mut buffer = vec![0; CHUNK];

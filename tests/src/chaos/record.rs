@@ -1,4 +1,4 @@
-//! What clients asked and what they were answered, with many of them active at once.
+//! Records the histories of concurrent clients.
 //!
 //! Invariant: an invocation is recorded before it is sent, and a return after it has arrived, under the lock of the group's
 //! history and with a time taken under that lock.
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use super::GROUPS;
 use crate::check::history::{AppendId, Freshness, Full, History, Limits, Outcome, ReadId};
 
-/// What clients were answered, counted by entry.
+/// Counts of client responses.
 #[derive(Clone, Debug, Default)]
 pub struct Told {
-    /// By outcome.
+    /// Appended entries, by outcome.
     pub appends: BTreeMap<&'static str, u64>,
     /// Reads that were answered.
     pub reads: u64,
@@ -43,7 +43,7 @@ pub(super) struct Records {
     began: Instant,
     groups: Vec<Group>,
     told: Mutex<Told>,
-    /// Answers that no promise allows.
+    /// Responses that violate a guarantee.
     wrong: Mutex<Vec<String>>,
 }
 
@@ -72,7 +72,7 @@ impl Records {
         &self.groups[group as usize - 1]
     }
 
-    /// A client is about to append these entries, all together.
+    /// Records the invocation of a batch of appends.
     pub(super) fn invoke(&self, group: u64, client: u32, payloads: &[u64]) -> Vec<AppendId> {
         let mut history = self.history(group);
         let now = self.now_ns();
@@ -85,7 +85,7 @@ impl Records {
         })
     }
 
-    /// Their outcome came. A known index is that of the first entry.
+    /// Records the outcome of a batch. A committed outcome has the first entry's index.
     pub(super) fn returned(&self, group: u64, ids: &[AppendId], outcome: Outcome) {
         let kind = match outcome {
             Outcome::Committed { .. } => "committed",
@@ -115,17 +115,17 @@ impl Records {
         }
     }
 
-    /// A client is about to read.
+    /// Records the invocation of a read.
     pub(super) fn read(&self, group: u64, client: u32) -> Option<ReadId> {
         let mut history = self.history(group);
         let now = self.now_ns();
-        // A node answers with what it has applied, which may lag, even below what it answered before it was killed.
+        // A node serves its applied prefix, which may lag, even behind what it served before a kill.
         let id = history.read(now, client, Freshness::Stale);
         drop(history);
         id.map_err(|full| self.wrong(full.to_string())).ok()
     }
 
-    /// A read was answered with the log's end and these payloads.
+    /// Records the response to a read: the log's last index and these payloads.
     pub(super) fn was_read(&self, group: u64, id: ReadId, tail: u64, first: u64, payloads: &[u64]) {
         let mut history = self.history(group);
         let now = self.now_ns();
@@ -137,7 +137,7 @@ impl Records {
         }
     }
 
-    /// A client got an answer that no promise allows.
+    /// Records a response that violates a guarantee.
     pub(super) fn wrong(&self, text: String) {
         let mut wrong = self.wrong.lock().expect("no holder panics");
         if wrong.len() < 10 {
@@ -145,7 +145,7 @@ impl Records {
         }
     }
 
-    /// The first of these answers.
+    /// The first such violation.
     pub(super) fn first_wrong(&self) -> Option<String> {
         self.wrong.lock().expect("no holder panics").first().cloned()
     }
@@ -161,7 +161,7 @@ impl Records {
         Duration::from_millis(longest.unwrap_or(0))
     }
 
-    /// Silence counts from now on.
+    /// Resets the longest gap between acknowledgements.
     pub(super) fn listen(&self) {
         self.groups.iter().for_each(|group| group.silence_ms.store(0, Ordering::Relaxed));
     }

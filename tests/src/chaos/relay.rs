@@ -1,4 +1,4 @@
-//! Bytes between nodes go through a relay that delays, loses, duplicates and changes them. Clients reach all nodes directly.
+//! The `relay` plan: TCP proxies between the nodes delay, drop, duplicate and corrupt bytes. Clients connect directly.
 
 use std::time::Duration;
 
@@ -23,10 +23,11 @@ const KINDS: [(&str, Fault); 7] = [
     ("a slow link", Fault::Slow),
 ];
 
-/// Loopback, with a relay between any two nodes.
+/// Loopback, with a proxy between any two nodes.
 pub(super) fn ground(mut configs: Vec<Config>, seed: u64) -> Result<Ground, Trouble> {
     let members = configs[0].members.clone();
-    // Either of two nodes may dial: the second half of the relays leads to nodes with lower numbers.
+    // Either node of a pair may dial. The first half of the proxies leads to the lower node id, the second half to the
+    // higher.
     let down = (0..configs.len()).flat_map(|from| (0..from).map(move |to| (from, to)));
     let links: Vec<(usize, usize)> = down.clone().chain(down.map(|(from, to)| (to, from))).collect();
     let targets: Vec<_> = links.iter().map(|(_, to)| members[*to].address).collect();
@@ -37,7 +38,7 @@ pub(super) fn ground(mut configs: Vec<Config>, seed: u64) -> Result<Ground, Trou
     Ok(Ground { members, proxies: Some(proxies), ..Ground::plain(configs) })
 }
 
-/// Disturbs links for about this long altogether: each kind on one link, while the others work, then on all.
+/// Injects faults for about this long, each kind at least once, on one link or (one time in three) on all.
 pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<(), Trouble> {
     let time = Duration::from_secs(seconds);
     let (mut total, mut lengths) = (Duration::ZERO, Vec::new());
@@ -64,7 +65,7 @@ pub(super) fn run(world: &mut World, dice: &mut Dice, seconds: u64) -> Result<()
         if !all {
             world.await_progress(&format!("commits over the other links: {kind}"), 0)?;
         }
-        // A link that carried nothing was not disturbed: it may still be down from the last disturbance.
+        // A fault counts only once it has affected bytes: the link may still be down from the last one.
         world.wait_for("bytes to disturb", |world| Ok(before < proxies(world).touched()))?;
         touched.iter().for_each(|link| set(world, *link, Fault::None));
         world.faults.happened(kind, 1);

@@ -1,4 +1,4 @@
-//! What a plan needs from the machine: privileges, tools, and a way to run them.
+//! Host prerequisites: checking for root, and running external commands.
 
 use std::io::Write;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! A run under way: nodes, clients, and the faults so far. Plans work through it.
+//! A run in progress: nodes, clients and fault counts, with the helpers that all plans use.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,15 +17,15 @@ use super::{GROUPS, Judged, NODES, Plan, Report, Settings, Trouble, judge};
 use crate::PATIENCE;
 use crate::disk::Dice;
 
-/// How often everything is checked.
+/// The poll interval.
 const LOOK: Duration = Duration::from_millis(5);
-/// How long a node has to answer who leads: it may be paused.
+/// The timeout of a leader query. Short, because the node may be paused.
 const ASK: Duration = Duration::from_millis(150);
 const PROGRESS: Duration = Duration::from_secs(1);
-/// What every group must commit for "it goes on" to be true.
+/// The entries that every group must commit to count as making progress.
 const ENTRIES_MIN: u64 = 8;
 
-/// A run under way. Its fields are dropped in this order: clients, nodes, then what they ran on.
+/// A run in progress. Field order is drop order: clients, nodes, then the environment.
 pub(super) struct World {
     load: Load,
     pub(super) nodes: Nodes,
@@ -37,7 +37,7 @@ pub(super) struct World {
     dir: PathBuf,
     began: Instant,
     told: Option<Instant>,
-    /// When no further fault is started, however few there were.
+    /// No fault starts after this time, however few have occurred.
     deadline: Instant,
 }
 
@@ -74,7 +74,7 @@ impl World {
         Ok(())
     }
 
-    /// This many faults are planned, over about this time.
+    /// Sets the planned number of faults and their approximate total duration.
     pub(super) fn plan(&mut self, faults: u64, time: Duration) {
         self.faults.planned = faults;
         self.deadline = Instant::now() + 4 * time + PATIENCE;
@@ -85,7 +85,7 @@ impl World {
         Instant::now() < self.deadline
     }
 
-    /// Lets time pass.
+    /// Sleeps, while checking for failures.
     pub(super) fn sleep(&mut self, time: Duration) -> Result<(), Trouble> {
         let end = Instant::now() + time;
         loop {
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Waits for something that must happen.
+    /// Polls until `ready` returns true, and fails on timeout.
     pub(super) fn wait_for(
         &mut self,
         what: &str,
@@ -116,7 +116,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until every group has committed something more, and all of them together this many entries.
+    /// Waits until every group has made progress, and all groups together have committed `entries` more entries.
     pub(super) fn await_progress(&mut self, what: &str, entries: u64) -> Result<(), Trouble> {
         let before = self.records.acknowledged();
         self.wait_for(what, |world| {
@@ -126,7 +126,7 @@ impl World {
         })
     }
 
-    /// Waits until every node that runs serves.
+    /// Waits until every running node is ready.
     pub(super) fn await_nodes(&mut self) -> Result<(), Trouble> {
         self.wait_for("all nodes to be ready", |world| {
             Ok(world.nodes.running().into_iter().all(|node| world.nodes.is_ready(node)))
@@ -155,13 +155,13 @@ impl World {
         })
     }
 
-    /// The leader of any group, or any node if there is none.
+    /// The leader of a random group, or a random node if that group has none.
     pub(super) fn some_leader(&mut self, dice: &mut Dice) -> NodeId {
         let group = 1 + dice.below(GROUPS as usize) as u64;
         self.leader(group).unwrap_or_else(|| some_node(dice))
     }
 
-    /// Checks everything once.
+    /// Checks for a signal, an invalid response or a dead node, and prints progress.
     fn look(&mut self) -> Result<(), Trouble> {
         if interrupted().load(Ordering::Relaxed) {
             return Err(Trouble::Interrupted);
@@ -182,7 +182,7 @@ impl World {
         self.nodes.check()
     }
 
-    /// Everything that helps to see why something did not happen.
+    /// Diagnostics for a timeout: group states and the nodes' latest log output.
     pub(super) fn evidence(&mut self) -> String {
         let mut text = format!("  acknowledged by group: {:?}\n", self.records.acknowledged());
         // A client of its own has no connections to processes that are gone.
@@ -196,14 +196,14 @@ impl World {
         text + &self.nodes.tails()
     }
 
-    /// Judges the answers that clients got. All faults are over.
+    /// Runs the final check, after all faults have ended.
     pub(super) fn judge(&mut self) -> Result<Judged, Trouble> {
         if self.faults.done * 100 < self.faults.planned * super::FAULTS_PERCENT_MIN {
             return Err(Trouble::TooFewFaults { done: self.faults.done, planned: self.faults.planned });
         }
         self.await_nodes()?;
         self.await_progress("every group to commit when all is whole again", 0)?;
-        // What was acknowledged must be on disk: all nodes die once more.
+        // Kills all nodes once more, to verify that acknowledged entries are on disk.
         self.nodes.weigh();
         for node in 1..=NODES {
             self.nodes.kill(node);
@@ -222,7 +222,6 @@ impl World {
         judge::judge(self)
     }
 
-    /// What the run has shown.
     pub(super) fn report(&self, plan: Plan, judged: Judged, took: Duration) -> Report {
         Report {
             plan,
@@ -248,17 +247,17 @@ impl World {
     }
 }
 
-/// Any node.
+/// A random node.
 pub(super) fn some_node(dice: &mut Dice) -> NodeId {
     1 + dice.below(NODES as usize) as u64
 }
 
-/// A time from a range of milliseconds.
+/// A random duration from a range of milliseconds.
 pub(super) fn millis(dice: &mut Dice, range: std::ops::Range<u64>) -> Duration {
     Duration::from_millis(range.start + dice.below((range.end - range.start) as usize) as u64)
 }
 
-/// Set by SIGINT and SIGTERM: an interrupted run still removes what it has made in the system.
+/// Set by SIGINT and SIGTERM, so that an interrupted run still cleans up.
 fn interrupted() -> &'static AtomicBool {
     static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
     FLAG.get_or_init(|| {

@@ -1,7 +1,8 @@
-//! The real log, [`Writer`] and [`recover`], driven over a [`SimDisk`], with its own record of what was asked of it.
+//! Drives the production WAL ([`Writer`] and [`recover`]) on a [`SimDisk`], and keeps a reference history of its
+//! writes.
 //!
-//! Invariants: the record is built from the calls, never read from the disk; a watcher may look between any two steps, and
-//! sees exactly what a crash there would find.
+//! Invariants: the history is built from the calls, never read from the disk; a watcher may run between any two steps,
+//! and sees exactly what a crash at that point would leave.
 
 use std::rc::Rc;
 
@@ -34,7 +35,7 @@ impl Issued {
     }
 }
 
-/// What a log was asked to hold, and what it has acknowledged.
+/// The frames that were submitted to a WAL, and how many it has acknowledged.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     /// All frames of the log that may be there, by sequence from 1.
@@ -46,11 +47,11 @@ pub struct History {
 }
 
 impl History {
-    /// Recovers the log and compares it with this history: exactly the frames from the floor up to the last one that is
-    /// completely there, in order, each record as it was issued, and the right verdict.
+    /// Recovers the WAL and compares it with this history. Recovery must return exactly the frames from the floor to
+    /// the last complete one, in order and unaltered, with the correct verdict.
     ///
     /// # Errors
-    /// What is wrong.
+    /// The first difference.
     pub fn recover(&self, disk: &mut SimDisk, expect: Expect) -> Result<Recovery, String> {
         let mut wrong = None;
         let mut last = (0, 0);
@@ -123,14 +124,14 @@ fn check_verdict(disk: &SimDisk, recovery: &Recovery) -> Result<(), String> {
     Ok(())
 }
 
-/// A log that runs.
+/// A running WAL.
 #[derive(Debug)]
 pub struct SimLog {
     /// Its disk.
     pub disk: SimDisk,
     /// Its writer.
     pub writer: Writer,
-    /// What it was asked to hold, and what it has acknowledged.
+    /// The reference history.
     pub history: History,
     /// How many segments it has opened since its start.
     pub opened: u64,
@@ -143,11 +144,11 @@ impl SimLog {
         Expect { shard: config.shard, incarnation: config.incarnation, segment_bytes: config.segment_bytes }
     }
 
-    /// Starts a log on what `disk` holds, in the order in which a node does: recover, flush the kept tail, open the driver,
-    /// ask for segments. Its operations are started but not carried out.
+    /// Starts a WAL on `disk` in the same order as a node: recover, flush the kept tail, open the driver, request
+    /// segments. The resulting disk operations are submitted but not executed.
     ///
     /// # Errors
-    /// What recovery found but must not find after `history`.
+    /// If recovery disagrees with `history`.
     pub fn start(
         mut disk: SimDisk,
         config: &WriterConfig,
@@ -222,7 +223,7 @@ impl SimLog {
         watch(&self.disk, &self.history);
     }
 
-    /// Picks a pending operation with `dice` and lets it take one step or answer; false if none is pending.
+    /// Advances or completes a random pending disk operation. False if none is pending.
     ///
     /// # Panics
     /// If the log is poisoned.
@@ -242,7 +243,7 @@ impl SimLog {
         true
     }
 
-    /// Takes an answer of the disk.
+    /// Passes a disk completion to the writer.
     ///
     /// # Errors
     /// If the log is poisoned.
@@ -262,7 +263,7 @@ impl SimLog {
         Ok(())
     }
 
-    /// Lets all operations end, including those that follow from them.
+    /// Completes all pending operations, including those that they trigger.
     ///
     /// # Panics
     /// As [`turn`](Self::turn).

@@ -1,4 +1,4 @@
-//! Decoders of checkpoints: the file, and several in a pack.
+//! Fuzz targets for checkpoint files and packs.
 
 use std::sync::LazyLock;
 
@@ -66,7 +66,7 @@ fn fix_checkpoint(bytes: &mut [u8]) {
     }
 }
 
-/// Corrects the checksums of everything that begins like a member.
+/// Corrects the checksum of every block that starts with the magic of a pack member.
 fn fix_pack(bytes: &mut [u8]) {
     for header in bytes.chunks_exact_mut(64).filter(|header| header.starts_with(b"SYNODPCK")) {
         put_u32(header, 12, 0);

@@ -1,5 +1,4 @@
-//! Decoders of the engine: group messages, the client protocol, batches, what the log's records mean, the directory's meta
-//! file, the configuration.
+//! Fuzz targets for the engine: peer messages, the client protocol, batches, WAL replay, the meta file and the config.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::LazyLock;
@@ -36,7 +35,7 @@ pub(super) const ACKS: Target = Target {
     memory: Memory { bytes: 4096, per_byte: 6 },
 };
 
-/// The introduced nodes that a peer knows.
+/// A peer's list of registered nodes.
 pub(super) const INTRODUCTIONS: Target = Target {
     name: "introductions",
     about: "a peer's list of introduced nodes",
@@ -45,7 +44,7 @@ pub(super) const INTRODUCTIONS: Target = Target {
     memory: Memory { bytes: 4096, per_byte: 8 },
 };
 
-/// Submitted entries, and what becomes of them.
+/// Forwarded entries and their outcomes.
 pub(super) const FORWARDING: Target = Target {
     name: "forwarding",
     about: "a peer's message about submitted entries",
@@ -91,11 +90,11 @@ pub(super) const BATCH: Target = Target {
     about: "the entries of a slot's value",
     shape: |input| shape(input, &BATCHES, |_| ()),
     run: batch,
-    // The check encodes the batch again, in memory that doubles.
+    // The check re-encodes the batch into a vector that grows by doubling.
     memory: Memory { bytes: 1024, per_byte: 4 },
 };
 
-/// Records of a log, as recovery takes them in.
+/// WAL records, as recovery replays them.
 pub(super) const REPLAY: Target = Target {
     name: "replay",
     about: "records of a log through recovery into a replica: votes, summaries, apply state",
@@ -104,7 +103,7 @@ pub(super) const REPLAY: Target = Target {
     memory: Memory { bytes: 16 << 10, per_byte: 16 },
 };
 
-/// A directory's meta file.
+/// A data directory's meta file.
 pub(super) const META: Target = Target {
     name: "meta",
     about: "the meta file of a node's directory, an archive behind a checksum",
@@ -128,7 +127,7 @@ pub(super) const CONFIG: Target = Target {
     about: "a node's configuration file",
     shape: |input| shape(input, &CONFIGS, |_| ()),
     run: config,
-    // The parser of the format holds a tree of what it reads, and error messages quote it.
+    // The TOML parser builds a tree of the input, and error messages quote it.
     memory: Memory { bytes: 64 << 10, per_byte: 256 },
 };
 
@@ -227,7 +226,7 @@ static RECORD_RUNS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     runs
 });
 
-/// A summary whose numbers are all this one, followed by a chosen batch of its session: one step further.
+/// An overflow test: a summary with `number` in every counter, followed by a chosen session batch that increments them.
 fn far_ahead(number: u64) -> Vec<u8> {
     let records = record_specimens();
     let [(summary, _), .., (learned, batch), _] = &records[..] else { unreachable!("there are more specimens") };
@@ -273,7 +272,7 @@ fn fix_meta(bytes: &mut [u8]) {
     }
 }
 
-/// What a decoder accepted must be accepted again after encoding, and be the same.
+/// Checks that an accepted input round-trips: its re-encoding decodes and encodes to the same bytes.
 fn settles(bytes: &[u8], recode: impl Fn(&[u8]) -> Option<Vec<u8>>) -> Option<Vec<u8>> {
     let once = recode(bytes)?;
     assert_eq!(recode(&once).as_ref(), Some(&once), "what was decoded and encoded decodes to the same");

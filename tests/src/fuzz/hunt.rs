@@ -1,4 +1,4 @@
-//! The fuzzer for the stable toolchain: inputs of a corpus, changed at random, without feedback.
+//! A fuzzer for the stable toolchain: random mutations of a corpus, without coverage feedback.
 //!
 //! Invariant: the input with a given number depends only on the seed, the target's name and the corpus, so threads may
 //! divide the numbers in any way.
@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::{Measure, Target, mutate};
 use crate::disk::Dice;
 
-/// What a hunt has done so far.
+/// The counters of a fuzzing run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
     /// Inputs tried.
@@ -22,9 +22,9 @@ pub struct Progress {
 pub struct Found {
     /// The input.
     pub input: Vec<u8>,
-    /// Its number in the hunt.
+    /// Its number in the run.
     pub exec: u64,
-    /// What goes wrong.
+    /// The failure message.
     pub failure: String,
 }
 
@@ -41,7 +41,7 @@ fn input_at(target: &Target, corpus: &[Vec<u8>], seed: u64, exec: u64) -> Vec<u8
 /// Tries the inputs with these numbers until one breaks the decoder.
 ///
 /// # Errors
-/// The first one that does.
+/// The first failing input.
 pub fn hunt(
     target: &Target,
     corpus: &[Vec<u8>],
@@ -61,7 +61,7 @@ pub fn hunt(
     Ok(progress)
 }
 
-/// Removes what an input does not need in order to break its decoder.
+/// Minimises a failing input.
 pub fn shorten(target: &Target, found: Found, measure: Measure) -> Found {
     let mut found = found;
     let mut chunk = found.input.len().div_ceil(2);

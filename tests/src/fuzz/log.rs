@@ -1,4 +1,4 @@
-//! A whole log, as recovery finds it: arbitrary bytes in arbitrary segment files.
+//! The fuzz target for WAL recovery: arbitrary bytes in arbitrary segment files.
 //!
 //! The decoder's bytes are `[flags and count u8][generation u64, length u32] x count`, then the files' bytes. Flag `0x80`:
 //! the checksum fix-up leaves the links between frames and segments alone.
@@ -22,7 +22,7 @@ pub(super) const LOG: Target = Target {
     about: "a whole log of a few segments, through recovery and into the replica",
     shape: |input| shape(input, &LOGS, |bytes| fix_log(bytes)),
     run: log,
-    // The window holds the longest file, and twice that while it grows; the check holds the files too.
+    // The read buffer holds the longest file, and twice that while it grows; the check holds the files too.
     memory: Memory { bytes: 64 << 10, per_byte: 6 },
 };
 
@@ -61,7 +61,7 @@ static LOGS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
     recycled.frame(3..6);
     recycled.file().0[2 * PAGE_BYTES..3 * PAGE_BYTES].copy_from_slice(&stale);
 
-    // The last numbers that are accepted, and one that is not.
+    // The highest valid sequence and generation numbers, and one beyond.
     let end = i64::MAX as u64;
     let mut last = Builder { generation: end - 1, end: PAGE_BYTES, sequence: end - 2, ..Builder::default() };
     last.segment(false);

@@ -1,4 +1,4 @@
-//! Changes to an input, as a fuzzer without feedback makes them: mostly small ones, on top of each other.
+//! Input mutations: a few stacked, mostly small changes.
 
 use super::shape::INTERESTING;
 use crate::disk::Dice;
@@ -35,13 +35,13 @@ fn once(input: &mut Vec<u8>, corpus: &[Vec<u8>], dice: &mut Dice) {
             input.splice(to..to, chunk);
         }
         6 if !corpus.is_empty() => {
-            // The start of this one and the end of another, cut at the same place.
+            // Crossover: this input's prefix and another's suffix, cut at the same offset.
             let other = &corpus[dice.below(corpus.len())];
             input.truncate(at);
             input.extend_from_slice(other.get(at..).unwrap_or_default());
         }
         7 if !corpus.is_empty() => {
-            // A piece of another inserted: in scripts, these are edits of another script.
+            // Inserts a piece of another input. In an edit script, this copies edits from another script.
             let other = &corpus[dice.below(corpus.len())];
             let from = dice.below(other.len() + 1);
             let piece = &other[from..(from + 1 + dice.below(32)).min(other.len())];

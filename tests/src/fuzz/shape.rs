@@ -1,8 +1,8 @@
-//! From a fuzzer's input to a decoder's bytes.
+//! Structure-aware fuzzing: turns a fuzzer input into decoder input.
 //!
-//! The low two bits of the first byte are the [`Mode`]; its other bits choose one of the target's valid specimens, if the
-//! mode needs one. An edit is an operation, a place and the operation's arguments; bytes missing at the end of the input
-//! count as zero.
+//! The low two bits of the first byte are the [`Mode`]; its other bits choose one of the target's specimens (valid
+//! encodings), if the mode needs one. An edit is an operation, an offset and the operation's arguments; bytes missing
+//! at the end of the input count as zero.
 
 /// How to read an input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,7 +76,7 @@ fn edit(bytes: &mut Vec<u8>, operation: u8, at: usize, script: &mut Script<'_>) 
         }
         // Write a number from the script.
         1 => put(bytes, at, &script.number(width).to_le_bytes()[..width]),
-        // Write a number that decoders tend to get wrong, at a multiple of its width, where fields are.
+        // Write a boundary value, aligned to its width as fields are.
         2 => {
             let number = INTERESTING[usize::from(script.next_byte().unwrap_or(0)) % INTERESTING.len()];
             put(bytes, at / width * width, &number.to_le_bytes()[..width]);
@@ -109,12 +109,12 @@ fn edit(bytes: &mut Vec<u8>, operation: u8, at: usize, script: &mut Script<'_>) 
                 bytes.splice(at..at, copied);
             }
         }
-        // End sooner.
+        // Truncate.
         _ => bytes.truncate(at),
     }
 }
 
-/// Writes `value` over what is at `at`, as far as there is anything.
+/// Overwrites the bytes at `at` with `value`, without growing the slice.
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     let end = (at + value.len()).min(bytes.len());
     if at < end {
@@ -122,7 +122,7 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
     }
 }
 
-/// Numbers around the ends of the integers' ranges and of Synod's bounds.
+/// Boundary values of the integer types and of Synod's limits.
 pub(super) const INTERESTING: [u64; 24] = [
     0,
     1,

@@ -1,4 +1,4 @@
-//! Decoders of the transport: frames out of a stream, the handshake, datagrams.
+//! Fuzz targets for the transport: wire frames, the handshake and datagrams.
 
 use std::sync::LazyLock;
 
@@ -32,7 +32,7 @@ pub(super) const HELLO: Target = Target {
     memory: Memory { bytes: 4096, per_byte: 8 },
 };
 
-/// The answer to it.
+/// The response to a hello.
 pub(super) const HELLO_REPLY: Target = Target {
     name: "hello_reply",
     about: "the body of the reply to a hello",
@@ -169,7 +169,7 @@ fn datagram(bytes: &[u8]) -> bool {
 }
 
 fn wire_frames(stream: &[u8]) -> bool {
-    // The bytes themselves determine how they are cut into pieces, so the same input always means the same.
+    // The chunk size derives from the bytes, so that an input always replays the same way.
     let sum = crc32c::crc32c(stream);
     let piece = [1, 7, 32, 61, 4096][sum as usize % 5];
     let body_bytes_max = if sum & 0x100 == 0 { FRAME_BODY_BYTES_MAX } else { 64 };

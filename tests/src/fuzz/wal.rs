@@ -1,4 +1,4 @@
-//! Decoders of the log's parts: records, frames, segment headers.
+//! Fuzz targets for the WAL's parts: records, frames and segment headers.
 
 use std::sync::LazyLock;
 
@@ -11,7 +11,7 @@ use synod_wal::{
 
 use super::{Memory, Target, shape};
 
-/// The directory that the specimens belong to.
+/// The incarnation of the data directory that the specimens belong to.
 pub(super) const INCARNATION: u128 = 0x1234_5678_9abc_def0;
 /// The generation with which [`FRAME`] reads.
 const GENERATION: u64 = 2;
@@ -22,11 +22,11 @@ pub(super) const RECORDS: Target = Target {
     about: "a run of records, as it stands in a frame of the log or of the wire",
     shape: |input| shape(input, &RUNS, |bytes| fix_records(bytes)),
     run: records,
-    // The check encodes the records again, in memory that doubles.
+    // The check re-encodes the records into a vector that grows by doubling.
     memory: Memory { bytes: 4096, per_byte: 4 },
 };
 
-/// A frame of the log.
+/// A WAL frame.
 pub(super) const FRAME: Target = Target {
     name: "log_frame",
     about: "a frame of the log: header, records, padding",

@@ -1,6 +1,6 @@
-//! Results that are already known: the same event at the same voter has the same outcome in every state.
+//! Memoises steps: the same event at the same voter state has the same outcome in every global state.
 //!
-//! There are far fewer states of one voter than of the whole, so nearly every step is found here.
+//! One voter has far fewer states than the whole system, so nearly every step is a cache hit.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};

@@ -1,16 +1,16 @@
-//! What the model's oracle knows: every durable vote there ever was, and from that what is chosen.
+//! The model's oracle: records every durable vote, and derives which values are chosen.
 
 use synod_core::{Ballot, Body, EpochRun, Slot, Value};
 
 use super::packet::Batch;
 use super::voter::{VOTERS, Voter};
 
-/// What went wrong.
+/// A violated safety property.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Fault {
     /// Two values have a quorum of durable votes in one slot.
     TwoChosen,
-    /// A replica takes a value for chosen that has no quorum of durable votes at any one ballot.
+    /// A replica treats a value as chosen that has no quorum of durable votes at any one ballot.
     AppliedUnchosen,
     /// A batch takes effect without an earlier one of its epoch, or after a later epoch.
     OutOfOrder,
@@ -24,7 +24,7 @@ pub enum Fault {
     Panicked,
 }
 
-/// Who durably accepted a value at a ballot, as bits.
+/// The voters (a bit set) that durably accepted a value at a ballot.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Votes {
     slot: Slot,
@@ -38,7 +38,7 @@ struct Votes {
 pub(super) struct Oracle(Vec<Votes>);
 
 impl Oracle {
-    /// Notes a durable vote; false when it makes two values chosen.
+    /// Records a durable vote. False if the ballot now has two values, or the slot two chosen values.
     pub(super) fn vote(&mut self, voter: usize, slot: Slot, ballot: Ballot, value: &Value<Batch>) -> bool {
         let at = match self.0.binary_search_by_key(&(slot, ballot), |v| (v.slot, v.ballot)) {
             Ok(at) => at,

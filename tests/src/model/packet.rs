@@ -1,4 +1,4 @@
-//! What travels in the model, and the set of all that was ever sent.
+//! The model's packets, and its network: the set of all packets ever sent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::sync::Mutex;
 
 use synod_core::{MemberId, Message, Payload, Vote};
 
-/// A batch, identified by its place among those of its leader's epoch, from 0.
+/// A batch, identified by its position in its leader's epoch, from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Batch(pub u8);
 
@@ -29,20 +29,20 @@ impl Payload for Batch {
     }
 }
 
-/// Marks what a witness keeps of a batch.
+/// Marks a stub: the part of a batch that a witness keeps.
 pub(super) const STUB: u8 = 0x80;
 
 /// A message of either kind.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Wire {
-    /// One that may be sent at once.
+    /// A message that may be sent immediately.
     Message(Message<Batch>),
-    /// One that was sent only after its record.
+    /// A vote, which is sent only after its record is durable.
     Vote(Vote<Batch>),
 }
 
-/// A message with sender and receiver. Equal packets share memory and stay for ever, as they do in the network; so copying
-/// a packet costs nothing, and the checker's threads do not contend for its reference count.
+/// A message with sender and receiver. Packets are interned and never freed, so copies are free and the checker's
+/// threads do not contend for a reference count.
 #[derive(Clone, Copy)]
 pub struct Packet {
     digest: u64,
@@ -67,17 +67,17 @@ impl Packet {
         self.digest
     }
 
-    /// Who sent it.
+    /// The sender.
     pub fn from(&self) -> MemberId {
         self.content.0
     }
 
-    /// Who it is for.
+    /// The receiver.
     pub fn to(&self) -> MemberId {
         self.content.1
     }
 
-    /// What it says.
+    /// The message.
     pub fn wire(&self) -> &Wire {
         &self.content.2
     }

@@ -1,4 +1,4 @@
-//! Runs the checker. Its generic code is instantiated here, where the gate optimises it, and not in a test program.
+//! Runs the checker. Its generic code is instantiated in this crate, which CI optimises, and not in a test binary.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub enum Search {
     Deep,
 }
 
-/// What a search has seen.
+/// The result of a search.
 #[derive(Debug)]
 pub struct Found {
     /// How many distinct states.
@@ -24,12 +24,12 @@ pub struct Found {
     pub depth: usize,
     /// The properties that do not hold, each with a schedule that shows it.
     pub violations: BTreeMap<&'static str, String>,
-    /// The situations that have not occurred.
+    /// The `sometimes` properties that no visited state satisfies.
     pub missing: Vec<&'static str>,
 }
 
 impl Search {
-    /// Visits about so many states, counting a state again for each way to it; with 0, all.
+    /// Visits about `states` states, counting revisits; 0: all of them.
     pub fn run(self, scope: Scope, states: usize) -> Found {
         let named = |expectation: Expectation| {
             let properties = Check::new(scope.clone()).properties().into_iter();

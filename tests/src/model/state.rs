@@ -11,7 +11,7 @@ use super::turn::{Outcome, voter_of};
 use super::voter::{Sealed, VOTERS, Voter, member};
 use super::{Scope, Step};
 
-/// A state: the voters, the network, and what happened.
+/// A global state: the voters, the network, the oracle, and how much of the scope is used.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct State {
     voters: [Arc<Sealed>; VOTERS],
@@ -22,7 +22,7 @@ pub struct State {
     crashes: u8,
     retries: u8,
     lost_records: bool,
-    /// The first thing that went wrong; nothing happens after it.
+    /// The first violation. A state that has one is terminal.
     pub fault: Option<Fault>,
 }
 
@@ -90,9 +90,9 @@ impl State {
         steps.extend(self.network.packets().iter().copied().map(Step::Deliver));
     }
 
-    /// A voter whose sync can go before everything else. When no more crashes can come and the voter neither leads nor
-    /// campaigns (it has promised another), a sync does nothing but add votes to a network that may hold them back for
-    /// ever: every schedule has a twin in which it happens at once.
+    /// Partial-order reduction: a voter whose sync may run before all other steps. If no crash remains and the voter
+    /// has promised another's ballot, a sync only adds votes to a network that may delay them forever. So every
+    /// schedule has an equivalent one in which the sync happens immediately.
     fn syncs_first(&self, scope: &Scope) -> Option<usize> {
         let follows = |me: &usize| {
             let voter = &self.voters[*me].voter;
@@ -178,7 +178,7 @@ impl State {
         self.network.packets().iter().any(|packet| packet.from() == member(me) && above(packet))
     }
 
-    /// Checks what a voter takes for chosen, from a slot on.
+    /// Checks the slots that a voter treats as chosen, starting at `from`.
     fn check_chosen(&mut self, me: usize, from: Slot) {
         let Sealed { voter, effects, .. } = &*self.voters[me];
         let log = voter.replica.log();

@@ -115,8 +115,8 @@ impl Turn {
         self.act(|r, out| r.durable(durable, out));
     }
 
-    /// The election timer fires; the voter asked has lost its leader too, and its answer to the pre-vote comes back at
-    /// once. Nothing changes there but whom it takes for its leader, so it is left as it was.
+    /// Fires the election timer. `peer` has lost its leader too, and answers the pre-vote immediately. Only its view of
+    /// the leader would change, so its state is left as it was.
     fn campaign(&mut self, other: usize, peer: &Voter) {
         let me = member(self.me);
         let mut ignored = Vec::new();
@@ -157,7 +157,7 @@ impl Turn {
         self.chosen_from = Some(Slot(1));
     }
 
-    /// Does what the replica asks for.
+    /// Passes an event to the replica, and executes the resulting actions.
     fn act(&mut self, event: impl FnOnce(&mut Replica<Batch>, &mut Vec<Action<Batch>>)) {
         let chosen = self.voter.replica.log().chosen();
         let mut out = Vec::new();

@@ -1,4 +1,4 @@
-//! A voter of the model: a real replica, what its disk holds, and what has not reached the disk yet.
+//! A voter of the model: a real replica, its disk and its write cache.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -33,7 +33,7 @@ pub(super) struct Voter {
     pub(super) durable: RecordSeq,
 }
 
-/// A voter that no longer changes, with precomputed answers to frequent questions.
+/// An immutable voter state, with its digest and effects precomputed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Sealed {
     pub(super) digest: u64,

@@ -1,4 +1,4 @@
-//! Admin commands that race with each other and with faults. Nodes 1 to 3 vote in the directory.
+//! Admin commands that race with each other and with faults. Nodes 1 to 3 are the catalog's voters.
 
 use synod::client::log_requests::{AdminReply, AdminRequest};
 use synod::placement::{Order, PlacementError, Replicas};
@@ -18,7 +18,7 @@ impl World {
         told
     }
 
-    /// Repeats a request until it has an outcome: at a node, or at the directory's leader.
+    /// Retries a request until it has an outcome, at node `at` or else at the catalog's leader.
     fn insist(&mut self, at: Option<usize>, request: &AdminRequest) -> AdminReply {
         let (mut told, mut outcome) = (None::<Told<_>>, None);
         self.wait("an outcome", |world| {
@@ -41,7 +41,8 @@ impl World {
     }
 }
 
-/// The leader loses its power one step later each time, so the first create is lost, adopted, or done.
+/// The leader loses power one step later each time, so the first create is lost, adopted by the next leader, or
+/// committed.
 pub(super) fn one_of_two_creates_wins_whenever_the_leader_dies() {
     let (mut world, mut dice) = (World::new(3, 1, false, |_| ()), Dice::new(1));
     let mut wins = [0; 2];
@@ -96,7 +97,7 @@ pub(super) fn a_fenced_node_gets_no_vote() {
     assert_eq!(add(&mut world), Ok(vec![1, 2, 3, 4]));
 }
 
-/// Only node 1 is told, and node 5 is down meanwhile.
+/// Only node 1 gets the command, while node 5 is down.
 pub(super) fn a_forgotten_node_stays_so_after_power_cuts() {
     let (mut world, mut dice) = (World::new(6, 1, true, |_| ()), Dice::new(1));
     world.judge.watch(1);

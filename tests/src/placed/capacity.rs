@@ -1,4 +1,4 @@
-//! What a node has to do when the cluster grows, and its groups and load grow with it.
+//! Measures the load on a node as the cluster, its groups and its workload grow together.
 
 use synod::placement::{Order, Replicas};
 
@@ -14,7 +14,7 @@ pub struct Cost {
     pub written: u64,
     /// Bytes sent.
     pub sent: u64,
-    /// Connections of the node in the middle; the directory's voters have one to every node.
+    /// The median number of connections per node. The catalog's voters connect to every node.
     pub connections: usize,
 }
 
@@ -27,7 +27,7 @@ pub fn cost(nodes: usize, groups: u64, entries: usize) -> Cost {
     let outcomes = world.order_all(&(2..=groups).map(create).collect::<Vec<_>>());
     assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|of| of.is_err()));
     world.settle();
-    // Leaders go home, and connections without a use end.
+    // Leaders return to their preferred nodes, and unused connections close.
     world.run(12_000);
     let leaders: Vec<_> = (1..=groups).map(|group| (group, world.leader(group).expect("it has settled"))).collect();
     let committed = |world: &mut World| -> u64 {

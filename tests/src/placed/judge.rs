@@ -1,4 +1,4 @@
-//! What must hold while groups move. It goes by what nodes hold and answer, never by what a directory says.
+//! The invariants of replica moves. Checked against the nodes' state and responses, never against the catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ struct Voter {
     gone: bool,
 }
 
-/// What is known of one group.
+/// Everything observed about one group.
 #[derive(Default)]
 struct History {
     voters: BTreeMap<u128, Voter>,
@@ -36,7 +36,7 @@ impl History {
 #[derive(Default)]
 pub(super) struct Judge {
     pub(super) delivered: Delivered,
-    /// Groups that were told to end.
+    /// The groups whose drop was requested.
     pub(super) dropped: BTreeSet<GroupId>,
     pub(super) committed: u64,
     pub(super) deleted: u64,
@@ -58,7 +58,7 @@ impl Judge {
         self.groups[&group].acknowledged
     }
 
-    /// Proposes an entry that no other equals, and reads.
+    /// Proposes a unique entry, and starts a linearizable read.
     pub(super) fn ask(&mut self, shards: &mut Shards, (at, group): (usize, GroupId), bytes: usize) {
         self.proposed += 1;
         let mut entry = self.proposed.to_le_bytes().to_vec();

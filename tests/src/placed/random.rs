@@ -162,7 +162,7 @@ impl Run {
         }
     }
 
-    /// A node that no group depends on comes back with an empty disk.
+    /// Wipes the disk of a node that no group depends on.
     fn lose_a_node(&mut self) {
         let (node, layout) = (self.node(), self.world.layout().expect("it has settled"));
         let has_witness = layout.nodes.iter().any(|of| of.witness);
