@@ -79,7 +79,7 @@ pub struct Progress {
     pub time_ms: u64,
 }
 
-fn whole_keys(pieces: &[Piece<'_>]) -> u64 {
+fn complete_keys(pieces: &[Piece<'_>]) -> u64 {
     pieces.iter().filter(|piece| piece.is_last).count() as u64
 }
 
@@ -94,7 +94,7 @@ pub fn backup(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progres
     let mut progress = Progress { keys_total, time_ms, ..Progress::default() };
     writer.begin(crate::cluster::random(), time_ms)?;
     while let Some(chunk) = link.query::<Option<Vec<u8>>>(redis::cmd(BACKUP).arg("next"))? {
-        progress.keys += whole_keys(&Piece::all_in(&chunk).ok_or_else(|| link.error("it sends malformed keys"))?);
+        progress.keys += complete_keys(&Piece::all_in(&chunk).ok_or_else(|| link.error("it sends malformed keys"))?);
         writer.chunk(&chunk)?;
         on_progress(progress);
     }
@@ -109,7 +109,7 @@ pub fn verify(file: &Path, on_progress: &mut dyn FnMut(Progress)) -> Result<Prog
     let mut reader = Reader::open(file)?;
     let mut progress = Progress { is_checking: true, time_ms: reader.time_ms(), ..Progress::default() };
     while let Some(pieces) = reader.next()? {
-        progress.keys += whole_keys(&pieces);
+        progress.keys += complete_keys(&pieces);
         on_progress(progress);
     }
     Ok(Progress { keys_total: progress.keys, ..progress })
@@ -137,7 +137,7 @@ pub fn restore(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progre
                 loader.record(chunks)?;
             }
         }
-        progress.keys += whole_keys(&pieces);
+        progress.keys += complete_keys(&pieces);
         on_progress(progress);
     }
     loader.finish().map(|()| progress)

@@ -46,7 +46,7 @@ use std::time::{Duration, Instant};
 
 use synod::{GroupId, Handle, NodeId};
 
-use crate::machine::dedup::Numbers;
+use crate::machine::dedup::RequestIds;
 use crate::resp::Error;
 use crate::script::running::Running;
 use crate::store::slots::{SLOTS, slot_of, slots_of};
@@ -57,8 +57,8 @@ use clock::Clock;
 use clock::keeper::Keeper;
 use holds::Holds;
 use legacy::Legacy;
-use runtime::Waits;
-use script_queues::Lanes;
+use runtime::RuntimeHandle;
+use script_queues::ScriptQueues;
 use topology::Topology;
 
 /// How long a command waits for a leader, or for a locked key.
@@ -76,7 +76,7 @@ pub(crate) fn random() -> u64 {
 
 pub(crate) struct Cluster {
     pub(crate) handle: Handle,
-    pub(crate) waits: Waits,
+    pub(crate) runtime: RuntimeHandle,
     pub(crate) topology: Topology,
     pub(crate) clock: Clock,
     pub(crate) channels: Channels,
@@ -86,9 +86,9 @@ pub(crate) struct Cluster {
     is_stopping: AtomicBool,
     keeper: Keeper,
     batcher: Batcher,
-    numbers: Numbers,
+    request_ids: RequestIds,
     holds: Holds,
-    lanes: Lanes,
+    script_queues: ScriptQueues,
     dumps: Dumps,
     legacy: Legacy,
 }
@@ -117,7 +117,7 @@ impl Cluster {
     /// `address` is this node's client address. `groups` applies only to a new store.
     pub(crate) fn start(
         handle: Handle,
-        waits: Waits,
+        runtime: RuntimeHandle,
         address: String,
         nodes: &BTreeMap<NodeId, SocketAddr>,
         groups: u64,
@@ -125,7 +125,7 @@ impl Cluster {
         let cluster = Arc::new(Self {
             topology: Topology::new(handle.node(), address, nodes),
             handle,
-            waits,
+            runtime,
             clock: Clock::new(),
             channels: Channels::default(),
             running: Running::default(),
@@ -133,9 +133,9 @@ impl Cluster {
             is_stopping: false.into(),
             keeper: Keeper::default(),
             batcher: Batcher::new(),
-            numbers: Numbers::new(random()),
+            request_ids: RequestIds::new(random()),
             holds: Holds::default(),
-            lanes: Lanes::default(),
+            script_queues: ScriptQueues::default(),
             dumps: Dumps::default(),
             legacy: Legacy::new(nodes),
         });
@@ -168,7 +168,7 @@ impl Cluster {
             if since.elapsed() > TIMEOUT {
                 return Err(Error::new(error));
             }
-            self.waits.sleep(RETRY_PAUSE).await;
+            self.runtime.sleep(RETRY_PAUSE).await;
         }
         Ok(())
     }

@@ -31,15 +31,15 @@ mod strings;
 /// The size limit of a reply that can repeat the same value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
-pub(crate) type Answer = Result<Reply, Error>;
+pub(crate) type CommandResult = Result<Reply, Error>;
 pub(crate) type Args<'a, 'b> = &'a [&'b [u8]];
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
-    Read(fn(&Store, Args<'_, '_>) -> Answer),
+    Read(fn(&Store, Args<'_, '_>) -> CommandResult),
     /// A read that needs the current time in milliseconds, because the group's time stands still between writes.
-    ReadAt(fn(&Store, u64, Args<'_, '_>) -> Answer),
-    Write(fn(&mut Store, Args<'_, '_>) -> Answer),
+    ReadAt(fn(&Store, u64, Args<'_, '_>) -> CommandResult),
+    Write(fn(&mut Store, Args<'_, '_>) -> CommandResult),
 }
 
 /// The positions of a command's keys, as in the reply to `COMMAND`. The command's name is at position 0.
@@ -72,7 +72,7 @@ pub struct Command {
     pub keys: Keys,
     pub(crate) run: Run,
     /// Whether the command is rejected at the memory limit.
-    pub(crate) needs_room: bool,
+    pub(crate) needs_memory: bool,
     is_unlogged: bool,
 }
 
@@ -102,81 +102,91 @@ impl Command {
     }
 
     /// The keys in `argv`, which starts with the command's name.
-    pub fn keys_of<'a>(&self, words: &[&'a [u8]]) -> Vec<&'a [u8]> {
-        self.places_of(words).map(|at| words[at]).collect()
+    pub fn keys_of<'a>(&self, argv: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        self.key_indexes(argv).map(|at| argv[at]).collect()
     }
 
     /// The indexes of the keys in `argv`.
-    pub(crate) fn places_of(&self, words: &[&[u8]]) -> impl Iterator<Item = usize> + use<> {
+    pub(crate) fn key_indexes(&self, argv: &[&[u8]]) -> impl Iterator<Item = usize> + use<> {
         let Keys { first, last, step } = self.keys;
         let counted =
-            || words.get(first - 1).and_then(|count| number::whole(count)).map_or(0, |count| count.max(0) as usize);
+            || argv.get(first - 1).and_then(|count| number::integer(count)).map_or(0, |count| count.max(0) as usize);
         let end = match last {
             _ if first == 0 => 0,
             0 => first.saturating_add(counted()),
-            _ if last < 0 => words.len().saturating_add_signed(last) + 1,
+            _ if last < 0 => argv.len().saturating_add_signed(last) + 1,
             _ => last as usize + 1,
         };
-        let end = end.min(words.len());
+        let end = end.min(argv.len());
         (first..end).step_by(step.max(1))
     }
 
     /// Looks up the command of a log entry, and checks its arity.
-    pub(crate) fn of(words: &[&[u8]]) -> Result<&'static Self, Error> {
-        Self::found_by(find, words)
+    pub(crate) fn of(argv: &[&[u8]]) -> Result<&'static Self, Error> {
+        Self::found_by(find, argv)
     }
 
     /// Like [`of`](Self::of), for a command from a client or a script, which may be unlogged.
-    pub(crate) fn for_client(words: &[&[u8]]) -> Result<&'static Self, Error> {
-        Self::found_by(find_for_client, words)
+    pub(crate) fn for_client(argv: &[&[u8]]) -> Result<&'static Self, Error> {
+        Self::found_by(find_for_client, argv)
     }
 
-    fn found_by(find: fn(&[u8]) -> Option<&'static Self>, words: &[&[u8]]) -> Result<&'static Self, Error> {
-        let command = words.first().and_then(|name| find(name)).ok_or_else(|| unknown(words))?;
-        command.check(words.len()).map(|()| command)
+    fn found_by(find: fn(&[u8]) -> Option<&'static Self>, argv: &[&[u8]]) -> Result<&'static Self, Error> {
+        let command = argv.first().and_then(|name| find(name)).ok_or_else(|| unknown(argv))?;
+        command.check(argv.len()).map(|()| command)
     }
 
     /// Executes the command. Fails with `OOM` if it needs memory and the store is full.
-    pub(crate) fn execute(&self, store: &mut Store, args: Args<'_, '_>) -> Answer {
+    pub(crate) fn execute(&self, store: &mut Store, args: Args<'_, '_>) -> CommandResult {
         match self.run {
-            Run::Write(_) if self.needs_room && store.is_full => Err(Error::OUT_OF_MEMORY),
+            Run::Write(_) if self.needs_memory && store.is_full => Err(Error::OUT_OF_MEMORY),
             Run::Write(run) => run(store, args),
             Run::Read(run) => run(store, args),
             Run::ReadAt(run) => run(store, store.now_ms(), args),
         }
     }
 
-    fn check(&self, words: usize) -> Result<(), Error> {
-        let fits = if self.arity < 0 { words >= self.arity.unsigned_abs() } else { words == self.arity.unsigned_abs() };
+    fn check(&self, argc: usize) -> Result<(), Error> {
+        let fits = if self.arity < 0 { argc >= self.arity.unsigned_abs() } else { argc == self.arity.unsigned_abs() };
         if fits { Ok(()) } else { Err(Error::arguments(self.name)) }
     }
 }
 
-const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity, keys, run: Run::Read(run), needs_room: false, is_unlogged: false }
+const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> CommandResult) -> Command {
+    Command { name, arity, keys, run: Run::Read(run), needs_memory: false, is_unlogged: false }
 }
 
-const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_room: false, is_unlogged: false }
+const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> CommandResult) -> Command {
+    Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_memory: false, is_unlogged: false }
 }
 
-const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {
-    Command { name, arity, keys, run: Run::Write(run), needs_room: true, is_unlogged: false }
+const fn write(
+    name: &'static str,
+    arity: isize,
+    keys: Keys,
+    run: fn(&mut Store, Args<'_, '_>) -> CommandResult,
+) -> Command {
+    Command { name, arity, keys, run: Run::Write(run), needs_memory: true, is_unlogged: false }
 }
 
 /// A write command that is allowed at the memory limit.
-const fn free(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Answer) -> Command {
-    Command { needs_room: false, ..write(name, arity, keys, run) }
+const fn free(
+    name: &'static str,
+    arity: isize,
+    keys: Keys,
+    run: fn(&mut Store, Args<'_, '_>) -> CommandResult,
+) -> Command {
+    Command { needs_memory: false, ..write(name, arity, keys, run) }
 }
 
 const fn unlogged(command: Command) -> Command {
     Command { is_unlogged: true, ..command }
 }
 
-fn unknown(words: &[&[u8]]) -> Error {
-    let text = |word: &&[u8]| format!("'{}'", String::from_utf8_lossy(&word[..word.len().min(128)]));
-    let name = words.first().map_or_else(|| "''".into(), text);
-    let args: String = words.iter().skip(1).take(8).map(|word| text(word) + " ").collect();
+fn unknown(argv: &[&[u8]]) -> Error {
+    let text = |arg: &&[u8]| format!("'{}'", String::from_utf8_lossy(&arg[..arg.len().min(128)]));
+    let name = argv.first().map_or_else(|| "''".into(), text);
+    let args: String = argv.iter().skip(1).take(8).map(|arg| text(arg) + " ").collect();
     Error(format!("ERR unknown command {name}, with args beginning with: {args}").into())
 }
 
@@ -230,22 +240,22 @@ pub(crate) fn find_for_client(name: &[u8]) -> Option<&'static Command> {
 
 // ---- arguments ----
 
-fn whole(text: &[u8]) -> Result<i64, Error> {
-    number::whole(text).ok_or(Error::NO_WHOLE)
+fn integer(text: &[u8]) -> Result<i64, Error> {
+    number::integer(text).ok_or(Error::NOT_INTEGER)
 }
 
 /// Parses a non-negative count.
 fn count(text: &[u8]) -> Result<usize, Error> {
-    let count = whole(text).ok().and_then(|count| usize::try_from(count).ok());
+    let count = integer(text).ok().and_then(|count| usize::try_from(count).ok());
     count.ok_or(Error::new("ERR value is out of range, must be positive"))
 }
 
-fn real(text: &[u8]) -> Result<f64, Error> {
-    number::real(text).ok_or(Error::NO_REAL)
+fn float(text: &[u8]) -> Result<f64, Error> {
+    number::float(text).ok_or(Error::NOT_FLOAT)
 }
 
-pub(crate) fn is(word: &[u8], option: &str) -> bool {
-    word.eq_ignore_ascii_case(option.as_bytes())
+pub(crate) fn is(arg: &[u8], option: &str) -> bool {
+    arg.eq_ignore_ascii_case(option.as_bytes())
 }
 
 /// Converts inclusive indexes, which count from the end if negative, to a range within `0..len`.
@@ -268,11 +278,11 @@ mod tests {
         names.dedup();
         assert_eq!(names.len(), count);
         assert!(names.iter().all(|name| find(name.as_bytes()).is_some_and(|command| command.name == *name)));
-        let words: [&[u8]; 5] = [b"mset", b"a", b"1", b"b", b"2"];
-        assert_eq!(find(b"MSet").unwrap().keys_of(&words), [b"a", b"b"]);
-        assert_eq!(find(b"del").unwrap().keys_of(&words[..3]), [&b"a"[..], b"1"]);
-        assert_eq!(find(b"get").unwrap().keys_of(&words[..1]), [] as [&[u8]; 0]);
-        assert_eq!(find(b"dbsize").unwrap().keys_of(&words), [] as [&[u8]; 0]);
+        let argv: [&[u8]; 5] = [b"mset", b"a", b"1", b"b", b"2"];
+        assert_eq!(find(b"MSet").unwrap().keys_of(&argv), [b"a", b"b"]);
+        assert_eq!(find(b"del").unwrap().keys_of(&argv[..3]), [&b"a"[..], b"1"]);
+        assert_eq!(find(b"get").unwrap().keys_of(&argv[..1]), [] as [&[u8]; 0]);
+        assert_eq!(find(b"dbsize").unwrap().keys_of(&argv), [] as [&[u8]; 0]);
         assert!(find(b"no").is_none());
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct Script<'a, 'b> {
 impl<'a, 'b> Script<'a, 'b> {
     /// There must be at least two arguments.
     pub(crate) fn parse(args: &'a [&'b [u8]]) -> Result<Self, Error> {
-        let count = number::whole(args[1]).ok_or(Error::NO_WHOLE)?;
+        let count = number::integer(args[1]).ok_or(Error::NOT_INTEGER)?;
         let count = usize::try_from(count).map_err(|_| Error::new("ERR Number of keys can't be negative"))?;
         let too_many = Error::new("ERR Number of keys can't be greater than number of args");
         let (keys, more) = args[2..].split_at_checked(count).ok_or(too_many)?;

@@ -31,32 +31,32 @@ use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::split;
 use crate::store::keyspace::{Item, ItemRef};
 use crate::store::layout::Layout;
-use crate::store::locks::Turn;
+use crate::store::locks::Claim;
 use crate::store::{Store, reclaim};
 use checkpoint::Frozen;
-use dedup::{Receipts, Seen};
+use dedup::{DedupTable, Lookup};
 use entry::{
-    FLAG_ACROSS, FLAG_ADMITTED, FLAG_EXACT, FLAG_FULL, FLAG_REMOTE, FLAG_THREE, FLAG_TOGETHER, FORMAT, LAYOUT_NAME,
-    Part, decode, decode_set_back, joined_words, receipt_of,
+    FLAG_ADMITTED, FLAG_CROSS_GROUP, FLAG_EXACT, FLAG_FULL, FLAG_REMOTE, FLAG_RESP3, FLAG_TRANSACTION, FORMAT,
+    LAYOUT_NAME, Part, decode, decode_set_back, joined_argv, request_id_of,
 };
 pub use memory::MemoryLimit;
 use memory::Share;
 use parked::Parked;
-use two_phase::{Act, Decision, Ledger, Order, Prepared, Told, TransactionId};
+use two_phase::{Action, Decision, Prepared, TransactionId, TwoPhaseMessage, TwoPhaseResult, TwoPhaseState};
 use waiters::Waiters;
 
 /// The error for a read of a key that a cross-group transaction has locked.
 pub(crate) const LOCKED: &str = "LOCKED";
 /// The response to a write of a locked key: no effect, and safe to retry. No RESP reply starts with this byte.
-pub(crate) const LOCKED_ANSWER: &[u8] = &[0xff];
+pub(crate) const LOCKED_MARKER: &[u8] = &[0xff];
 /// Limit on the total size of a transaction's replies. Reads beyond it fail.
 pub(crate) const REPLIES_BYTES_MAX: usize = 64 << 20;
 
 /// How many commands have their keys prefetched into the CPU cache at a time.
 pub(crate) const PREFETCHED: usize = 64;
 
-pub(crate) fn is_locked(answer: &[u8]) -> bool {
-    answer == LOCKED_ANSWER
+pub(crate) fn is_locked(response: &[u8]) -> bool {
+    response == LOCKED_MARKER
 }
 
 /// Unix time in microseconds, from this node's system clock.
@@ -100,8 +100,8 @@ impl Usage {
 #[derive(Debug)]
 pub struct Machine {
     store: Store,
-    pub(crate) ledger: Ledger,
-    receipts: Receipts,
+    pub(crate) two_phase: TwoPhaseState,
+    dedup: DedupTable,
     memory: Share,
     /// In a `RefCell` because queries, which only get `&self`, modify this and `parked`.
     waiters: RefCell<Waiters>,
@@ -123,8 +123,8 @@ impl Machine {
     pub fn with_limit(limit: &MemoryLimit) -> Self {
         Self {
             store: Store::default(),
-            ledger: Ledger::default(),
-            receipts: Receipts::default(),
+            two_phase: TwoPhaseState::default(),
+            dedup: DedupTable::default(),
             memory: Share::new(limit),
             waiters: RefCell::default(),
             parked: RefCell::default(),
@@ -145,32 +145,34 @@ impl Machine {
     }
 
     /// The holders and waiters of all locks, by lock name.
-    pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Turn)> {
+    pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Claim)> {
         self.store.locks.leases()
     }
 
     /// Executes a read-only command. Replies with the error `LOCKED` while a cross-group transaction has locked one of
     /// its keys.
-    pub fn read(&self, words: &[&[u8]]) -> Reply {
-        self.read_at(words, system_us() / 1000)
+    pub fn read(&self, argv: &[&[u8]]) -> Reply {
+        self.read_at(argv, system_us() / 1000)
     }
 
     /// Like [`read`](Self::read), but uses `now_ms` instead of the system clock.
-    pub(crate) fn read_at(&self, words: &[&[u8]], now_ms: u64) -> Reply {
+    pub(crate) fn read_at(&self, argv: &[&[u8]], now_ms: u64) -> Reply {
         let read = |command: &Command| match command.run {
-            _ if self.ledger.has_locks() && self.ledger.locks_any(command.keys_of(words)) => Err(Error::new(LOCKED)),
-            Run::Read(run) => run(&self.store, &words[1..]),
-            Run::ReadAt(run) => run(&self.store, now_ms.max(self.store.now_ms()), &words[1..]),
+            _ if self.two_phase.has_locks() && self.two_phase.locks_any(command.keys_of(argv)) => {
+                Err(Error::new(LOCKED))
+            }
+            Run::Read(run) => run(&self.store, &argv[1..]),
+            Run::ReadAt(run) => run(&self.store, now_ms.max(self.store.now_ms()), &argv[1..]),
             Run::Write(_) => Err(Error::new("ERR this command writes: it must go through the log")),
         };
-        Command::for_client(words).and_then(read).unwrap_or_else(Reply::from)
+        Command::for_client(argv).and_then(read).unwrap_or_else(Reply::from)
     }
 
     /// Also returns the version of the command's first key. `None` while a transaction has locked a key.
-    pub(crate) fn read_with_version(&self, words: &[&[u8]], now_ms: u64) -> Option<(Reply, u64)> {
-        let keys = Command::for_client(words).map(|command| command.keys_of(words)).unwrap_or_default();
+    pub(crate) fn read_with_version(&self, argv: &[&[u8]], now_ms: u64) -> Option<(Reply, u64)> {
+        let keys = Command::for_client(argv).map(|command| command.keys_of(argv)).unwrap_or_default();
         let version = keys.first().map_or(0, |key| self.version(key));
-        (!self.ledger.locks_any(keys)).then(|| (self.read_at(words, now_ms), version))
+        (!self.two_phase.locks_any(keys)).then(|| (self.read_at(argv, now_ms), version))
     }
 
     /// Copies `keys`. `None` while a cross-group transaction has locked one of them.
@@ -179,7 +181,7 @@ impl Machine {
             let item = self.store.item(&key).map(ItemRef::to_item);
             (key, item)
         };
-        (!self.ledger.locks_any(keys.iter().map(Vec::as_slice))).then(|| Snapshot {
+        (!self.two_phase.locks_any(keys.iter().map(Vec::as_slice))).then(|| Snapshot {
             now_ms: self.store.now_ms(),
             is_full: self.is_full(),
             items: keys.into_iter().map(with_item).collect(),
@@ -213,7 +215,7 @@ impl Machine {
 
     /// Prefetches the first argument, usually the key, of the first [`PREFETCHED`] length-prefixed `commands`.
     pub(crate) fn prefetch<'c>(&self, commands: impl Iterator<Item = &'c [u8]>) {
-        self.store.prefetch(commands.take(PREFETCHED).filter_map(|words| split(words).nth(1)));
+        self.store.prefetch(commands.take(PREFETCHED).filter_map(|argv| split(argv).nth(1)));
     }
 
     /// The next key expiry, in Unix milliseconds. A key expires once an entry's timestamp reaches its deadline.
@@ -221,28 +223,28 @@ impl Machine {
         self.store.next_deadline_ms()
     }
 
-    fn run(&mut self, words: &[&[u8]]) -> Reply {
-        let told = Command::of(words).and_then(|command| command.execute(&mut self.store, &words[1..]));
-        told.unwrap_or_else(Reply::from)
+    fn run(&mut self, argv: &[&[u8]]) -> Reply {
+        let result = Command::of(argv).and_then(|command| command.execute(&mut self.store, &argv[1..]));
+        result.unwrap_or_else(Reply::from)
     }
 
     pub(crate) fn execute(&mut self, index: u64, entry: &[u8]) -> Option<Vec<u8>> {
-        let Some((flags, now_ms, words)) = decode(entry) else {
+        let Some((flags, now_ms, argv)) = decode(entry) else {
             self.store.set_back(decode_set_back(entry)?);
             self.store.begin(index);
             return Some(b"+OK\r\n".to_vec());
         };
         self.store.advance(now_ms);
         self.store.begin(index);
-        let Some(receipt) = receipt_of(entry) else { return self.execute_words(flags, &words) };
-        match self.receipts.look(receipt, index) {
-            Seen::Before(reply) => Some(reply),
-            Seen::Late => Some(b"-ERR nobody waits for this command any more: it has no effect\r\n".to_vec()),
-            Seen::New => {
-                let reply = self.execute_words(flags, &words)?;
+        let Some(request_id) = request_id_of(entry) else { return self.execute_argv(flags, &argv) };
+        match self.dedup.look_up(request_id, index) {
+            Lookup::Duplicate(reply) => Some(reply),
+            Lookup::Stale => Some(b"-ERR nobody waits for this command any more: it has no effect\r\n".to_vec()),
+            Lookup::New => {
+                let reply = self.execute_argv(flags, &argv)?;
                 // Not cached: the entry had no effect, so a retry must execute it.
                 if !is_locked(&reply) {
-                    self.receipts.keep(receipt, &reply);
+                    self.dedup.insert(request_id, &reply);
                 }
                 Some(reply)
             }
@@ -252,11 +254,11 @@ impl Machine {
     /// Executes a transaction's commands and yields their replies. Reads fail beyond [`REPLIES_BYTES_MAX`].
     fn run_part(&mut self, part: &Part<'_>, protocol: Protocol) -> impl Iterator<Item = Vec<u8>> {
         let mut bytes = 0;
-        part.commands.iter().map(move |words| {
+        part.commands.iter().map(move |argv| {
             let mut out = Vec::new();
-            self.run(words).write(protocol, &mut out);
+            self.run(argv).write(protocol, &mut out);
             bytes += out.len();
-            if bytes > REPLIES_BYTES_MAX && Command::of(words).is_ok_and(|command| !command.writes()) {
+            if bytes > REPLIES_BYTES_MAX && Command::of(argv).is_ok_and(|command| !command.writes()) {
                 out.clear();
                 Reply::from(Error::LONG_REPLY).write(protocol, &mut out);
             }
@@ -264,25 +266,25 @@ impl Machine {
         })
     }
 
-    fn execute_words(&mut self, flags: u8, words: &[&[u8]]) -> Option<Vec<u8>> {
+    fn execute_argv(&mut self, flags: u8, argv: &[&[u8]]) -> Option<Vec<u8>> {
         self.store.is_full = flags & FLAG_FULL != 0;
         self.store.has_exact_versions = flags & FLAG_EXACT != 0;
-        let protocol = if flags & FLAG_THREE != 0 { Protocol::Three } else { Protocol::Two };
-        if flags & FLAG_ACROSS != 0 {
-            let (order, part) = words.split_first()?;
-            return Some(self.obey(&Order::decode(order)?, part, protocol)?.encode());
+        let protocol = if flags & FLAG_RESP3 != 0 { Protocol::Three } else { Protocol::Two };
+        if flags & FLAG_CROSS_GROUP != 0 {
+            let (message, part) = argv.split_first()?;
+            return Some(self.execute_two_phase(&TwoPhaseMessage::decode(message)?, part, protocol)?.encode());
         }
-        let reply = if let [LAYOUT_NAME, layout] = words {
+        let reply = if let [LAYOUT_NAME, layout] = argv {
             Layout::decode(layout)?.record(&mut self.store)
-        } else if flags & FLAG_TOGETHER == 0 {
-            if self.is_locked(words) {
-                return Some(LOCKED_ANSWER.to_vec());
+        } else if flags & FLAG_TRANSACTION == 0 {
+            if self.is_locked(argv) {
+                return Some(LOCKED_MARKER.to_vec());
             }
-            self.run(words)
+            self.run(argv)
         } else {
-            let part = Part::decode(words)?;
-            if self.ledger.locks_any(part.keys()) {
-                return Some(LOCKED_ANSWER.to_vec());
+            let part = Part::decode(argv)?;
+            if self.two_phase.locks_any(part.keys()) {
+                return Some(LOCKED_MARKER.to_vec());
             }
             if part.is_changed(&self.store) {
                 Reply::NoList
@@ -298,89 +300,97 @@ impl Machine {
     }
 
     #[cfg(test)]
-    pub(crate) fn receipts(&self) -> &Receipts {
-        &self.receipts
+    pub(crate) fn dedup(&self) -> &DedupTable {
+        &self.dedup
     }
 
     // ---- cross-group transactions ----
 
-    fn is_locked(&self, words: &[&[u8]]) -> bool {
-        if !self.ledger.has_locks() {
+    fn is_locked(&self, argv: &[&[u8]]) -> bool {
+        if !self.two_phase.has_locks() {
             return false;
         }
         // A write without key arguments, such as `FLUSHALL`, may change any key.
-        Command::of(words).is_ok_and(|command| {
+        Command::of(argv).is_ok_and(|command| {
             let concerns_all = command.writes() && command.keys.first == 0;
-            concerns_all || self.ledger.locks_any(command.keys_of(words))
+            concerns_all || self.two_phase.locks_any(command.keys_of(argv))
         })
     }
 
-    fn obey(&mut self, order: &Order, part: &[&[u8]], protocol: Protocol) -> Option<Told> {
-        let (id, until_ms) = (order.id, order.until_ms);
-        match &order.act {
-            Act::Commit { .. } | Act::Stage { .. }
-                if self.store.latest_ms() > until_ms || self.ledger.decided.contains_key(&id) =>
+    fn execute_two_phase(
+        &mut self,
+        message: &TwoPhaseMessage,
+        part: &[&[u8]],
+        protocol: Protocol,
+    ) -> Option<TwoPhaseResult> {
+        let (id, until_ms) = (message.id, message.until_ms);
+        match &message.action {
+            Action::Commit { .. } | Action::Stage { .. }
+                if self.store.latest_ms() > until_ms || self.two_phase.decided.contains_key(&id) =>
             {
-                return Some(Told::Aborted);
+                return Some(TwoPhaseResult::Aborted);
             }
-            Act::Prepare { home } | Act::Stage { home, .. } => {
-                let (told, before) = self.attempt(&Part::decode(part)?, order.is_strict, protocol);
-                if let Told::Done(_) = told {
-                    self.ledger.prepare(id, Prepared { home: *home, until_ms, before });
-                    if let Act::Stage { others, .. } = &order.act
-                        && !others.is_empty()
+            Action::Prepare { home } | Action::Stage { home, .. } => {
+                let (result, undo_log) = self.attempt(&Part::decode(part)?, message.is_strict, protocol);
+                if let TwoPhaseResult::Done(_) = result {
+                    self.two_phase.prepare(id, Prepared { home: *home, until_ms, undo_log });
+                    if let Action::Stage { participants, .. } = &message.action
+                        && !participants.is_empty()
                     {
-                        self.ledger.decided.insert(id, Decision::Staged { others: others.clone(), until_ms });
+                        self.two_phase
+                            .decided
+                            .insert(id, Decision::Staged { participants: participants.clone(), until_ms });
                     }
                 }
-                return Some(told);
+                return Some(result);
             }
-            Act::Commit { others } => {
-                let (told, _) = self.attempt(&Part::decode(part)?, order.is_strict, protocol);
-                if let Told::Done(_) = told {
-                    let decision = Decision::Committed { others: others.clone(), answer: told.encode(), until_ms };
-                    self.ledger.decided.insert(id, decision);
+            Action::Commit { participants } => {
+                let (result, _) = self.attempt(&Part::decode(part)?, message.is_strict, protocol);
+                if let TwoPhaseResult::Done(_) = result {
+                    let decision =
+                        Decision::Committed { participants: participants.clone(), response: result.encode(), until_ms };
+                    self.two_phase.decided.insert(id, decision);
                 }
-                return Some(told);
+                return Some(result);
             }
-            Act::Finish { is_committed } => self.finish(id, *is_committed),
-            Act::Probe if self.ledger.prepared.contains_key(&id) => {}
-            Act::Ask | Act::Probe => return self.ask(id, until_ms),
-            Act::Decide { is_committed } => {
-                if self.ledger.decide(id, *is_committed) {
+            Action::Finish { is_committed } => self.finish(id, *is_committed),
+            Action::Probe if self.two_phase.prepared.contains_key(&id) => {}
+            Action::Resolve | Action::Probe => return self.resolve(id, until_ms),
+            Action::Decide { is_committed } => {
+                if self.two_phase.decide(id, *is_committed) {
                     self.finish(id, *is_committed);
                 }
-                return self.ask(id, until_ms);
+                return self.resolve(id, until_ms);
             }
-            Act::Settle { is_forgotten } => self.ledger.settle(id, *is_forgotten),
+            Action::Complete { is_forgotten } => self.two_phase.complete(id, *is_forgotten),
         }
-        Some(Told::Done(Vec::new()))
+        Some(TwoPhaseResult::Done(Vec::new()))
     }
 
     fn finish(&mut self, id: TransactionId, is_committed: bool) {
-        let undone = self.ledger.finish(id).filter(|_| !is_committed);
-        undone.into_iter().flat_map(|part| part.before).for_each(|(key, item)| self.store.put(&key, item));
+        let undone = self.two_phase.finish(id).filter(|_| !is_committed);
+        undone.into_iter().flat_map(|part| part.undo_log).for_each(|(key, item)| self.store.put(&key, item));
     }
 
-    fn ask(&mut self, id: TransactionId, until_ms: u64) -> Option<Told> {
-        match self.ledger.ask(id, until_ms, self.store.latest_ms()) {
-            Some(Decision::Staged { .. }) => Some(Told::Undecided),
-            Some(Decision::Committed { answer, .. }) => Told::decode(answer),
-            Some(Decision::Aborted { .. }) => Some(Told::Aborted),
-            None => Some(Told::Forgotten),
+    fn resolve(&mut self, id: TransactionId, until_ms: u64) -> Option<TwoPhaseResult> {
+        match self.two_phase.resolve(id, until_ms, self.store.latest_ms()) {
+            Some(Decision::Staged { .. }) => Some(TwoPhaseResult::Undecided),
+            Some(Decision::Committed { response, .. }) => TwoPhaseResult::decode(response),
+            Some(Decision::Aborted { .. }) => Some(TwoPhaseResult::Aborted),
+            None => Some(TwoPhaseResult::Forgotten),
         }
     }
 
     /// Executes this group's part of a transaction atomically. Also returns the undo log.
-    fn attempt(&mut self, part: &Part<'_>, is_strict: bool, protocol: Protocol) -> (Told, Before) {
+    fn attempt(&mut self, part: &Part<'_>, is_strict: bool, protocol: Protocol) -> (TwoPhaseResult, UndoLog) {
         let keys: BTreeSet<&[u8]> = part.keys().collect();
-        if self.ledger.locks_any(keys.iter().copied()) {
-            return (Told::Locked, Vec::new());
+        if self.two_phase.locks_any(keys.iter().copied()) {
+            return (TwoPhaseResult::Locked, Vec::new());
         }
         if part.is_changed(&self.store) {
-            return (Told::Changed, Vec::new());
+            return (TwoPhaseResult::Changed, Vec::new());
         }
-        let before: Before =
+        let undo_log: UndoLog =
             keys.into_iter().map(|key| (key.to_vec(), self.store.item(key).map(ItemRef::to_item))).collect();
         let mut replies = Vec::new();
         let failed = self.run_part(part, protocol).find_map(|reply| {
@@ -391,15 +401,15 @@ impl Machine {
             None
         });
         if let Some(reply) = failed {
-            before.into_iter().for_each(|(key, item)| self.store.put(&key, item));
-            return (Told::Failed(reply), Vec::new());
+            undo_log.into_iter().for_each(|(key, item)| self.store.put(&key, item));
+            return (TwoPhaseResult::Failed(reply), Vec::new());
         }
-        (Told::Done(replies), before)
+        (TwoPhaseResult::Done(replies), undo_log)
     }
 }
 
 /// Keys with their previous values.
-type Before = Vec<(Vec<u8>, Option<Item>)>;
+type UndoLog = Vec<(Vec<u8>, Option<Item>)>;
 
 impl StateMachine for Machine {
     fn durable_index(&self) -> u64 {
@@ -407,7 +417,7 @@ impl StateMachine for Machine {
     }
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
-        let mut ahead = batch.iter().map(|(_, entry)| joined_words(entry).unwrap_or_default());
+        let mut ahead = batch.iter().map(|(_, entry)| joined_argv(entry).unwrap_or_default());
         let mut remote_bytes = 0;
         for (number, (index, entry)) in batch.iter().enumerate() {
             if number.is_multiple_of(PREFETCHED) {
@@ -417,7 +427,7 @@ impl StateMachine for Machine {
             let Some(reply) = self.execute(index, entry) else { continue };
             batch.answer(index, || match entry[1] & FLAG_REMOTE {
                 0 => reply,
-                _ => self.parked.get_mut().answer(index, reply, &mut remote_bytes),
+                _ => self.parked.get_mut().inline_or_park(index, reply, &mut remote_bytes),
             });
             let waiters = self.waiters.get_mut();
             if !waiters.is_empty() {
@@ -464,16 +474,16 @@ impl StateMachine for Machine {
             now_ms,
             latest_ms: self.store.latest_ms(),
             layout: self.store.layout,
-            ledger: self.ledger.clone(),
+            two_phase: self.two_phase.clone(),
             locks: self.store.locks.clone(),
-            receipts: self.receipts.clone(),
+            dedup: self.dedup.clone(),
         }))
     }
 
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         // Free the old state first: both may not fit in memory.
         self.store = Store::default();
-        (self.store, self.ledger, self.receipts) = checkpoint::read(&mut BufReader::new(input))?;
+        (self.store, self.two_phase, self.dedup) = checkpoint::read(&mut BufReader::new(input))?;
         self.store.begin(index);
         self.memory.set(self.store.bytes());
         Ok(())

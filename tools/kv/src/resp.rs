@@ -17,8 +17,8 @@ pub(crate) struct Error(pub(crate) Cow<'static, str>);
 impl Error {
     pub(crate) const WRONG_TYPE: Self = Self::new("WRONGTYPE Operation against a key holding the wrong kind of value");
     pub(crate) const SYNTAX: Self = Self::new("ERR syntax error");
-    pub(crate) const NO_WHOLE: Self = Self::new("ERR value is not an integer or out of range");
-    pub(crate) const NO_REAL: Self = Self::new("ERR value is not a valid float");
+    pub(crate) const NOT_INTEGER: Self = Self::new("ERR value is not an integer or out of range");
+    pub(crate) const NOT_FLOAT: Self = Self::new("ERR value is not a valid float");
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const NO_KEY: Self = Self::new("ERR no such key");
     pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR index out of range");

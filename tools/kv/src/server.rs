@@ -38,13 +38,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use crate::cluster::coordinator::{self, Plan};
-use crate::cluster::runtime::{Waits, block_on, until};
+use crate::cluster::runtime::{RuntimeHandle, block_on, until};
 use crate::cluster::topology::address_text;
 use crate::cluster::{Cluster, Threads, read, runner};
 use crate::lua::STACK_BYTES;
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::{Words, owned};
+use crate::resp::strings::{Strings, owned};
 use crate::store::slots::SLOTS;
 use connection::Connection;
 use service::Service;
@@ -226,8 +226,9 @@ impl Server {
         let announce = options.announce.map(|text| text.replace(['[', ']'], ""));
         let announce =
             announce.unwrap_or_else(|| address_text(*settings.nodes.get(&handle.node()).unwrap_or(&address)));
-        let waits = Waits(runtime.handle().clone());
-        let (cluster, mut threads) = Cluster::start(handle, waits, announce, &settings.nodes, settings.groups)?;
+        let runtime_handle = RuntimeHandle(runtime.handle().clone());
+        let (cluster, mut threads) =
+            Cluster::start(handle, runtime_handle, announce, &settings.nodes, settings.groups)?;
         let (service, (open, closed)) = (Arc::new(Service::new(cluster, settings, users, tls)), mpsc::channel());
         let watched = Arc::clone(&service);
         threads.spawn("synod-kv-watch", move |_| {
@@ -249,13 +250,13 @@ impl Server {
     ///
     /// # Errors
     /// If the keys are in several groups or stay locked, or the group cannot be read now.
-    pub fn read(&self, words: &[&[u8]]) -> Result<(Reply, u64), ExecuteError> {
+    pub fn read(&self, argv: &[&[u8]]) -> Result<(Reply, u64), ExecuteError> {
         let cluster = &self.service.cluster;
         block_on(cluster.wait_open(Instant::now()))?;
-        let [group] = Plan::of(cluster, &[owned(words)], &[])?.groups()[..] else {
+        let [group] = Plan::of(cluster, &[owned(argv)], &[])?.groups()[..] else {
             return Err(Error::CROSS_SLOT.into());
         };
-        Ok(block_on(read::with_version(cluster, group, owned(words)))?)
+        Ok(block_on(read::with_version(cluster, group, owned(argv)))?)
     }
 
     /// Executes commands as one transaction, across any groups, and blocks until the outcome is known. Returns the
@@ -269,14 +270,14 @@ impl Server {
     pub fn execute(&self, commands: &[&[&[u8]]], watched: &[(&[u8], u64)]) -> Result<Option<Vec<Reply>>, ExecuteError> {
         let cluster = &self.service.cluster;
         block_on(cluster.wait_open(Instant::now()))?;
-        let commands: Vec<Words> = commands.iter().map(|words| owned(words)).collect();
+        let commands: Vec<Strings> = commands.iter().map(|argv| owned(argv)).collect();
         let watched: Vec<_> = watched.iter().map(|(key, version)| (key.to_vec(), *version)).collect();
         let plan = Plan::of(cluster, &commands, &watched)?;
-        let (reply, chores) = match plan.needs_sandbox() {
-            true => block_on(runner::execute_together(cluster, commands, &watched, Protocol::Two))?,
+        let (reply, cleanup) = match plan.needs_sandbox() {
+            true => block_on(runner::execute_transaction(cluster, commands, &watched, Protocol::Two))?,
             false => block_on(coordinator::execute(cluster, &plan, true, Protocol::Two)),
         };
-        block_on(coordinator::do_chores(cluster, chores));
+        block_on(coordinator::run_cleanup(cluster, cleanup));
         match reply.as_deref().map(Reply::read) {
             None => Ok(None),
             Some(Some((Reply::List(replies), _))) => Ok(Some(replies)),

@@ -32,7 +32,7 @@ const GROUPS: GroupId = 3;
 const STORM_MS: u64 = 8_000;
 const CALM_MS: u64 = 4_000;
 /// A client's request timeout.
-const PATIENCE_MS: u64 = 200;
+const TIMEOUT_MS: u64 = 200;
 
 thread_local! {
     static NOW_MS: Cell<u64> = const { Cell::new(0) };
@@ -45,7 +45,7 @@ enum Flaw {
     /// Reads are served from the local state.
     StaleReads,
     /// Commands are retried without a request id.
-    NoReceipts,
+    NoRequestIds,
     /// Each part of a transaction commits independently.
     PartsAlone,
     /// The leader's clock runs much too fast.
@@ -82,7 +82,7 @@ async fn sleep(ms: u64) {
 
 /// Awaits a response, with a timeout.
 async fn hear<T>(told: Told<Option<T>>) -> Option<T> {
-    for _ in 0..PATIENCE_MS {
+    for _ in 0..TIMEOUT_MS {
         sleep(1).await;
         if let Some(answer) = told.lock().unwrap().take() {
             return answer;
@@ -124,7 +124,7 @@ impl World {
         if let Some(now_ms) = self.time_at(at).filter(|_| shards.nodes[at].is_up()) {
             let (entry, shard) = (Entries::one(&Machine::at(entry.to_vec(), now_ms)).unwrap(), shards.shard(at));
             if submits {
-                shard.submit(group, None, entry, PATIENCE_MS * MS, |done| tell(done.ok().and_then(|done| done.answer)));
+                shard.submit(group, None, entry, TIMEOUT_MS * MS, |done| tell(done.ok().and_then(|done| done.answer)));
             } else {
                 shard.execute(group, entry, |done| tell(done.ok().and_then(|done| done.answer)));
             }
@@ -139,7 +139,7 @@ impl World {
             let replicas = Replicas::Nodes((first..first + 3).map(|at| (at % self.nodes) as u64 + 1).collect());
             let (order, (told, tell)) = (Order::Place { group: 1 + turn % GROUPS, replicas, force: false }, answer());
             if self.shards.borrow().nodes[at].is_up() {
-                self.shards.borrow_mut().shard(at).order(&order, PATIENCE_MS * MS, |outcome| tell(outcome.ok()));
+                self.shards.borrow_mut().shard(at).order(&order, TIMEOUT_MS * MS, |outcome| tell(outcome.ok()));
             }
             if hear(told).await.is_some() {
                 self.check("move", true);
@@ -157,7 +157,7 @@ impl World {
     ) -> Told<Option<T>> {
         let (mut shards, (told, tell)) = (self.shards.borrow_mut(), answer());
         if shards.nodes[at].is_up() {
-            shards.shard(at).query(group, consistency, PATIENCE_MS * MS, |machine| {
+            shards.shard(at).query(group, consistency, TIMEOUT_MS * MS, |machine| {
                 tell(machine.and_then(|machine| (machine as &dyn Any).downcast_ref()).map(look));
             });
         }
@@ -252,19 +252,19 @@ fn keys_scripts_transactions_and_locks_keep_their_promises_under_faults() {
     for seed in 0..seeds {
         let seen = run(seed, Flaw::None);
         assert_eq!(seen.wrong, [""; 0], "seed {seed}");
-        let goes_on = |work| seen.last_ms.get(work).is_some_and(|ms| *ms > STORM_MS);
+        let keep_waiting = |work| seen.last_ms.get(work).is_some_and(|ms| *ms > STORM_MS);
         let all = ["counter", "register", "accounts", "lock", "script", "expiry", "queue", "backup"];
         assert!(seed % 2 == 0 || seen.last_ms.contains_key("move"), "seed {seed}");
-        assert!(all.into_iter().all(goes_on), "seed {seed}: {:?}", seen.last_ms);
+        assert!(all.into_iter().all(keep_waiting), "seed {seed}: {:?}", seen.last_ms);
     }
     assert_eq!(run(1, Flaw::None).last_ms, run(1, Flaw::None).last_ms, "a seed gives the same run");
 }
 
 #[test]
 fn the_checks_find_planted_bugs() {
-    for (flaw, words) in [
+    for (flaw, argv) in [
         (Flaw::StaleReads, "register"),
-        (Flaw::NoReceipts, "counter"),
+        (Flaw::NoRequestIds, "counter"),
         (Flaw::PartsAlone, "accounts"),
         (Flaw::ShortLeases, "lock"),
         (Flaw::BlindScripts, "script"),
@@ -275,6 +275,6 @@ fn the_checks_find_planted_bugs() {
         (Flaw::UncheckedCut, "backup"),
         (Flaw::NothingUndone, "backup"),
     ] {
-        assert!((0..50).any(|seed| run(seed, flaw).wrong.iter().any(|wrong| wrong.contains(words))), "{flaw:?}");
+        assert!((0..50).any(|seed| run(seed, flaw).wrong.iter().any(|wrong| wrong.contains(argv))), "{flaw:?}");
     }
 }

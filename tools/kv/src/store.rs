@@ -49,7 +49,7 @@ pub(crate) struct Store {
     /// The log index of the current entry.
     index: u64,
     /// The state of the deterministic random number generator.
-    drawn: Cell<u64>,
+    rng_state: Cell<u64>,
 }
 
 impl Store {
@@ -73,8 +73,8 @@ impl Store {
 
     /// A copy with only `keys`, on which commands for those keys behave identically.
     pub(crate) fn copy_of(&self, keys: &[&[u8]]) -> Self {
-        let (deadlines, locks, drawn) = (Tree::default(), Locks::default(), self.drawn.clone());
-        let mut copy = Self { keys: Keyspace::default(), deadlines, locks, drawn, ..*self };
+        let (deadlines, locks, rng_state) = (Tree::default(), Locks::default(), self.rng_state.clone());
+        let mut copy = Self { keys: Keyspace::default(), deadlines, locks, rng_state, ..*self };
         keys.iter().for_each(|key| copy.put(key, self.item(key).map(ItemRef::to_item)));
         copy
     }
@@ -87,7 +87,7 @@ impl Store {
     /// Starts the entry at `index`, which also seeds the random number generator identically on all replicas.
     pub(crate) fn begin(&mut self, index: u64) {
         self.index = index;
-        self.drawn.set(index);
+        self.rng_state.set(index);
     }
 
     /// The index of the entry that last changed the key; 0 if the key does not exist.
@@ -96,18 +96,18 @@ impl Store {
     }
 
     /// A deterministic pseudo-random number.
-    pub(crate) fn draw(&self) -> u64 {
+    pub(crate) fn next_random(&self) -> u64 {
         // SplitMix64.
-        let next = self.drawn.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
-        self.drawn.set(next);
+        let next = self.rng_state.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
+        self.rng_state.set(next);
         let mixed = (next ^ next >> 30).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94D0_49BB_1331_11EB);
         mixed ^ mixed >> 31
     }
 
     /// A uniformly distributed pseudo-random number below `end`.
-    pub(crate) fn below(&self, end: usize) -> usize {
-        ((u128::from(self.draw()) * end as u128) >> 64) as usize
+    pub(crate) fn random_below(&self, end: usize) -> usize {
+        ((u128::from(self.next_random()) * end as u128) >> 64) as usize
     }
 
     /// Advances the time to an entry's timestamp, and removes up to [`EXPIRED_MAX`] expired keys.
@@ -221,7 +221,7 @@ impl Store {
     }
 
     /// Sets or clears a key's deadline. The key must exist.
-    pub(crate) fn keep_until(&mut self, key: &[u8], deadline_ms: Option<u64>) {
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline_ms: Option<u64>) {
         let item = self.item(key).expect("the command has found the key");
         if !self.has_exact_versions || deadline_ms.is_some() || item.deadline_ms.is_some() {
             self.set(key, item.to_item().value, deadline_ms);
@@ -241,8 +241,8 @@ impl Store {
 
     /// See [`Locks::take`]. Returns the owner's queue position, and the holder's fencing token.
     pub(crate) fn take_lock(&mut self, name: &[u8], owner: &[u8], lease_ms: u64, waits: bool) -> (Option<usize>, u64) {
-        let place = self.locks.take(name, owner, lease_ms, waits, self.index);
-        (place, self.locks.0.get(name).map_or(0, |lock| lock.token))
+        let position = self.locks.take(name, owner, lease_ms, waits, self.index);
+        (position, self.locks.0.get(name).map_or(0, |lock| lock.token))
     }
 
     pub(crate) fn leave_lock(&mut self, name: &[u8], owner: &[u8], renewed: Option<u64>) -> bool {
@@ -287,7 +287,7 @@ impl Store {
 
     /// A random key.
     pub(crate) fn pick(&self) -> Option<&[u8]> {
-        self.keys_from(self.below(self.len())).chain(self.keys_from(0)).next()
+        self.keys_from(self.random_below(self.len())).chain(self.keys_from(0)).next()
     }
 }
 
@@ -312,7 +312,7 @@ mod tests {
             ];
             assert_eq!(texts.map(|text| text.unwrap()[0]), [1, 2, 3]);
             assert_eq!(store.version(b"key"), 7);
-            store.keep_until(b"key", Some(5));
+            store.set_deadline(b"key", Some(5));
             assert_eq!(store.next_deadline_ms(), Some(5));
             store.remove(b"key");
             assert_eq!((store.bytes(), store.next_deadline_ms()), (0, None));

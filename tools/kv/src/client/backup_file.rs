@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::{Error, whole_keys};
+use super::{Error, complete_keys};
 use crate::machine::dump::Piece;
 
 const MAGIC: &[u8; 8] = b"SYNODKVB";
@@ -189,7 +189,7 @@ impl Reader {
         let Some(pieces) = self.block.strip_prefix(&[CHUNK]).and_then(Piece::all_in) else {
             return Err(self.damaged("this block is malformed"));
         };
-        self.keys += whole_keys(&pieces);
+        self.keys += complete_keys(&pieces);
         Ok(Some(pieces))
     }
 }

@@ -8,8 +8,8 @@ use super::endpoint::Link;
 use super::loader::{Loader, MARKER};
 use super::{Endpoint, Error, Progress};
 use crate::machine::dump::Piece;
-use crate::resp::request::WORD_BYTES_MAX;
-use crate::resp::strings::{Words, slices};
+use crate::resp::request::ARG_BYTES_MAX;
+use crate::resp::strings::{Strings, slices};
 use crate::server::builtin::FORWARD;
 use crate::store::value::Type;
 
@@ -54,13 +54,13 @@ fn primaries(source: &Endpoint) -> Result<Vec<Link>, Error> {
 }
 
 /// The number of keys in the server's other databases.
-fn keys_beside(link: &mut Link, database: i64) -> Result<u64, Error> {
+fn keys_in_other_databases(link: &mut Link, database: i64) -> Result<u64, Error> {
     let (info, own): (String, _) = (link.query(redis::cmd("info").arg("keyspace"))?, format!("db{database}"));
     let others = info.lines().filter_map(|line| line.split_once(":keys=")).filter(|(name, _)| *name != own);
     Ok(others.filter_map(|(_, counts)| counts.split(',').next()?.parse::<u64>().ok()).sum())
 }
 
-fn ask_each(link: &mut Link, commands: impl Iterator<Item = Cmd>) -> Result<Vec<Value>, Error> {
+fn pipeline(link: &mut Link, commands: impl Iterator<Item = Cmd>) -> Result<Vec<Value>, Error> {
     let mut all = redis::pipe();
     commands.for_each(|command| _ = all.add_command(command));
     link.query_all(all)
@@ -74,9 +74,9 @@ fn on_key(command: &str, key: &[u8]) -> Cmd {
 fn scan(link: &mut Link, mut on_keys: impl FnMut(&mut Link, Vec<Key>) -> Result<(), Error>) -> Result<(), Error> {
     let mut cursor = Some(0_u64);
     while let Some(from) = cursor {
-        let (next, names): (u64, Words) = link.query(redis::cmd("scan").arg(from).arg("count").arg(KEYS_AT_ONCE))?;
+        let (next, names): (u64, Strings) = link.query(redis::cmd("scan").arg(from).arg("count").arg(KEYS_AT_ONCE))?;
         let mut keys = Vec::new();
-        for (kind, name) in ask_each(link, names.iter().map(|name| on_key("type", name)))?.into_iter().zip(names) {
+        for (kind, name) in pipeline(link, names.iter().map(|name| on_key("type", name)))?.into_iter().zip(names) {
             let kind: String = link.parse(kind)?;
             if kind != "none" && name != MARKER {
                 keys.push(Key { name, kind: Type::ALL.into_iter().find(|known| known.name() == kind).ok_or(kind) });
@@ -84,10 +84,10 @@ fn scan(link: &mut Link, mut on_keys: impl FnMut(&mut Link, Vec<Key>) -> Result<
         }
         let strings: Vec<&mut Key> = keys.iter_mut().filter(|key| key.kind == Ok(Type::Text)).collect();
         for (len, key) in
-            ask_each(link, strings.iter().map(|key| on_key("strlen", &key.name)))?.into_iter().zip(strings)
+            pipeline(link, strings.iter().map(|key| on_key("strlen", &key.name)))?.into_iter().zip(strings)
         {
-            if link.parse::<usize>(len)? > WORD_BYTES_MAX {
-                key.kind = Err(format!("string above {} MiB", WORD_BYTES_MAX >> 20));
+            if link.parse::<usize>(len)? > ARG_BYTES_MAX {
+                key.kind = Err(format!("string above {} MiB", ARG_BYTES_MAX >> 20));
             }
         }
         on_keys(link, keys)?;
@@ -108,48 +108,48 @@ fn read(key: &[u8], kind: Type, cursor: u64) -> Cmd {
 }
 
 /// Parses the reply to [`read`]: the next cursor (0 at the end), and the elements for a [`Piece`].
-fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, Words), Error> {
-    let (next, mut words): (u64, Words) = match kind {
+fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, Strings), Error> {
+    let (next, mut args): (u64, Strings) = match kind {
         Type::Text => (0, Vec::from_iter(link.parse::<Option<Vec<u8>>>(reply)?)),
         Type::List => {
-            let items: Words = link.parse(reply)?;
+            let items: Strings = link.parse(reply)?;
             (if (items.len() as u64) < ELEMENTS_AT_ONCE { 0 } else { cursor + ELEMENTS_AT_ONCE }, items)
         }
         _ => link.parse(reply)?,
     };
     if kind == Type::Sorted {
-        words.chunks_mut(2).for_each(<[_]>::reverse);
+        args.chunks_mut(2).for_each(<[_]>::reverse);
     }
-    Ok((next, words))
+    Ok((next, args))
 }
 
 /// Copies a batch of keys.
 fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_deadlines: bool) -> Result<(), Error> {
     // Before 7.0, Redis reports only the remaining TTL, not the deadline.
     let (seconds, micros): (u64, u64) = if has_deadlines { (0, 0) } else { link.query(&redis::cmd("time"))? };
-    let ask_deadline = if has_deadlines { "pexpiretime" } else { "pttl" };
-    let deadlines = ask_each(link, keys.iter().map(|(key, _)| on_key(ask_deadline, key)))?;
-    let firsts = ask_each(link, keys.iter().map(|(key, kind)| read(key, *kind, 0)))?;
+    let deadline_command = if has_deadlines { "pexpiretime" } else { "pttl" };
+    let deadlines = pipeline(link, keys.iter().map(|(key, _)| on_key(deadline_command, key)))?;
+    let firsts = pipeline(link, keys.iter().map(|(key, kind)| read(key, *kind, 0)))?;
     let mut small = Vec::new();
     for ((&(key, kind), deadline), first) in keys.iter().zip(deadlines).zip(firsts) {
         let deadline_ms =
             u64::try_from(link.parse::<i64>(deadline)?).ok().map(|ms| ms + seconds * 1000 + micros / 1000);
-        let (mut cursor, mut words) = elements(link, kind, 0, first)?;
-        let mut piece = Piece { key, kind, deadline_ms, offset: 0, is_last: false, words: Default::default() };
+        let (mut cursor, mut args) = elements(link, kind, 0, first)?;
+        let mut piece = Piece { key, kind, deadline_ms, offset: 0, is_last: false, args: Default::default() };
         while cursor != 0 {
             let reply = link.query(&read(key, kind, cursor))?;
             let (next, more) = elements(link, kind, cursor, reply)?;
             // Write a piece only once it is known not to be the last.
-            if !more.is_empty() && !words.is_empty() {
-                loader.load(&[Piece { words: slices(&words), ..piece.clone() }])?;
-                piece.offset += std::mem::take(&mut words).len() as u64;
+            if !more.is_empty() && !args.is_empty() {
+                loader.load(&[Piece { args: slices(&args), ..piece.clone() }])?;
+                piece.offset += std::mem::take(&mut args).len() as u64;
             }
-            words.extend(more);
+            args.extend(more);
             cursor = next;
         }
-        small.extend((!words.is_empty()).then_some((piece, words)));
+        small.extend((!args.is_empty()).then_some((piece, args)));
     }
-    let last = small.iter().map(|(piece, words)| Piece { is_last: true, words: slices(words), ..piece.clone() });
+    let last = small.iter().map(|(piece, args)| Piece { is_last: true, args: slices(args), ..piece.clone() });
     loader.load(&last.collect::<Vec<_>>())
 }
 
@@ -191,7 +191,7 @@ pub fn copy(
     loader.begin()?;
     progress = Progress { keys_total: progress.keys, ..Progress::default() };
     for link in &mut links {
-        progress.in_other_databases += keys_beside(link, database)?;
+        progress.in_other_databases += keys_in_other_databases(link, database)?;
         let has_deadlines = link.knows("pexpiretime").unwrap_or(false);
         scan(link, |link, keys| {
             let supported: Vec<_> =

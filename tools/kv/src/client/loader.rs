@@ -53,14 +53,14 @@ impl Loader {
     /// Writes pieces. A key's first piece replaces any partial value from an earlier run.
     pub(super) fn load(&mut self, pieces: &[Piece<'_>]) -> Result<(), Error> {
         let (mut commands, mut lengths) = (redis::pipe(), Vec::new());
-        for Piece { key, kind, deadline_ms, offset, is_last, words } in pieces {
+        for Piece { key, kind, deadline_ms, offset, is_last, args } in pieces {
             if *offset == 0 && *kind != Type::Text {
                 commands.cmd("del").arg(key);
             }
             if *kind == Type::List {
-                lengths.push((commands.len(), offset + words.len() as u64));
+                lengths.push((commands.len(), offset + args.len() as u64));
             }
-            commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&words[..]);
+            commands.cmd(["set", "hset", "rpush", "sadd", "zadd"][*kind as usize]).arg(key).arg(&args[..]);
             // Set the deadline last, or the key could expire between two pieces.
             if let Some(deadline_ms) = deadline_ms.filter(|_| *is_last) {
                 commands.cmd("pexpireat").arg(key).arg(deadline_ms);

@@ -13,11 +13,11 @@ use crate::cluster::random;
 use crate::store::locks::usable_ms;
 
 /// The maximum request timeout. A short lease uses a shorter timeout, to leave time to try other nodes.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The delay before a failed request is retried.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a waiter polls its queue position.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
@@ -69,8 +69,8 @@ impl LockClient {
     ///
     /// # Errors
     /// If no node responds within `timeout`, or `lease` is out of range.
-    pub fn lock(&self, name: &str, lease: Duration, patience: Duration) -> Result<Option<HeldLock>, LockError> {
-        self.lock_while(name, lease, |waited| waited < patience)
+    pub fn lock(&self, name: &str, lease: Duration, timeout: Duration) -> Result<Option<HeldLock>, LockError> {
+        self.lock_while(name, lease, |waited| waited < timeout)
     }
 
     /// Like [`lock`](Self::lock), but waits while `keep_waiting`, called with the elapsed time, returns true.
@@ -81,49 +81,52 @@ impl LockClient {
         &self,
         name: &str,
         lease: Duration,
-        mut goes_on: impl FnMut(Duration) -> bool,
+        mut keep_waiting: impl FnMut(Duration) -> bool,
     ) -> Result<Option<HeldLock>, LockError> {
         let lease_ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
-        let answer = (lease / 20).clamp(Duration::from_millis(100), ANSWER_MAX);
+        let request_timeout = (lease / 20).clamp(Duration::from_millis(100), TIMEOUT_MAX);
         let mut cluster = ClusterClient::builder(self.nodes.iter().map(|node| node.info().clone()));
         if let Some(certificates) = self.nodes[0].certificates()? {
             cluster = cluster.certs(certificates);
         }
-        let cluster = cluster.connection_timeout(answer).response_timeout(answer).retries(1).build()?;
+        let cluster =
+            cluster.connection_timeout(request_timeout).response_timeout(request_timeout).retries(1).build()?;
         let owner = format!("{:016x}{:016x}", random(), random());
-        let mut turn = Turn { cluster, connection: None, name: name.into(), owner, lease_ms };
-        let (begin, waits) = (synod::uptime(), goes_on(Duration::ZERO));
+        let mut claimant = Claimant { cluster, connection: None, name: name.into(), owner, lease_ms };
+        let (begin, waits) = (synod::uptime(), keep_waiting(Duration::ZERO));
         loop {
             let sent = synod::uptime();
-            match turn.take(waits) {
+            match claimant.take(waits) {
                 // A slow response would leave too little of the lease, so renew it first.
                 Ok((token, 0)) if synod::uptime() - sent < lease / 3 => {
-                    return Ok(Some(HeldLock::keep(turn, token, sent)));
+                    return Ok(Some(HeldLock::keep(claimant, token, sent)));
                 }
                 Ok((_, 0)) => {}
-                Ok((_, before)) if before < 0 => return Ok(None),
+                Ok((_, position)) if position < 0 => return Ok(None),
                 Ok(_) => {
                     // A waiter keeps its queue position only while it renews its lease.
                     while synod::uptime() - sent < lease / 3
-                        && goes_on(synod::uptime() - begin)
-                        && turn.place().unwrap_or(0) > 0
+                        && keep_waiting(synod::uptime() - begin)
+                        && claimant.position().unwrap_or(0) > 0
                     {
-                        thread::sleep(LOOK);
+                        thread::sleep(POLL_INTERVAL);
                     }
                 }
-                Err(error) if matches!(error.code(), Some("ERR" | "NOPERM")) || !goes_on(synod::uptime() - begin) => {
-                    turn.leave();
+                Err(error)
+                    if matches!(error.code(), Some("ERR" | "NOPERM")) || !keep_waiting(synod::uptime() - begin) =>
+                {
+                    claimant.leave();
                     return Err(error.into());
                 }
                 Err(_) => {
                     // The cluster client does not report why it cannot connect, so check the credentials.
-                    self.nodes.iter().try_for_each(|node| node.check_login(answer))?;
-                    thread::sleep(PAUSE);
+                    self.nodes.iter().try_for_each(|node| node.check_login(request_timeout))?;
+                    thread::sleep(RETRY_DELAY);
                     continue;
                 }
             }
-            if !goes_on(synod::uptime() - begin) {
-                turn.leave();
+            if !keep_waiting(synod::uptime() - begin) {
+                claimant.leave();
                 return Ok(None);
             }
         }
@@ -131,7 +134,7 @@ impl LockClient {
 }
 
 /// One owner's requests for a lock, as its holder or as a waiter.
-struct Turn {
+struct Claimant {
     cluster: ClusterClient,
     connection: Option<ClusterConnection>,
     name: String,
@@ -139,32 +142,32 @@ struct Turn {
     lease_ms: u64,
 }
 
-impl Turn {
-    fn ask<T: redis::FromRedisValue>(&mut self, command: &str, more: &[&str]) -> RedisResult<T> {
+impl Claimant {
+    fn send<T: redis::FromRedisValue>(&mut self, command: &str, more: &[&str]) -> RedisResult<T> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None => self.cluster.get_connection()?,
         };
-        let told = redis::cmd(command).arg(&self.name).arg(&self.owner).arg(more).query(&mut connection);
+        let result = redis::cmd(command).arg(&self.name).arg(&self.owner).arg(more).query(&mut connection);
         // Reconnect after an error, to discover the current leader.
-        self.connection = told.is_ok().then_some(connection);
-        told
+        self.connection = result.is_ok().then_some(connection);
+        result
     }
 
     /// Sends `LOCK.TAKE`. Returns the token, and the queue position: 0 for the holder, -1 if not queued.
     fn take(&mut self, waits: bool) -> RedisResult<(u64, i64)> {
         let lease_ms = self.lease_ms.to_string();
         let more = [&lease_ms[..], "nowait"];
-        self.ask("lock.take", if waits { &more[..1] } else { &more })
+        self.send("lock.take", if waits { &more[..1] } else { &more })
     }
 
-    fn place(&mut self) -> RedisResult<i64> {
-        self.ask("lock.place", &[])
+    fn position(&mut self) -> RedisResult<i64> {
+        self.send("lock.place", &[])
     }
 
     /// Best effort: if the request is lost, the lease expires.
     fn leave(&mut self) {
-        let _: RedisResult<i64> = self.ask("lock.leave", &[]);
+        let _: RedisResult<i64> = self.send("lock.leave", &[]);
     }
 }
 
@@ -189,34 +192,34 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    fn keep(mut turn: Turn, token: u64, sent: Duration) -> Self {
-        let usable = Duration::from_millis(usable_ms(turn.lease_ms));
+    fn keep(mut claimant: Claimant, token: u64, sent: Duration) -> Self {
+        let usable = Duration::from_millis(usable_ms(claimant.lease_ms));
         let begun = State { until: sent + usable, is_lost: false, is_released: false };
         let shared: Shared = Arc::new((Mutex::new(begun), Condvar::new()));
-        let of_thread = Arc::clone(&shared);
+        let for_thread = Arc::clone(&shared);
         let renew = move || {
             let mut pause = usable / 3;
             loop {
-                let (state_now, _) = of_thread
+                let (state_now, _) = for_thread
                     .1
-                    .wait_timeout_while(state(&of_thread), pause, |state| !state.is_released)
+                    .wait_timeout_while(state(&for_thread), pause, |state| !state.is_released)
                     .expect("nobody panics with it");
                 if state_now.is_released || state_now.is_lost {
                     drop(state_now);
-                    return turn.leave();
+                    return claimant.leave();
                 }
                 drop(state_now);
                 let sent = synod::uptime();
-                let told = turn.take(false);
-                let mut state = state(&of_thread);
-                match told {
+                let result = claimant.take(false);
+                let mut state = state(&for_thread);
+                match result {
                     Ok((same, 0)) if same == token && sent < state.until => state.until = sent + usable,
                     // The lease expired, and another client may have acquired the lock.
                     Ok(_) => state.is_lost = true,
                     Err(_) => state.is_lost |= synod::uptime() >= state.until,
                 }
-                pause = if told.is_ok() { usable / 3 } else { PAUSE.min(usable / 10) };
-                of_thread.1.notify_all();
+                pause = if result.is_ok() { usable / 3 } else { RETRY_DELAY.min(usable / 10) };
+                for_thread.1.notify_all();
             }
         };
         let thread = thread::Builder::new().name("synod-lock".into()).spawn(renew).ok();

@@ -75,7 +75,7 @@ impl Backup {
     async fn dump_all(cluster: &Arc<Cluster>) -> Result<(Self, Vec<Summary>), Error> {
         let mut backup = Self { cluster: Arc::clone(cluster), id: random(), unread: VecDeque::new(), keys: 0 };
         let dump = |group| {
-            requests::ask_among(cluster, group, Query::Dump { backup: backup.id }, move || {
+            requests::query_among(cluster, group, Query::Dump { backup: backup.id }, move || {
                 cluster.topology.replicas(group)
             })
         };
@@ -99,7 +99,7 @@ impl Backup {
                 return Ok(Some(backup));
             }
             if !std::mem::replace(&mut earlier, later).is_empty() {
-                cluster.waits.sleep(time / 25).await;
+                cluster.runtime.sleep(time / 25).await;
             }
         }
         Ok(None)
@@ -117,7 +117,7 @@ impl Backup {
                 return Ok(backup);
             }
             drop(hold);
-            cluster.waits.sleep(4 * time).await;
+            cluster.runtime.sleep(4 * time).await;
         }
         Err(Error::new(
             "TRYAGAIN the groups do not come to rest: nodes of an earlier release, or programs, keep writing",

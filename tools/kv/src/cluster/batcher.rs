@@ -11,18 +11,18 @@ use tokio::task::yield_now;
 
 use super::Cluster;
 use super::read::{self, Progress};
-use super::write::{self, Answer, BATCH_BYTES_MAX, Failure};
+use super::write::{self, BATCH_BYTES_MAX, Failure, WriteResult};
 use crate::machine::reads::Reads;
 use crate::resp::Error;
 use crate::resp::reply::Protocol;
 use crate::store::slots::SLOTS;
 
 /// A batch of this size is sent at once, so that the shard can process it while more commands are read.
-pub(super) const ENOUGH: usize = 64;
+pub(super) const BATCH_COMMANDS_TARGET: usize = 64;
 /// A batch waits at most `GAP` for each further expected client, and at most `DELAY_MAX` in total.
 const GAP: Duration = Duration::from_micros(100);
 const DELAY_MAX: Duration = Duration::from_micros(500);
-const PEAK_KEPT: f32 = 0.98;
+const PEAK_DECAY: f32 = 0.98;
 const BATCH_ENTRIES_MAX: usize = 1024;
 
 /// Indexed by group id, up to the maximum number of groups.
@@ -35,7 +35,7 @@ struct Waiting {
     entries: Entries,
     bytes: usize,
     /// Each client's response channel and number of entries, in order.
-    writers: Vec<(Sender<Vec<Answer>>, usize)>,
+    writers: Vec<(Sender<Vec<WriteResult>>, usize)>,
     /// The number of clients whose writes are in flight.
     writers_in_flight: usize,
     /// The peak number of concurrent writers. Decays with each batch.
@@ -72,7 +72,7 @@ impl Batcher {
     async fn let_others_join(&self, group: GroupId, count: fn(&Waiting) -> Count) {
         let begin = Instant::now();
         let (mut seen, mut seen_at) = (count(&self.waiting(group)).commands, begin);
-        while seen < ENOUGH {
+        while seen < BATCH_COMMANDS_TARGET {
             yield_now().await;
             let (Count { commands, expects_more }, now) = (count(&self.waiting(group)), Instant::now());
             if commands > seen {
@@ -107,7 +107,7 @@ pub(super) async fn read(
             let mut waiting = batcher.waiting(group);
             (std::mem::take(&mut waiting.reads), std::mem::take(&mut waiting.readers))
         };
-        match read::together(cluster, group, clients, false).await {
+        match read::batch(cluster, group, clients, false).await {
             Ok(all) => readers.into_iter().zip(all).for_each(|(reader, progress)| drop(reader.send(Ok(progress)))),
             Err(error) => readers.into_iter().for_each(|reader| drop(reader.send(Err(error.clone())))),
         }
@@ -116,7 +116,7 @@ pub(super) async fn read(
 }
 
 /// Commits `entries`, whose total size is `bytes`, and returns one result per entry.
-pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries, bytes: usize) -> Vec<Answer> {
+pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries, bytes: usize) -> Vec<WriteResult> {
     let (batcher, (respond, response)) = (&cluster.batcher, channel());
     let writers = {
         let mut waiting = batcher.waiting(group);
@@ -139,14 +139,14 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
                 waiting.writers_in_flight += waiting.writers.len();
                 (std::mem::take(&mut waiting.entries), std::mem::take(&mut waiting.writers))
             };
-            let mut answers = write::submit(cluster, group, &all).await.into_iter();
+            let mut results = write::submit(cluster, group, &all).await.into_iter();
             {
                 let mut waiting = batcher.waiting(group);
                 let busy = waiting.writers_in_flight + waiting.writers.len();
-                waiting.writers_peak = (waiting.writers_peak * PEAK_KEPT).max(busy as f32);
+                waiting.writers_peak = (waiting.writers_peak * PEAK_DECAY).max(busy as f32);
                 waiting.writers_in_flight -= writers.len();
             }
-            writers.into_iter().for_each(|(writer, count)| drop(writer.send(answers.by_ref().take(count).collect())));
+            writers.into_iter().for_each(|(writer, count)| drop(writer.send(results.by_ref().take(count).collect())));
         }
         Some(_) => {}
     }

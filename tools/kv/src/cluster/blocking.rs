@@ -15,14 +15,14 @@ use crate::machine::Machine;
 use crate::machine::waiters::{Ticket, Waiter};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::{Words, slices};
+use crate::resp::strings::{Strings, slices};
 
 /// A blocked client. Dropping it deregisters the client.
 pub(crate) struct Blocked<'a> {
     cluster: &'a Arc<Cluster>,
     pop: &'a Pop<'a, 'a>,
     ticket: Ticket,
-    keys: BTreeMap<GroupId, Words>,
+    keys: BTreeMap<GroupId, Strings>,
     is_new: bool,
 }
 
@@ -42,23 +42,24 @@ impl<'a> Blocked<'a> {
 
     async fn register(&self, group: GroupId, is_new: bool, waits: bool) -> Result<Option<Vec<u8>>, Error> {
         let waiter = Waiter { ticket: self.ticket, keys: self.keys[&group].clone(), kind: self.pop.kind(), is_new };
-        let response = requests::ask_among(self.cluster, group, Query::Wait { waiter, waits }, || self.replicas(group));
+        let response =
+            requests::query_among(self.cluster, group, Query::Wait { waiter, waits }, || self.replicas(group));
         response.await.map(|(_, granted)| granted)
     }
 
-    async fn turn_in(&self, group: GroupId) -> Result<Vec<u8>, Error> {
+    async fn wait_for_grant_in(&self, group: GroupId) -> Result<Vec<u8>, Error> {
         loop {
             match self.register(group, false, true).await {
                 Ok(Some(key)) => return Ok(key),
                 Ok(None) => {}
                 Err(error) if self.cluster.topology.is_gone(group) => return Err(error),
-                Err(_) => self.cluster.waits.sleep(RETRY_PAUSE).await,
+                Err(_) => self.cluster.runtime.sleep(RETRY_PAUSE).await,
             }
         }
     }
 
     /// Waits until a key has an element for this client, and returns that key. Cancel-safe.
-    pub(crate) async fn turn(&mut self) -> Result<Vec<u8>, Error> {
+    pub(crate) async fn wait_for_grant(&mut self) -> Result<Vec<u8>, Error> {
         if std::mem::take(&mut self.is_new) {
             let registered: Vec<_> = self.keys.keys().map(|group| self.register(*group, true, false)).collect();
             let granted = join_all(registered).await.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -67,36 +68,36 @@ impl<'a> Blocked<'a> {
                 return Ok(key.to_vec());
             }
         }
-        let turns: Vec<_> = self.keys.keys().map(|group| self.turn_in(*group).boxed()).collect();
-        select_all(turns).await.0
+        let grants: Vec<_> = self.keys.keys().map(|group| self.wait_for_grant_in(*group).boxed()).collect();
+        select_all(grants).await.0
     }
 
     /// The first source key that exists. Checked on timeout: a null reply is only correct if all keys were empty.
-    pub(crate) async fn last_chance(&self) -> Result<Option<Vec<u8>>, Error> {
+    pub(crate) async fn first_existing_key(&self) -> Result<Option<Vec<u8>>, Error> {
         let versions = read::versions(self.cluster, self.pop.sources).await?;
         Ok(self.pop.sources.iter().find(|key| versions.get(**key) != Some(&0)).map(|key| key.to_vec()))
     }
 
     /// Pops an element, and returns the client's reply. `None` if another client was faster.
     pub(crate) async fn pop(&self, key: &[u8]) -> Result<Option<Reply>, Error> {
-        let entry = Machine::entry(&self.pop.words_for(key), Protocol::Two);
-        write::wait_turn(self.cluster, &entry, Instant::now()).await?;
-        let answer = write::execute_for_answer(self.cluster, self.cluster.group_of_key(key), entry).await?;
-        let reply = Reply::read(&answer).and_then(|(popped, _)| self.pop.reply(key, popped));
+        let entry = Machine::entry(&self.pop.argv_for(key), Protocol::Two);
+        write::wait_writable(self.cluster, &entry, Instant::now()).await?;
+        let response = write::execute_until_reply(self.cluster, self.cluster.group_of_key(key), entry).await?;
+        let reply = Reply::read(&response).and_then(|(popped, _)| self.pop.reply(key, popped));
         if reply.is_none() {
             // The replica that issued the grant may lag.
-            self.cluster.waits.sleep(RETRY_PAUSE).await;
+            self.cluster.runtime.sleep(RETRY_PAUSE).await;
         }
         Ok(reply)
     }
 
     /// Pushes back an element that was popped for a client that has disconnected.
     pub(crate) async fn put_back(&self, reply: &Reply) {
-        let Some(words) = self.pop.undo(reply) else { return };
+        let Some(argv) = self.pop.undo(reply) else { return };
         let (group, entry) =
-            (self.cluster.group_of_key(&words[1]), Machine::admitted_transaction(&[slices(&words).to_vec()], &[]));
-        if let Err(failure) = write::execute_for_answer(self.cluster, group, entry).await {
-            let (key, why) = (words[1].escape_ascii().to_string(), Error::from(failure).0);
+            (self.cluster.group_of_key(&argv[1]), Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]));
+        if let Err(failure) = write::execute_until_reply(self.cluster, group, entry).await {
+            let (key, why) = (argv[1].escape_ascii().to_string(), Error::from(failure).0);
             tracing::error!(key, %why, "an element was popped for a client that has gone, and may not be back");
         }
     }

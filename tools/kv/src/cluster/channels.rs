@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use super::Cluster;
 use super::requests::{self, Request};
-use crate::command::pattern::fits;
+use crate::command::pattern::is_match;
 
 /// A subscriber with a larger backlog is disconnected, as in Redis.
 pub(crate) const INBOX_BYTES_MAX: usize = 32 << 20;
@@ -83,7 +83,7 @@ impl Channels {
     /// Calls `on_each` for each subscription that matches `channel`, and returns their number.
     fn visit(&self, channel: &[u8], mut on_each: impl FnMut(Option<&Arc<[u8]>>, &Inbox)) -> usize {
         let [names, patterns] = &*self.all();
-        let by_pattern = patterns.iter().filter(|(pattern, _)| fits(pattern, channel));
+        let by_pattern = patterns.iter().filter(|(pattern, _)| is_match(pattern, channel));
         let matches = names.get(channel).map(|inboxes| (None, inboxes)).into_iter();
         let matches = matches.chain(by_pattern.map(|(pattern, inboxes)| (Some(pattern), inboxes)));
         matches.map(|(pattern, inboxes)| inboxes.values().map(|inbox| on_each(pattern, inbox)).count()).sum()

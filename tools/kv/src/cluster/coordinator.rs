@@ -8,28 +8,28 @@ use std::time::Instant;
 use futures_util::future::join_all;
 use synod::GroupId;
 
-use super::requests::{Query, ask};
-use super::transaction::{Chores, Outcome, Part, Proposal, Step, Transaction};
+use super::requests::{Query, query_any};
+use super::transaction::{Cleanup, Outcome, Part, Proposal, Step, Transaction};
 use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, TIMEOUT, channels, random};
 use crate::command::blocking::is_blocking;
 use crate::command::{Command, is};
-use crate::machine::two_phase::{Told, TransactionId};
+use crate::machine::two_phase::{TransactionId, TwoPhaseResult};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::{Words, slices};
+use crate::resp::strings::{Strings, slices};
 use crate::script::sandbox::Effects;
 use crate::store::Store;
 
 /// A group, and the index of a command in that group's part.
-type Place = (GroupId, usize);
+type Position = (GroupId, usize);
 
 /// How to assemble a command's reply from the groups' replies.
-enum Answer {
-    Whole(Place),
-    Sum(Vec<Place>),
+enum ReplyRecipe {
+    Single(Position),
+    Sum(Vec<Position>),
     /// Concatenates one-element arrays.
-    List(Vec<Place>),
+    List(Vec<Position>),
     Fixed(&'static str),
     /// A reply that is known without any group.
     Known(Vec<u8>),
@@ -39,7 +39,7 @@ enum Answer {
 #[derive(Default)]
 pub(crate) struct Plan {
     parts: BTreeMap<GroupId, Part>,
-    answers: Vec<Answer>,
+    recipes: Vec<ReplyRecipe>,
     /// A failed command aborts the transaction.
     is_strict: bool,
     needs_sandbox: bool,
@@ -51,10 +51,10 @@ pub(crate) struct Plan {
 
 impl Plan {
     /// Plans a transaction. `watched` has the versions that the watched keys must still have.
-    pub(crate) fn of(cluster: &Cluster, commands: &[Words], watched: &[(Vec<u8>, u64)]) -> Result<Self, Error> {
+    pub(crate) fn of(cluster: &Cluster, commands: &[Strings], watched: &[(Vec<u8>, u64)]) -> Result<Self, Error> {
         let mut plan = Self::default();
         watched.iter().for_each(|(key, version)| plan.watch(cluster.group_of_key(key), key, *version));
-        commands.iter().try_for_each(|words| plan.add(cluster, words, false)).map(|()| plan)
+        commands.iter().try_for_each(|argv| plan.add(cluster, argv, false)).map(|()| plan)
     }
 
     pub(crate) fn groups(&self) -> Vec<GroupId> {
@@ -65,7 +65,7 @@ impl Plan {
         !self.messages.is_empty()
     }
 
-    /// Whether the plan has unlogged commands, so that only [its effects](super::runner::execute_together) can be
+    /// Whether the plan has unlogged commands, so that only [its effects](super::runner::execute_transaction) can be
     /// logged.
     pub(crate) fn needs_sandbox(&self) -> bool {
         self.needs_sandbox
@@ -86,53 +86,53 @@ impl Plan {
         self.parts.entry(group).or_default().watched.push((key.to_vec(), version));
     }
 
-    fn push(&mut self, group: GroupId, words: Words) -> Place {
+    fn push(&mut self, group: GroupId, argv: Strings) -> Position {
         let commands = &mut self.parts.entry(group).or_default().commands;
-        commands.push(words);
+        commands.push(argv);
         (group, commands.len() - 1)
     }
 
     /// Adds a command, or fails if it cannot be split among groups. `is_alone` means outside `MULTI`.
-    pub(crate) fn add(&mut self, cluster: &Cluster, words: &Words, is_alone: bool) -> Result<(), Error> {
-        let slices = slices(words);
+    pub(crate) fn add(&mut self, cluster: &Cluster, argv: &Strings, is_alone: bool) -> Result<(), Error> {
+        let slices = slices(argv);
         let command = Command::for_client(&slices)?;
         Self::check(cluster, command)?;
         self.is_strict |= is_alone;
         self.needs_sandbox |= command.is_unlogged() && !command.is_publish();
-        let mut groups = BTreeMap::<GroupId, Words>::new();
-        for at in command.places_of(&slices) {
-            let with_value = words[at..].iter().take(command.keys.step).cloned();
-            groups.entry(cluster.group_of_key(&words[at])).or_default().extend(with_value);
+        let mut groups = BTreeMap::<GroupId, Strings>::new();
+        for at in command.key_indexes(&slices) {
+            let with_value = argv[at..].iter().take(command.keys.step).cloned();
+            groups.entry(cluster.group_of_key(&argv[at])).or_default().extend(with_value);
         }
-        let answer = match command.name {
+        let recipe = match command.name {
             _ if command.is_constant() => {
                 let (reply, mut out) = (command.execute(&mut Store::default(), &slices[1..]), Vec::new());
                 // These replies are the same in RESP2 and RESP3.
                 reply.unwrap_or_else(Reply::from).write(Protocol::Two, &mut out);
-                Answer::Known(out)
+                ReplyRecipe::Known(out)
             }
             _ if command.is_publish() => {
-                self.messages.push((words[1].clone(), words[2].clone()));
-                Answer::Known(Reply::count(cluster.channels.receivers(&words[1])).encoded(Protocol::Two))
+                self.messages.push((argv[1].clone(), argv[2].clone()));
+                ReplyRecipe::Known(Reply::count(cluster.channels.receivers(&argv[1])).encoded(Protocol::Two))
             }
             // The sandbox turns this into a pop from a single key, so only record the groups.
             _ if is_blocking(command) && command.keys.last < 0 => {
                 groups.keys().for_each(|group| _ = self.parts.entry(*group).or_default());
-                Answer::Known(Vec::new())
+                ReplyRecipe::Known(Vec::new())
             }
             _ if groups.len() <= 1 => {
-                Answer::Whole(self.push(groups.first_key_value().map_or(1, |(group, _)| *group), words.clone()))
+                ReplyRecipe::Single(self.push(groups.first_key_value().map_or(1, |(group, _)| *group), argv.clone()))
             }
             "del" | "unlink" | "exists" | "touch" => {
-                let one = |(group, keys): (GroupId, Words)| self.push(group, [vec![words[0].clone()], keys].concat());
-                Answer::Sum(groups.into_iter().map(one).collect())
+                let one = |(group, keys): (GroupId, Strings)| self.push(group, [vec![argv[0].clone()], keys].concat());
+                ReplyRecipe::Sum(groups.into_iter().map(one).collect())
             }
             "mget" => {
-                let one = |key: &Vec<u8>| self.push(cluster.group_of_key(key), vec![words[0].clone(), key.clone()]);
-                Answer::List(words[1..].iter().map(one).collect())
+                let one = |key: &Vec<u8>| self.push(cluster.group_of_key(key), vec![argv[0].clone(), key.clone()]);
+                ReplyRecipe::List(argv[1..].iter().map(one).collect())
             }
-            "mset" | "msetnx" if is_alone || is(&words[0], "mset") => {
-                let is_new = is(&words[0], "msetnx");
+            "mset" | "msetnx" if is_alone || is(&argv[0], "mset") => {
+                let is_new = is(&argv[0], "msetnx");
                 // `MSET` is all-or-nothing.
                 self.is_strict = true;
                 for (group, pairs) in groups {
@@ -141,18 +141,18 @@ impl Plan {
                     }
                     self.push(group, [vec![b"mset".to_vec()], pairs].concat());
                 }
-                Answer::Fixed(if is_new { ":1\r\n" } else { "+OK\r\n" })
+                ReplyRecipe::Fixed(if is_new { ":1\r\n" } else { "+OK\r\n" })
             }
             _ => return Err(Error::CROSS_SLOT),
         };
-        self.answers.push(answer);
+        self.recipes.push(recipe);
         Ok(())
     }
 
     /// Adds a sandbox's writes. Their replies are discarded, and a failure aborts the transaction.
-    pub(crate) fn add_writes(&mut self, cluster: &Cluster, commands: &[Words]) -> Result<(), Error> {
+    pub(crate) fn add_writes(&mut self, cluster: &Cluster, commands: &[Strings]) -> Result<(), Error> {
         self.is_strict = true;
-        commands.iter().try_for_each(|words| self.add(cluster, words, false).map(|()| drop(self.answers.pop())))
+        commands.iter().try_for_each(|argv| self.add(cluster, argv, false).map(|()| drop(self.recipes.pop())))
     }
 
     /// Adds a sandbox's watched keys, messages and remaining writes.
@@ -164,39 +164,42 @@ impl Plan {
 
     /// Adds a reply that is known already.
     pub(crate) fn add_reply(&mut self, reply: Vec<u8>) {
-        self.answers.push(Answer::Known(reply));
+        self.recipes.push(ReplyRecipe::Known(reply));
     }
 
     /// Appends the client's replies, without an array header.
-    fn answer(&self, replies: &[Vec<Vec<u8>>], out: &mut Vec<u8>) {
+    fn assemble(&self, replies: &[Vec<Vec<u8>>], out: &mut Vec<u8>) {
         let by_group: BTreeMap<GroupId, &Vec<Vec<u8>>> = self.parts.keys().copied().zip(replies).collect();
-        let reply = |(group, at): &Place| by_group.get(group).and_then(|of| of.get(*at)).map_or(&[][..], Vec::as_slice);
-        let whole = |place: &Place| {
-            let text = reply(place).strip_prefix(b":").unwrap_or_default();
-            crate::resp::number::whole(text.trim_ascii_end()).unwrap_or(0)
+        let reply = |(group, at): &Position| {
+            by_group.get(group).and_then(|replies| replies.get(*at)).map_or(&[][..], Vec::as_slice)
         };
-        for answer in &self.answers {
-            match answer {
-                Answer::Whole(place) => out.extend_from_slice(reply(place)),
-                Answer::Sum(places) => {
-                    write!(out, ":{}\r\n", places.iter().map(whole).sum::<i64>()).expect("memory takes everything");
+        let integer = |position: &Position| {
+            let text = reply(position).strip_prefix(b":").unwrap_or_default();
+            crate::resp::number::integer(text.trim_ascii_end()).unwrap_or(0)
+        };
+        for recipe in &self.recipes {
+            match recipe {
+                ReplyRecipe::Single(position) => out.extend_from_slice(reply(position)),
+                ReplyRecipe::Sum(positions) => {
+                    write!(out, ":{}\r\n", positions.iter().map(integer).sum::<i64>())
+                        .expect("memory takes everything");
                 }
-                Answer::List(places) => {
-                    write!(out, "*{}\r\n", places.len()).expect("memory takes everything");
-                    for place in places {
-                        let list = reply(place);
+                ReplyRecipe::List(positions) => {
+                    write!(out, "*{}\r\n", positions.len()).expect("memory takes everything");
+                    for position in positions {
+                        let list = reply(position);
                         out.extend_from_slice(list.strip_prefix(b"*1\r\n").unwrap_or(list));
                     }
                 }
-                Answer::Known(reply) => out.extend_from_slice(reply),
-                Answer::Fixed(text) => out.extend_from_slice(text.as_bytes()),
+                ReplyRecipe::Known(reply) => out.extend_from_slice(reply),
+                ReplyRecipe::Fixed(text) => out.extend_from_slice(text.as_bytes()),
             }
         }
     }
 }
 
 /// Commits entries to several groups concurrently.
-async fn propose_all(cluster: &Arc<Cluster>, proposals: Vec<Proposal>) -> Vec<write::Answer> {
+async fn propose_all(cluster: &Arc<Cluster>, proposals: Vec<Proposal>) -> Vec<write::WriteResult> {
     join_all(proposals.into_iter().map(|(group, entry)| write::once(cluster, group, entry)).collect::<Vec<_>>()).await
 }
 
@@ -214,24 +217,24 @@ async fn drive(
             return Outcome::Done(Vec::new());
         }
         for (_, entry) in proposals.iter().filter(|_| !plan.is_holder) {
-            if let Err(error) = write::wait_turn(cluster, entry, begin).await {
+            if let Err(error) = write::wait_writable(cluster, entry, begin).await {
                 *why = Some(Failure::Rejected(error));
                 return transaction.give_up();
             }
         }
-        let answers = propose_all(cluster, proposals).await;
-        *why = answers.iter().find_map(|answer| answer.as_ref().err()).cloned().or(why.take());
-        let read = |answer: &write::Answer| match answer {
-            Ok(answer) => Told::decode(answer),
-            Err(failure) => matches!(failure, Failure::Rejected(_)).then_some(Told::Aborted),
+        let results = propose_all(cluster, proposals).await;
+        *why = results.iter().find_map(|result| result.as_ref().err()).cloned().or(why.take());
+        let read = |result: &write::WriteResult| match result {
+            Ok(result) => TwoPhaseResult::decode(result),
+            Err(failure) => matches!(failure, Failure::Rejected(_)).then_some(TwoPhaseResult::Aborted),
         };
-        let step = match &answers[..] {
+        let step = match &results[..] {
             [Err(Failure::Rejected(_))] => Step::Wait,
-            all => transaction.told(all.iter().map(read).collect()),
+            all => transaction.on_results(all.iter().map(read).collect()),
         };
         match step {
-            Step::Go => {}
-            Step::Wait if begin.elapsed() < TIMEOUT => cluster.waits.sleep(LOCKED_PAUSE).await,
+            Step::Continue => {}
+            Step::Wait if begin.elapsed() < TIMEOUT => cluster.runtime.sleep(LOCKED_PAUSE).await,
             Step::Wait => return transaction.give_up(),
             Step::End(outcome) => return outcome,
         }
@@ -243,9 +246,9 @@ async fn drive(
 pub(crate) async fn execute(
     cluster: &Arc<Cluster>,
     plan: &Plan,
-    together: bool,
+    is_multi: bool,
     protocol: Protocol,
-) -> (Option<Vec<u8>>, Chores) {
+) -> (Option<Vec<u8>>, Cleanup) {
     let (begin, mut why) = (Instant::now(), None);
     let failed = |error: Error| Some(Reply::from(error).encoded(protocol));
     for attempt in (0..).take_while(|_| begin.elapsed() < TIMEOUT) {
@@ -256,11 +259,11 @@ pub(crate) async fn execute(
             transaction.stage();
         }
         let outcome = drive(cluster, plan, &mut transaction, begin, &mut why).await;
-        let chores = transaction.chores(&outcome);
+        let cleanup = transaction.cleanup(&outcome);
         let reply = match outcome {
             Outcome::Done(replies) => {
-                let mut out = if together { format!("*{}\r\n", plan.answers.len()).into_bytes() } else { Vec::new() };
-                plan.answer(&replies, &mut out);
+                let mut out = if is_multi { format!("*{}\r\n", plan.recipes.len()).into_bytes() } else { Vec::new() };
+                plan.assemble(&replies, &mut out);
                 plan.messages
                     .iter()
                     .cloned()
@@ -274,31 +277,31 @@ pub(crate) async fn execute(
                 _ => Failure::Unknown("a group has not answered in time".into()).into(),
             }),
             Outcome::Aborted => {
-                do_chores(cluster, chores).await;
+                run_cleanup(cluster, cleanup).await;
                 // A group whose time has jumped ahead rejects every transaction as expired, so catch up with its time.
                 for group in plan.parts.keys().filter(|_| attempt > 0) {
-                    let times: Result<(u64, u64), _> = ask(cluster, *group, Query::Times).await;
+                    let times: Result<(u64, u64), _> = query_any(cluster, *group, Query::Times).await;
                     times.into_iter().for_each(|(_, latest_ms)| cluster.clock.observe(latest_ms));
                 }
                 continue;
             }
         };
-        return (reply, chores);
+        return (reply, cleanup);
     }
     let error = match why {
         Some(Failure::Rejected(error)) => error,
         Some(_) => Error::new("TRYAGAIN a group has not answered in time"),
         None => Error::new("TRYAGAIN another transaction has locked a key"),
     };
-    (failed(error), Chores::default())
+    (failed(error), Cleanup::default())
 }
 
-pub(crate) async fn do_chores(cluster: &Arc<Cluster>, mut chores: Chores) {
-    while let Some(next) = chores.proposal() {
-        let proposals = Some(chores.finishes()).filter(|finishes| finishes.len() > 1).unwrap_or_else(|| vec![next]);
-        for answer in propose_all(cluster, proposals).await {
-            let answer = answer.inspect_err(|failure| tracing::debug!(?failure, "a transaction is left to others"));
-            chores.told(answer.ok().and_then(|answer| Told::decode(&answer)).as_ref());
+pub(crate) async fn run_cleanup(cluster: &Arc<Cluster>, mut cleanup: Cleanup) {
+    while let Some(next) = cleanup.proposal() {
+        let proposals = Some(cleanup.finishes()).filter(|finishes| finishes.len() > 1).unwrap_or_else(|| vec![next]);
+        for result in propose_all(cluster, proposals).await {
+            let result = result.inspect_err(|failure| tracing::debug!(?failure, "a transaction is left to others"));
+            cleanup.on_result(result.ok().and_then(|result| TwoPhaseResult::decode(&result)).as_ref());
         }
     }
 }

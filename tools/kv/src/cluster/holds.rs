@@ -13,9 +13,9 @@ use synod::GroupId;
 use tokio::sync::Notify;
 
 use super::requests::{self, Request};
-use super::runtime::{Waits, until};
+use super::runtime::{RuntimeHandle, until};
 use super::{Cluster, TIMEOUT};
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 
 const HOLD_MAX: Duration = Duration::from_secs(60);
 
@@ -33,10 +33,10 @@ pub(super) struct Holds {
 #[derive(Default)]
 struct State {
     next_ticket: u64,
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, ActiveHold>,
 }
 
-struct Held {
+struct ActiveHold {
     holder: Holder,
     /// `None` means all keys.
     keys: Option<BTreeSet<Vec<u8>>>,
@@ -46,7 +46,8 @@ struct Held {
 impl State {
     /// When the last hold that precedes `ticket` and covers one of `keys` expires.
     fn held_until(&self, keys: &[&[u8]], ticket: u64) -> Option<Instant> {
-        let has_one = |held: &&Held| held.keys.as_ref().is_none_or(|held| keys.iter().any(|key| held.contains(*key)));
+        let has_one =
+            |held: &&ActiveHold| held.keys.as_ref().is_none_or(|held| keys.iter().any(|key| held.contains(*key)));
         let ends = self.held.range(..ticket).map(|(_, held)| held).filter(has_one).map(|held| held.until);
         ends.max().filter(|until| *until > Instant::now())
     }
@@ -66,34 +67,34 @@ impl Holds {
     }
 
     /// Waits until these keys may be written.
-    pub(super) async fn wait(&self, waits: &Waits, keys: &[&[u8]]) {
+    pub(super) async fn wait(&self, runtime: &RuntimeHandle, keys: &[&[u8]]) {
         let ticket = self.state().next_ticket;
-        self.wait_before(waits, keys, ticket).await;
+        self.wait_before(runtime, keys, ticket).await;
     }
 
-    async fn wait_before(&self, waits: &Waits, keys: &[&[u8]], ticket: u64) {
+    async fn wait_before(&self, runtime: &RuntimeHandle, keys: &[&[u8]], ticket: u64) {
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
             let released = self.released.notified();
             let Some(held_until) = self.state().held_until(keys, ticket) else { return };
-            until(waits.sleep(held_until.min(end).saturating_duration_since(Instant::now())), released).await;
+            until(runtime.sleep(held_until.min(end).saturating_duration_since(Instant::now())), released).await;
         }
     }
 
     /// Holds keys for `time`, or renews the holder's hold. Returns the hold's ticket.
-    pub(super) fn hold(&self, holder: Holder, keys: Option<Words>, time: Duration) -> u64 {
+    pub(super) fn hold(&self, holder: Holder, keys: Option<Strings>, time: Duration) -> u64 {
         let state = &mut *self.state();
         let ticket =
             state.held.iter().find(|(_, held)| held.holder == holder).map_or(state.next_ticket, |(ticket, _)| *ticket);
         state.next_ticket += 1;
         let (keys, until) = (keys.map(BTreeSet::from_iter), Instant::now() + time.min(HOLD_MAX));
-        state.held.insert(ticket, Held { holder, keys, until });
+        state.held.insert(ticket, ActiveHold { holder, keys, until });
         self.is_any.store(true, Ordering::Relaxed);
         ticket
     }
 
     /// Waits for earlier holds on the same keys, then restarts this hold's timer.
-    pub(super) async fn take_turn(&self, waits: &Waits, ticket: u64, time: Duration) {
+    pub(super) async fn wait_for_earlier(&self, runtime: &RuntimeHandle, ticket: u64, time: Duration) {
         let extend = |time: Duration| {
             let mut state = self.state();
             let held = state.held.get_mut(&ticket)?;
@@ -101,13 +102,13 @@ impl Holds {
             held.keys.clone()
         };
         let keys = extend(TIMEOUT).unwrap_or_default();
-        self.wait_before(waits, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>(), ticket).await;
+        self.wait_before(runtime, &keys.iter().map(Vec::as_slice).collect::<Vec<_>>(), ticket).await;
         extend(time);
     }
 
-    fn retain(&self, stays: impl Fn(&Held) -> bool) {
+    fn retain(&self, keep: impl Fn(&ActiveHold) -> bool) {
         let mut state = self.state();
-        state.held.retain(|_, held| stays(held));
+        state.held.retain(|_, held| keep(held));
         self.is_any.store(!state.held.is_empty(), Ordering::Relaxed);
         self.released.notify_waiters();
     }
@@ -134,7 +135,7 @@ impl Hold {
     }
 
     /// Queues for the keys at the group's leader, which orders the holders, and then [begins](Self::begin) the hold.
-    pub(super) async fn queue(&self, keys: &Words, time: Duration) {
+    pub(super) async fn queue(&self, keys: &Strings, time: Duration) {
         let (cluster, holder @ (_, group)) = (&self.cluster, self.holder);
         if let Some(leader) = cluster.topology.leader(group) {
             let request = Request::Hold { holder, keys: Some(keys.clone()), time, queues: true };
@@ -148,7 +149,7 @@ impl Hold {
     }
 
     /// Tells all servers to hold `keys` (all keys if `None`) for `time` from now.
-    pub(super) fn begin(&self, keys: Option<Words>, time: Duration) {
+    pub(super) fn begin(&self, keys: Option<Strings>, time: Duration) {
         requests::broadcast(
             &self.cluster,
             &Request::Hold { holder: self.holder, keys: keys.clone(), time, queues: false },

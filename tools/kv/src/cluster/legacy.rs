@@ -16,9 +16,9 @@ use tokio::net::TcpStream;
 
 use super::Cluster;
 use super::peers::{HEARTBEAT_TIMEOUT, Heartbeat};
-use super::runtime::Waits;
+use super::runtime::RuntimeHandle;
 use super::topology::Status;
-use super::write::{Answer, Failure, propose_here};
+use super::write::{Failure, WriteResult, propose_here};
 use crate::machine::Machine;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::{Error, number};
@@ -60,8 +60,8 @@ impl Legacy {
     }
 
     /// Sends a command. The future must run in the Tokio runtime, and returns the connection with the reply.
-    fn ask(&self, node: NodeId, words: &[&[u8]]) -> impl Future<Output = Result<(Reply, TcpStream), Failure>> + use<> {
-        let request = Reply::List(words.iter().map(|word| Reply::bytes(word)).collect()).encoded(Protocol::Two);
+    fn send(&self, node: NodeId, argv: &[&[u8]]) -> impl Future<Output = Result<(Reply, TcpStream), Failure>> + use<> {
+        let request = Reply::List(argv.iter().map(|arg| Reply::bytes(arg)).collect()).encoded(Protocol::Two);
         let (address, idle) = (self.addresses.get(&node).copied(), self.idle().get_mut(&node).and_then(Vec::pop));
         let unreachable = move |why: &dyn std::fmt::Display| {
             Failure::Rejected(Error::coded(
@@ -81,7 +81,7 @@ impl Legacy {
         }
     }
 
-    fn keep(&self, node: NodeId, stream: TcpStream) {
+    fn put_idle(&self, node: NodeId, stream: TcpStream) {
         let mut idle = self.idle();
         let streams = idle.entry(node).or_default();
         streams.extend((streams.len() < IDLE_MAX).then_some(stream));
@@ -89,26 +89,32 @@ impl Legacy {
 
     /// Reads a node's clock. Must run in the Tokio runtime.
     pub(super) async fn heartbeat(&self, node: NodeId) -> Option<Heartbeat> {
-        let (reply, stream) = tokio::time::timeout(HEARTBEAT_TIMEOUT, self.ask(node, &[b"time"])).await.ok()?.ok()?;
-        self.keep(node, stream);
+        let (reply, stream) = tokio::time::timeout(HEARTBEAT_TIMEOUT, self.send(node, &[b"time"])).await.ok()?.ok()?;
+        self.put_idle(node, stream);
         let Reply::List(parts) = reply else { return None };
         let [Reply::Bytes(seconds), Reply::Bytes(micros)] = &parts[..] else { return None };
-        let clock_us = number::whole(seconds)?.checked_mul(1_000_000)?.checked_add(number::whole(micros)?)?;
+        let clock_us = number::integer(seconds)?.checked_mul(1_000_000)?.checked_add(number::integer(micros)?)?;
         Some(Heartbeat { clock_us: clock_us.try_into().ok()?, format: 1, status: Status::default() })
     }
 
     /// Forwards an entry with a request id to the leader, without retries.
-    pub(super) async fn execute(&self, waits: &Waits, node: NodeId, group: GroupId, entry: &[u8]) -> Answer {
-        let asked = self.ask(node, &[EXECUTE.as_bytes(), group.to_string().as_bytes(), entry]);
-        let (reply, stream) = waits.in_runtime(asked).await?;
-        self.keep(node, stream);
+    pub(super) async fn execute(
+        &self,
+        runtime: &RuntimeHandle,
+        node: NodeId,
+        group: GroupId,
+        entry: &[u8],
+    ) -> WriteResult {
+        let sent = self.send(node, &[EXECUTE.as_bytes(), group.to_string().as_bytes(), entry]);
+        let (reply, stream) = runtime.in_runtime(sent).await?;
+        self.put_idle(node, stream);
         match reply {
-            Reply::Bytes(answer) => Ok(answer),
+            Reply::Bytes(result) => Ok(result),
             Reply::Error(error) if error.split(' ').next().is_some_and(|code| NO_EFFECT.contains(&code)) => {
                 Err(Failure::Rejected(Error::coded("TRYAGAIN", format_args!("node {node} says: {error}"))))
             }
             Reply::Error(error) => Err(Failure::Unknown(error)),
-            _ => Err(Failure::AnswerLost),
+            _ => Err(Failure::ReplyLost),
         }
     }
 }
@@ -116,18 +122,18 @@ impl Legacy {
 /// Serves [`EXECUTE`].
 pub(crate) async fn serve(cluster: &Cluster, args: &[&[u8]]) -> Result<Reply, Error> {
     let (pairs, []) = args.as_chunks() else { return Err(Error::SYNTAX) };
-    let group = |[group, _]: &[&[u8]; 2]| number::whole(group).and_then(|group| u64::try_from(group).ok());
-    let groups: Vec<GroupId> = pairs.iter().map(group).collect::<Option<_>>().ok_or(Error::NO_WHOLE)?;
+    let group = |[group, _]: &[&[u8]; 2]| number::integer(group).and_then(|group| u64::try_from(group).ok());
+    let groups: Vec<GroupId> = pairs.iter().map(group).collect::<Option<_>>().ok_or(Error::NOT_INTEGER)?;
     cluster.wait_clock(Instant::now()).await?;
     let propose = |(group, [_, entry]): (GroupId, &[&[u8]; 2])| {
         propose_here(cluster, group, &Machine::at(entry.to_vec(), cluster.clock.now_ms()))
     };
     let proposed: Vec<_> = groups.into_iter().zip(pairs).map(propose).collect();
-    let reply = |answer| match answer {
-        Ok(answer) => Reply::Bytes(answer),
+    let reply = |result| match result {
+        Ok(result) => Reply::Bytes(result),
         Err(Failure::Rejected(error)) => error.into(),
         Err(Failure::Unknown(why)) => Error::coded(UNKNOWN, why).into(),
-        Err(Failure::AnswerLost) => Reply::Nothing,
+        Err(Failure::ReplyLost) => Reply::Nothing,
     };
     let mut replies: Vec<Reply> = join_all(proposed).await.into_iter().map(reply).collect();
     Ok(if replies.len() == 1 { replies.remove(0) } else { Reply::List(replies) })

@@ -11,21 +11,21 @@ use std::time::{Duration, Instant};
 use synod::{Consistency, Entries, ExecutedBatch, GroupId, Pending, ProposeError, time_text};
 
 use super::clock::{AHEAD_MS_MAX, monotonic_ms};
-use super::coordinator::do_chores;
+use super::coordinator::run_cleanup;
 use super::peers::GROUPS_AT_ONCE;
-use super::transaction::Chores;
+use super::transaction::Cleanup;
 use super::{Cluster, RETRY_PAUSE};
 use crate::machine::two_phase::TransactionId;
 use crate::machine::{Machine, Usage};
 use crate::resp::reply::Protocol;
 use crate::store::EXPIRED_MAX;
-use crate::store::locks::{Turn, Watch};
+use crate::store::locks::{Claim, LeaseTimers};
 
 const PERIOD: Duration = Duration::from_millis(100);
 /// How long the leader sees a transaction unfinished before it starts recovery.
 const TRANSACTION: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent transaction recoveries.
-const CHORES_MAX: usize = 256;
+const RECOVERIES_MAX: usize = 256;
 /// The maximum number of key expiry entries per batch: a few milliseconds of a shard's time.
 const EXPIRY_ENTRIES_MAX: usize = 32;
 
@@ -35,58 +35,59 @@ struct View {
     usage: Usage,
     /// This and the following fields are filled only on the leader.
     due: usize,
-    chores: Vec<Chores>,
-    leases: Vec<(Vec<u8>, Turn)>,
+    cleanups: Vec<Cleanup>,
+    leases: Vec<(Vec<u8>, Claim)>,
 }
 
 /// An unfinished transaction that the leader has seen.
-struct Open {
+struct Unfinished {
     since: Instant,
     /// A running recovery task holds a clone.
     task: Arc<()>,
 }
 
-struct Upkeep<'a> {
+struct Maintenance<'a> {
     cluster: &'a Arc<Cluster>,
-    watches: BTreeMap<GroupId, Watch>,
-    open: BTreeMap<(GroupId, TransactionId), Open>,
+    lease_timers: BTreeMap<GroupId, LeaseTimers>,
+    open: BTreeMap<(GroupId, TransactionId), Unfinished>,
     /// The key expiry entries in flight.
     expiring: BTreeMap<GroupId, Pending<Result<ExecutedBatch, ProposeError>>>,
 }
 
 /// Returns when the server stops.
 pub(super) fn run(cluster: &Arc<Cluster>) {
-    let mut upkeep = Upkeep { cluster, watches: BTreeMap::new(), open: BTreeMap::new(), expiring: BTreeMap::new() };
+    let mut maintenance =
+        Maintenance { cluster, lease_timers: BTreeMap::new(), open: BTreeMap::new(), expiring: BTreeMap::new() };
     while !cluster.is_stopping() {
-        let has_backlog = upkeep.round();
+        let has_backlog = maintenance.round();
         cluster.holds.sweep();
         cluster.dumps.sweep();
         thread::park_timeout(if has_backlog { RETRY_PAUSE } else { PERIOD });
     }
 }
 
-impl Upkeep<'_> {
+impl Maintenance<'_> {
     fn views(&self) -> Vec<(GroupId, View)> {
         let Cluster { handle, topology, clock, .. } = &**self.cluster;
-        let ask = |group: &GroupId| {
+        let query = |group: &GroupId| {
             let (group, leads, now_ms) = (*group, topology.leads(*group), clock.now_ms());
-            let look = move |machine: &Machine| {
+            let sample = move |machine: &Machine| {
                 machine.sweep(monotonic_ms());
-                let (due, chores, leases) = match leads {
-                    true => (machine.due(now_ms), Chores::of(group, &machine.ledger), machine.leases()),
+                let (due, cleanups, leases) = match leads {
+                    true => (machine.due(now_ms), Cleanup::of(group, &machine.two_phase), machine.leases()),
                     false => Default::default(),
                 };
-                View { times: machine.times(), usage: machine.usage(), due, chores, leases }
+                View { times: machine.times(), usage: machine.usage(), due, cleanups, leases }
             };
-            (group, handle.query(group, Consistency::Stale, PERIOD, look))
+            (group, handle.query(group, Consistency::Stale, PERIOD, sample))
         };
         let groups: Vec<GroupId> = (1..=self.cluster.groups()).filter(|group| topology.has_copy(*group)).collect();
         let mut views = Vec::new();
         for groups in groups.chunks(GROUPS_AT_ONCE) {
-            let (asked, end): (Vec<_>, _) = (groups.iter().map(ask).collect(), Instant::now() + 5 * PERIOD);
+            let (queries, end): (Vec<_>, _) = (groups.iter().map(query).collect(), Instant::now() + 5 * PERIOD);
             let left = || end.saturating_duration_since(Instant::now());
             views.extend(
-                asked.into_iter().filter_map(|(group, view)| Some((group, view.wait_timeout(left()).ok()?.ok()?))),
+                queries.into_iter().filter_map(|(group, view)| Some((group, view.wait_timeout(left()).ok()?.ok()?))),
             );
         }
         views
@@ -98,9 +99,9 @@ impl Upkeep<'_> {
         let views = self.views();
         topology.set_usage(&views.iter().map(|(group, view)| (*group, view.usage)).collect::<Vec<_>>());
         views.iter().for_each(|(_, view)| clock.observe(view.times.1));
-        let foremost = views.iter().max_by_key(|(_, view)| view.times.0);
-        foremost.into_iter().for_each(|(group, view)| keeper.set_foremost(*group, view.times.0));
-        self.watches.retain(|group, _| topology.leads(*group));
+        let latest = views.iter().max_by_key(|(_, view)| view.times.0);
+        latest.into_iter().for_each(|(group, view)| keeper.set_latest(*group, view.times.0));
+        self.lease_timers.retain(|group, _| topology.leads(*group));
         let (mut before, mut has_backlog) = (std::mem::take(&mut self.open), false);
         let mut tasks = before.values().filter(|open| Arc::strong_count(&open.task) > 1).count();
         for (group, view) in views.into_iter().filter(|(group, _)| topology.leads(*group) && clock.is_ready()) {
@@ -110,13 +111,14 @@ impl Upkeep<'_> {
                 has_backlog |= self.expire(group, view.due);
             }
             self.set_back(group, view.times.0);
-            for chores in view.chores {
-                let key = (group, chores.id());
-                let open = before.remove(&key).unwrap_or_else(|| Open { since: Instant::now(), task: Arc::default() });
-                if open.since.elapsed() > TRANSACTION && Arc::strong_count(&open.task) == 1 && tasks < CHORES_MAX {
+            for cleanup in view.cleanups {
+                let key = (group, cleanup.id());
+                let open =
+                    before.remove(&key).unwrap_or_else(|| Unfinished { since: Instant::now(), task: Arc::default() });
+                if open.since.elapsed() > TRANSACTION && Arc::strong_count(&open.task) == 1 && tasks < RECOVERIES_MAX {
                     let (cluster, task) = (Arc::clone(self.cluster), Arc::clone(&open.task));
-                    self.cluster.waits.spawn(async move {
-                        do_chores(&cluster, chores).await;
+                    self.cluster.runtime.spawn(async move {
+                        run_cleanup(&cluster, cleanup).await;
                         drop(task);
                     });
                     tasks += 1;
@@ -127,8 +129,8 @@ impl Upkeep<'_> {
         has_backlog
     }
 
-    fn entry(&self, words: &[&[u8]]) -> Vec<u8> {
-        Machine::at(Machine::entry(words, Protocol::Two), self.cluster.clock.now_ms())
+    fn entry(&self, argv: &[&[u8]]) -> Vec<u8> {
+        Machine::at(Machine::entry(argv, Protocol::Two), self.cluster.clock.now_ms())
     }
 
     /// Proposes no-op entries, since every entry removes some expired keys. Returns whether a backlog remains.
@@ -145,9 +147,9 @@ impl Upkeep<'_> {
     }
 
     /// Proposes `LOCK.END` for expired leases. If an entry is lost, a later pass proposes it again.
-    fn end_leases(&mut self, group: GroupId, leases: Vec<(Vec<u8>, Turn)>) {
-        for (name, turn) in self.watches.entry(group).or_default().look(leases, monotonic_ms()) {
-            let entry = self.entry(&[b"lock.end", &name, &turn.owner, turn.renewed.to_string().as_bytes()]);
+    fn end_leases(&mut self, group: GroupId, leases: Vec<(Vec<u8>, Claim)>) {
+        for (name, claim) in self.lease_timers.entry(group).or_default().expired(leases, monotonic_ms()) {
+            let entry = self.entry(&[b"lock.end", &name, &claim.owner, claim.renewed.to_string().as_bytes()]);
             drop(self.cluster.handle.execute(group, &entry));
         }
     }

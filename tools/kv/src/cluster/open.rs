@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use synod::limits::GROUPS_MADE_MAX;
 use synod::{GroupError, GroupId, Handle};
 
-use super::requests::{Query, ask};
+use super::requests::{Query, query_any};
 use super::runtime::block_on_while;
 use super::{Cluster, RETRY_PAUSE, peers, write};
 use crate::machine::Machine;
@@ -52,25 +52,25 @@ fn wait<T>(cluster: &Cluster, work: impl Future<Output = T>) -> Option<T> {
 }
 
 fn query<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Option<T> {
-    wait(cluster, ask(cluster, group, query))?.ok()
+    wait(cluster, query_any(cluster, group, query))?.ok()
 }
 
 /// Takes one step towards opening the store. Returns the number of groups once the store can serve keys.
 ///
 /// Fails if the store cannot use this number of groups. Waiting for a leader is not an error.
 fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
-    let look = |is_stale| query::<Layout>(cluster, FIRST, Query::Layout { is_stale });
+    let read_layout = |is_stale| query::<Layout>(cluster, FIRST, Query::Layout { is_stale });
     // A complete layout never changes, so a stale read is enough and needs no quorum.
-    let known = look(true).filter(|layout| layout.is_whole).or_else(|| look(false));
-    let Some(Layout { groups: decided, is_whole }) = known else { return Ok(None) };
-    if is_whole {
+    let known = read_layout(true).filter(|layout| layout.is_complete).or_else(|| read_layout(false));
+    let Some(Layout { groups: decided, is_complete }) = known else { return Ok(None) };
+    if is_complete {
         return Ok(Some(decided.into()));
     }
     let groups = if decided > 0 { decided.into() } else { wanted };
     let Ok(placement) = cluster.handle.layout() else { return Ok(None) };
     let missing: Vec<GroupId> = (FIRST..=groups).filter(|group| placement.group(*group).is_none()).collect();
     if decided > 0 && !missing.is_empty() {
-        return make(&cluster.handle, &missing).map(|()| None);
+        return create_groups(&cluster.handle, &missing).map(|()| None);
     }
     if missing.len() > GROUPS_MADE_MAX {
         return Err(format!(
@@ -88,18 +88,18 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
         }
     }
     // Wait for the cluster clock, since the entry advances the group's time.
-    let entry = Machine::layout_entry(Layout { groups: groups as u16, is_whole: missing.is_empty() });
-    let answer = cluster.clock.is_ready().then(|| wait(cluster, write::once(cluster, FIRST, entry))?.ok()).flatten();
-    match answer.as_deref().and_then(Reply::read) {
+    let entry = Machine::layout_entry(Layout { groups: groups as u16, is_complete: missing.is_empty() });
+    let response = cluster.clock.is_ready().then(|| wait(cluster, write::once(cluster, FIRST, entry))?.ok()).flatten();
+    match response.as_deref().and_then(Reply::read) {
         Some((Reply::Error(why), _)) => Err(why.trim_start_matches("ERR ").to_owned()),
         _ => Ok(None),
     }
 }
 
 /// Creates the groups whose catalog this node leads. The other catalog leaders create the rest.
-fn make(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
-    let orders: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
-    orders.into_iter().try_for_each(|(group, order)| match order.wait() {
+fn create_groups(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
+    let creations: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
+    creations.into_iter().try_for_each(|(group, creation)| match creation.wait() {
         Err(error @ (GroupError::TooMany | GroupError::UsedUp)) => Err(format!("group {group} is not made: {error}")),
         _ => Ok(()),
     })
@@ -111,28 +111,28 @@ mod tests {
     use crate::resp::reply::Protocol;
     use crate::store::slots::SLOTS;
 
-    fn record(machine: &mut Machine, groups: u16, is_whole: bool) -> String {
-        String::from_utf8(machine.execute(1, &Machine::layout_entry(Layout { groups, is_whole })).unwrap()).unwrap()
+    fn record(machine: &mut Machine, groups: u16, is_complete: bool) -> String {
+        String::from_utf8(machine.execute(1, &Machine::layout_entry(Layout { groups, is_complete })).unwrap()).unwrap()
     }
 
     #[test]
     fn the_first_number_counts_and_only_its_groups_make_the_store_whole() {
         let mut machine = Machine::new(usize::MAX);
-        for (groups, is_whole, expected) in [
+        for (groups, is_complete, expected) in [
             (0, true, (0, false)),
             (8, false, (8, false)),
             (2, true, (8, false)),
             (8, true, (8, true)),
             (8, false, (8, true)),
         ] {
-            assert_eq!(record(&mut machine, groups, is_whole), "+OK\r\n");
-            assert_eq!((machine.layout().groups, machine.layout().is_whole), expected);
+            assert_eq!(record(&mut machine, groups, is_complete), "+OK\r\n");
+            assert_eq!((machine.layout().groups, machine.layout().is_complete), expected);
         }
         assert_eq!(
-            Machine::layout_entry(Layout { groups: 258, is_whole: true })[10..],
+            Machine::layout_entry(Layout { groups: 258, is_complete: true })[10..],
             *b"\x0c\0\0\0synod.groups\x03\0\0\0\x02\x01\x01"
         );
-        assert_eq!(machine.execute(1, &Machine::layout_entry(Layout { groups: SLOTS + 1, is_whole: true })), None);
+        assert_eq!(machine.execute(1, &Machine::layout_entry(Layout { groups: SLOTS + 1, is_complete: true })), None);
     }
 
     #[test]

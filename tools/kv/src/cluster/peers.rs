@@ -50,21 +50,21 @@ pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
     }
     let mut infos = Vec::new();
     for first in (1..=groups).step_by(GROUPS_AT_ONCE) {
-        let asked: Vec<_> =
+        let queries: Vec<_> =
             (first..=groups).take(GROUPS_AT_ONCE).map(|group| (group, cluster.handle.info_async(group))).collect();
-        infos.extend(asked.into_iter().map(|(group, info)| (group, info.wait())));
+        infos.extend(queries.into_iter().map(|(group, info)| (group, info.wait())));
     }
     cluster.topology.set_replicas(&infos);
 }
 
 /// Returns when the server stops.
 pub(super) fn run(cluster: Arc<Cluster>) {
-    let mut followed = BTreeSet::new();
+    let mut started = BTreeSet::new();
     for tick in (0..).take_while(|_| !cluster.is_stopping()) {
         // Until the store is open, only group 1, which stores the layout, is tracked.
         refresh(&cluster, cluster.groups().max(1), tick % LAYOUT_TICKS == 0);
-        for node in cluster.topology.peers().into_iter().filter(|node| followed.insert(*node)) {
-            cluster.waits.spawn(follow(Arc::clone(&cluster), node));
+        for node in cluster.topology.peers().into_iter().filter(|node| started.insert(*node)) {
+            cluster.runtime.spawn(send_heartbeats(Arc::clone(&cluster), node));
         }
         cluster.keeper.review(&cluster);
         thread::park_timeout(TICK);
@@ -72,7 +72,7 @@ pub(super) fn run(cluster: Arc<Cluster>) {
 }
 
 /// Sends heartbeats to a node forever. Once a node is removed for good, the engine rejects calls to it at once.
-async fn follow(cluster: Arc<Cluster>, node: NodeId) {
+async fn send_heartbeats(cluster: Arc<Cluster>, node: NodeId) {
     let begin = Instant::now();
     loop {
         let (taken, before_us) = (Instant::now(), monotonic_us());

@@ -24,7 +24,7 @@ use crate::machine::two_phase::TransactionId;
 use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
 use crate::resp::Error;
 use crate::resp::reply::Protocol;
-use crate::resp::strings::{Words, slices};
+use crate::resp::strings::{Strings, slices};
 
 /// The RPC timeout while the peer still responds to heartbeats. Long, because it may run scripts for a minute.
 const CALL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -41,7 +41,7 @@ pub(super) enum Request {
     /// Delays writes to `keys`, or to all keys. With `queues`, responds only once earlier holds have ended.
     Hold {
         holder: Holder,
-        keys: Option<Words>,
+        keys: Option<Strings>,
         time: Duration,
         queues: bool,
     },
@@ -65,7 +65,7 @@ pub(super) enum Query {
         is_stale: bool,
     },
     /// Returns the version of each key.
-    Versions(Words),
+    Versions(Strings),
     /// Returns the [`Layout`](crate::store::layout::Layout).
     Layout {
         is_stale: bool,
@@ -79,9 +79,9 @@ pub(super) enum Query {
         index: u64,
     },
     /// Returns [`Machine::snapshot`].
-    Snapshot(Words),
+    Snapshot(Strings),
     /// Runs scripts on a snapshot, and returns a [`runner::Run`].
-    Run(Vec<(Words, Protocol)>),
+    Run(Vec<(Strings, Protocol)>),
     /// Registers a waiter, and returns the granted key, if any. With `waits`, long-polls until the renewal is due.
     Wait {
         waiter: Waiter,
@@ -100,7 +100,7 @@ pub(super) enum Query {
     /// Proposes an entry with a request id at the leader, and returns a [`write::WriteResult`].
     Propose(Vec<u8>),
     /// Returns [`Machine::read_with_version`], with the reply in RESP2.
-    ReadWithVersion(Words),
+    ReadWithVersion(Strings),
 }
 
 type Response = BoxFuture<'static, Vec<u8>>;
@@ -137,7 +137,9 @@ fn respond(cluster: &Arc<Cluster>, request: Request) -> Response {
         Request::Hold { holder, keys, time, queues } => {
             let (ticket, cluster) = (cluster.holds.hold(holder, keys, time), Arc::clone(cluster));
             if queues {
-                return response(async move { cluster.holds.take_turn(&cluster.waits, ticket, time).map(Ok).await });
+                return response(async move {
+                    cluster.holds.wait_for_earlier(&cluster.runtime, ticket, time).map(Ok).await
+                });
             }
         }
         Request::Release { holder } => cluster.holds.release(holder),
@@ -150,7 +152,7 @@ fn respond(cluster: &Arc<Cluster>, request: Request) -> Response {
 fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response {
     let shared = Arc::clone(cluster);
     match query {
-        Query::Read { clients, is_stale } if clients.iter().all(|(reads, _)| reads.is_whole()) => {
+        Query::Read { clients, is_stale } if clients.iter().all(|(reads, _)| reads.is_complete()) => {
             let now_ms = cluster.clock.now_ms();
             response(local(cluster, group, is_stale, move |machine| reads::execute(machine, now_ms, clients)))
         }
@@ -174,7 +176,7 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
                 registered.await?;
                 Ok(match granted.try_recv() {
                     Err(_) if waits => {
-                        until(shared.waits.sleep(Duration::from_millis(RENEW_MS)), granted).await.and_then(Result::ok)
+                        until(shared.runtime.sleep(Duration::from_millis(RENEW_MS)), granted).await.and_then(Result::ok)
                     }
                     granted => granted.ok(),
                 })
@@ -190,13 +192,13 @@ fn respond_for(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Response
         })),
         Query::Chunk { backup, undo } => response(async move {
             let of_thread = Arc::clone(&shared);
-            shared.waits.blocking(move || of_thread.dumps.next_chunk(backup, group, &undo)).await
+            shared.runtime.blocking(move || of_thread.dumps.next_chunk(backup, group, &undo)).await
         }),
         Query::Propose(entry) => response(write::propose_here(cluster, group, &entry).map(Ok)),
-        Query::ReadWithVersion(words) => {
+        Query::ReadWithVersion(argv) => {
             let now_ms = cluster.clock.now_ms();
             response(local(cluster, group, false, move |machine| {
-                let read = machine.read_with_version(&slices(&words), now_ms);
+                let read = machine.read_with_version(&slices(&argv), now_ms);
                 read.map(|(reply, version)| (reply.encoded(Protocol::Two), version))
             }))
         }
@@ -215,7 +217,7 @@ pub(super) fn serve(cluster: &Arc<Cluster>) {
         let mut response = respond(&cluster, request);
         match (&mut response).now_or_never() {
             Some(response) => call.respond(response),
-            None => cluster.waits.spawn(async move { call.respond(response.await) }),
+            None => cluster.runtime.spawn(async move { call.respond(response.await) }),
         }
     });
 }
@@ -248,7 +250,7 @@ pub(super) fn lacks_group(group: GroupId) -> Error {
 }
 
 /// Tries `replicas` in order until one succeeds or the timeout expires. Also returns the node that responded.
-pub(super) async fn ask_among<T: DeserializeOwned>(
+pub(super) async fn query_among<T: DeserializeOwned>(
     cluster: &Arc<Cluster>,
     group: GroupId,
     query: Query,
@@ -274,13 +276,17 @@ pub(super) async fn ask_among<T: DeserializeOwned>(
         if begin.elapsed() >= TIMEOUT || cluster.is_stopping() {
             return Err(error);
         }
-        cluster.waits.sleep(RETRY_PAUSE).await;
+        cluster.runtime.sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Queries any replica of a group, preferring the local one.
-pub(super) async fn ask<T: DeserializeOwned>(cluster: &Arc<Cluster>, group: GroupId, query: Query) -> Result<T, Error> {
-    ask_among(cluster, group, query, || cluster.topology.replicas(group)).await.map(|(_, response)| response)
+pub(super) async fn query_any<T: DeserializeOwned>(
+    cluster: &Arc<Cluster>,
+    group: GroupId,
+    query: Query,
+) -> Result<T, Error> {
+    query_among(cluster, group, query, || cluster.topology.replicas(group)).await.map(|(_, response)| response)
 }
 
 #[cfg(test)]

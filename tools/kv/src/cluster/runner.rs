@@ -12,17 +12,17 @@ use tokio::sync::oneshot::channel;
 
 use super::coordinator::{self, Plan};
 use super::holds::Hold;
-use super::requests::{Query, ask, local};
-use super::script_queues::{Job, LaneId};
-use super::transaction::Chores;
+use super::requests::{Query, local, query_any};
+use super::script_queues::{Job, QueueId};
+use super::transaction::Cleanup;
 use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, channels, random};
-use crate::command::{Answer, Command};
+use crate::command::{Command, CommandResult};
 use crate::lua::Script;
 use crate::machine::{REPLIES_BYTES_MAX, Snapshot};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::{Words, owned, slices};
+use crate::resp::strings::{Strings, owned, slices};
 use crate::script::interpreter;
 use crate::script::sandbox::{Effects, Sandbox, is_committed};
 
@@ -42,10 +42,10 @@ pub(super) enum Run {
 }
 
 /// The distinct keys of these commands.
-fn keys_of<'a>(commands: impl IntoIterator<Item = &'a Words>) -> BTreeSet<&'a [u8]> {
-    let of_command = |words| {
-        let words = slices(words);
-        Command::for_client(&words).map(|command| command.keys_of(&words)).unwrap_or_default()
+fn keys_of<'a>(commands: impl IntoIterator<Item = &'a Strings>) -> BTreeSet<&'a [u8]> {
+    let of_command = |argv| {
+        let argv = slices(argv);
+        Command::for_client(&argv).map(|command| command.keys_of(&argv)).unwrap_or_default()
     };
     commands.into_iter().flat_map(of_command).collect()
 }
@@ -63,37 +63,37 @@ pub(crate) async fn check_syntax(cluster: &Arc<Cluster>, text: Vec<u8>) -> Resul
         let _permit = shared.running.begin();
         in_lua(|| interpreter::check_syntax(&text))?
     };
-    cluster.waits.blocking(check).await
+    cluster.runtime.blocking(check).await
 }
 
 /// Runs one command. A script needs a [large stack](crate::lua::STACK_BYTES), which the server's Tokio threads have.
 /// After an error, the sandbox must be discarded.
-fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, words: &Words) -> Answer {
-    let words = slices(words);
-    let command = Command::for_client(&words)?;
+fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, argv: &Strings) -> CommandResult {
+    let argv = slices(argv);
+    let command = Command::for_client(&argv)?;
     if !command.may_lack_keys() {
         sandbox.check().map_err(|reason| Error::coded("ERR", format_args!("{reason}: it has no effect")))?;
-        return Ok(sandbox.execute(command, &words).unwrap_or_else(Reply::from));
+        return Ok(sandbox.execute(command, &argv).unwrap_or_else(Reply::from));
     }
-    match Script::parse(&words[1..]) {
+    match Script::parse(&argv[1..]) {
         Ok(script) => in_lua(|| interpreter::run(sandbox, script, &cluster.running.begin().limit))?,
         Err(error) => Ok(error.into()),
     }
 }
 
 /// Takes a snapshot of `keys`, retrying while a transaction has locked one of them.
-async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Words, is_local: bool) -> Result<Snapshot, Error> {
+async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Strings, is_local: bool) -> Result<Snapshot, Error> {
     let begin = Instant::now();
     while begin.elapsed() < TIMEOUT {
         let keys = keys.clone();
         let taken = match is_local {
             true => local(cluster, group, false, |machine| machine.snapshot(keys)).await?,
-            false => ask(cluster, group, Query::Snapshot(keys)).await?,
+            false => query_any(cluster, group, Query::Snapshot(keys)).await?,
         };
         if let Some(snapshot) = taken {
             return Ok(snapshot);
         }
-        cluster.waits.sleep(LOCKED_PAUSE).await;
+        cluster.runtime.sleep(LOCKED_PAUSE).await;
     }
     Err(LOCKED_TOO_LONG)
 }
@@ -102,16 +102,16 @@ async fn snapshot(cluster: &Arc<Cluster>, group: GroupId, keys: &Words, is_local
 pub(super) async fn run_here(
     cluster: Arc<Cluster>,
     group: GroupId,
-    jobs: Vec<(Words, Protocol)>,
+    jobs: Vec<(Strings, Protocol)>,
 ) -> Result<Run, Error> {
     cluster.wait_clock(Instant::now()).await?;
-    let keys = owned(&Vec::from_iter(keys_of(jobs.iter().map(|(words, _)| words))));
+    let keys = owned(&Vec::from_iter(keys_of(jobs.iter().map(|(argv, _)| argv))));
     let (snapshot, shared) = (snapshot(&cluster, group, &keys, true).await?, Arc::clone(&cluster));
     let run = move || {
         let mut sandbox = Sandbox::new(vec![snapshot], shared.clock.now_us(), random());
         let (mut replies, begin) = (Vec::new(), Instant::now());
-        for (words, protocol) in &jobs {
-            match run_command(&shared, &mut sandbox, words) {
+        for (argv, protocol) in &jobs {
+            match run_command(&shared, &mut sandbox, argv) {
                 Ok(reply) => replies.push(reply.encoded(*protocol)),
                 Err(error) => return Run::Stopped(replies.len(), error),
             }
@@ -121,19 +121,19 @@ pub(super) async fn run_here(
         }
         Run::Done(replies, sandbox.finish())
     };
-    Ok(cluster.waits.blocking(run).await)
+    Ok(cluster.runtime.blocking(run).await)
 }
 
 /// Enqueues an unlogged command whose keys are in `group`. Commands with a common key run in call order.
 pub(crate) fn submit(
     cluster: &Arc<Cluster>,
     group: GroupId,
-    words: Words,
+    argv: Strings,
     protocol: Protocol,
 ) -> impl Future<Output = Vec<u8>> + use<> {
-    let (keys, (reply, replied)) = (owned(&Vec::from_iter(keys_of([&words]))), channel());
-    if let Some(lane) = cluster.lanes.add(Job { words, keys, protocol, reply }) {
-        cluster.waits.spawn(run_lane(Arc::clone(cluster), group, lane));
+    let (keys, (reply, replied)) = (owned(&Vec::from_iter(keys_of([&argv]))), channel());
+    if let Some(queue) = cluster.script_queues.add(Job { argv, keys, protocol, reply }) {
+        cluster.runtime.spawn(run_queue(Arc::clone(cluster), group, queue));
     }
     let stopped = move |_| Reply::from(Error::from(Failure::Unknown("the server stops".into()))).encoded(protocol);
     async move { replied.await.unwrap_or_else(stopped) }
@@ -141,12 +141,12 @@ pub(crate) fn submit(
 
 fn fail(cluster: &Cluster, job: Job, error: &Error) {
     let reply = Reply::from(error.clone()).encoded(job.protocol);
-    cluster.lanes.answer(job, reply);
+    cluster.script_queues.complete(job, reply);
 }
 
-async fn run_lane(cluster: Arc<Cluster>, group: GroupId, lane: LaneId) {
+async fn run_queue(cluster: Arc<Cluster>, group: GroupId, queue: QueueId) {
     let mut jobs = VecDeque::new();
-    while cluster.lanes.take(lane, &mut jobs) {
+    while cluster.script_queues.take(queue, &mut jobs) {
         if let Err(error) = run_batch(&cluster, group, &mut jobs).await {
             jobs.drain(..).for_each(|job| fail(&cluster, job, &error));
         }
@@ -155,10 +155,10 @@ async fn run_lane(cluster: Arc<Cluster>, group: GroupId, lane: LaneId) {
 
 /// Completes a prefix of the jobs. After an error, none of the remaining jobs has had an effect.
 async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<Job>) -> Result<(), Error> {
-    let mut attempts = Attempts::new(cluster, keys_of(jobs.iter().map(|job| &job.words)));
+    let mut attempts = Attempts::new(cluster, keys_of(jobs.iter().map(|job| &job.argv)));
     while !jobs.is_empty() {
-        let query = Query::Run(jobs.iter().map(|job| (job.words.clone(), job.protocol)).collect());
-        let (replies, effects) = match ask(cluster, group, query).await? {
+        let query = Query::Run(jobs.iter().map(|job| (job.argv.clone(), job.protocol)).collect());
+        let (replies, effects) = match query_any(cluster, group, query).await? {
             Run::Done(replies, effects) => (replies, effects),
             Run::Stopped(index, error) => {
                 fail(cluster, jobs.remove(index).ok_or_else(|| error.clone())?, &error);
@@ -173,7 +173,7 @@ async fn run_batch(cluster: &Arc<Cluster>, group: GroupId, jobs: &mut VecDeque<J
                 });
                 for (job, reply) in jobs.drain(..replies.len().min(jobs.len())).zip(replies) {
                     match &outcome {
-                        Ok(_) => cluster.lanes.answer(job, reply),
+                        Ok(_) => cluster.script_queues.complete(job, reply),
                         Err(error) => fail(cluster, job, error),
                     }
                 }
@@ -192,18 +192,18 @@ async fn commit(cluster: &Arc<Cluster>, group: GroupId, effects: &Effects, is_ho
     }
     let entry = effects.entry();
     if !is_holder {
-        write::wait_turn(cluster, &entry, Instant::now()).await?;
+        write::wait_writable(cluster, &entry, Instant::now()).await?;
     }
     is_committed(&write::execute(cluster, group, &entry).await?)
 }
 
 /// Like [`coordinator::execute`], for a transaction that has unlogged commands.
-pub(crate) async fn execute_together(
+pub(crate) async fn execute_transaction(
     cluster: &Arc<Cluster>,
-    commands: Vec<Words>,
+    commands: Vec<Strings>,
     watched: &[(Vec<u8>, u64)],
     protocol: Protocol,
-) -> Result<(Option<Vec<u8>>, Chores), Error> {
+) -> Result<(Option<Vec<u8>>, Cleanup), Error> {
     let commands = Arc::new(commands);
     let mut keys = keys_of(commands.iter());
     keys.extend(watched.iter().map(|(key, _)| &key[..]));
@@ -216,30 +216,30 @@ pub(crate) async fn execute_together(
         }
         let mut sandbox = Sandbox::new(snapshots, cluster.clock.now_us(), random());
         if watched.iter().any(|(key, version)| sandbox.watch(key) != *version) {
-            return Ok((None, Chores::default()));
+            return Ok((None, Cleanup::default()));
         }
         let (shared, commands) = (Arc::clone(cluster), Arc::clone(&commands));
-        let mut plan = cluster.waits.blocking(move || plan(&shared, sandbox, &commands, protocol)).await?;
+        let mut plan = cluster.runtime.blocking(move || plan(&shared, sandbox, &commands, protocol)).await?;
         plan.is_holder = attempts.is_holder();
         match coordinator::execute(cluster, &plan, true, protocol).await {
-            (None, chores) => coordinator::do_chores(cluster, chores).await,
+            (None, cleanup) => coordinator::run_cleanup(cluster, cleanup).await,
             done => return Ok(done),
         }
         attempts.conflict().await?;
     }
 }
 
-fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Words], protocol: Protocol) -> Result<Plan, Error> {
+fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Strings], protocol: Protocol) -> Result<Plan, Error> {
     let (mut plan, mut bytes) = (Plan::default(), 0);
-    for words in commands {
-        let command = Command::for_client(&slices(words))?;
+    for argv in commands {
+        let command = Command::for_client(&slices(argv))?;
         if command.keys.first == 0 && !command.writes() && !command.is_publish() {
             // A keyless read may need keys outside the sandbox, so the group executes it after the writes so far.
             plan.add_writes(cluster, &sandbox.take_commands())?;
-            plan.add(cluster, words, false)?;
+            plan.add(cluster, argv, false)?;
             continue;
         }
-        let reply = run_command(cluster, &mut sandbox, words)?.encoded(protocol);
+        let reply = run_command(cluster, &mut sandbox, argv)?.encoded(protocol);
         bytes += reply.len();
         if bytes > REPLIES_BYTES_MAX {
             return Err(Error::new("ERR the replies are too long: the transaction has no effect"));
@@ -253,7 +253,7 @@ fn plan(cluster: &Cluster, mut sandbox: Sandbox, commands: &[Words], protocol: P
 /// The retry state of scripts that conflict with other writes.
 struct Attempts<'a> {
     cluster: &'a Arc<Cluster>,
-    keys: BTreeMap<GroupId, Words>,
+    keys: BTreeMap<GroupId, Strings>,
     holds: BTreeMap<GroupId, Hold>,
     first: Instant,
     last: Instant,

@@ -12,9 +12,9 @@ use tokio::sync::oneshot::channel;
 
 /// A handle to the server's Tokio runtime, usable from any thread. Once the server is dropped, its futures never
 /// resolve; the connections that await them are dropped too.
-pub(crate) struct Waits(pub(crate) Handle);
+pub(crate) struct RuntimeHandle(pub(crate) Handle);
 
-impl Waits {
+impl RuntimeHandle {
     pub(crate) async fn sleep(&self, time: Duration) {
         // Poll the timer inside the runtime: elsewhere it would panic when the runtime shuts down.
         self.in_runtime(async move { tokio::time::sleep(time).await }).await;
@@ -64,7 +64,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 }
 
 /// Like [`block_on`], but gives up once `keep_waiting` returns false.
-pub(super) fn block_on_while<T>(future: impl Future<Output = T>, goes_on: impl Fn() -> bool) -> Option<T> {
+pub(super) fn block_on_while<T>(future: impl Future<Output = T>, keep_waiting: impl Fn() -> bool) -> Option<T> {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -75,7 +75,7 @@ pub(super) fn block_on_while<T>(future: impl Future<Output = T>, goes_on: impl F
     loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(result) => return Some(result),
-            Poll::Pending if goes_on() => thread::park_timeout(Duration::from_millis(100)),
+            Poll::Pending if keep_waiting() => thread::park_timeout(Duration::from_millis(100)),
             Poll::Pending => return None,
         }
     }

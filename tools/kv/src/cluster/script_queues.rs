@@ -7,60 +7,60 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::oneshot::Sender;
 
 use crate::resp::reply::Protocol;
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 
-pub(super) type LaneId = u64;
+pub(super) type QueueId = u64;
 
 /// A pending script or other unlogged command.
 pub(super) struct Job {
-    pub(super) words: Words,
-    pub(super) keys: Words,
+    pub(super) argv: Strings,
+    pub(super) keys: Strings,
     pub(super) protocol: Protocol,
     pub(super) reply: Sender<Vec<u8>>,
 }
 
 #[derive(Default)]
-pub(super) struct Lanes(Mutex<State>);
+pub(super) struct ScriptQueues(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    last: LaneId,
-    waiting: HashMap<LaneId, VecDeque<Job>>,
+    last: QueueId,
+    waiting: HashMap<QueueId, VecDeque<Job>>,
     /// Each key's queue, and the number of pending jobs that use the key.
-    keys: HashMap<Vec<u8>, (LaneId, usize)>,
+    keys: HashMap<Vec<u8>, (QueueId, usize)>,
 }
 
-impl Lanes {
+impl ScriptQueues {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("nobody panics with it")
     }
 
     /// Enqueues a job. Returns the queue's id if it is new: the caller must then drain it with [`take`](Self::take).
-    pub(super) fn add(&self, job: Job) -> Option<LaneId> {
+    pub(super) fn add(&self, job: Job) -> Option<QueueId> {
         let state = &mut *self.state();
-        let lanes = job.keys.iter().filter_map(|key| Some(state.keys.get(key)?.0));
-        let joined = lanes.into_iter().find(|lane| state.waiting.contains_key(lane));
+        let queues = job.keys.iter().filter_map(|key| Some(state.keys.get(key)?.0));
+        let joined = queues.into_iter().find(|queue| state.waiting.contains_key(queue));
         state.last += 1;
-        let lane = joined.unwrap_or(state.last);
+        let queue = joined.unwrap_or(state.last);
         for key in &job.keys {
-            let (of, count) = state.keys.entry(key.clone()).or_default();
-            (*of, *count) = (lane, *count + 1);
+            let (key_queue, count) = state.keys.entry(key.clone()).or_default();
+            (*key_queue, *count) = (queue, *count + 1);
         }
-        state.waiting.entry(lane).or_default().push_back(job);
-        joined.is_none().then_some(lane)
+        state.waiting.entry(queue).or_default().push_back(job);
+        joined.is_none().then_some(queue)
     }
 
     /// Appends the queue's jobs to `jobs`. If both are empty, deletes the queue and returns false.
-    pub(super) fn take(&self, lane: LaneId, jobs: &mut VecDeque<Job>) -> bool {
+    pub(super) fn take(&self, queue: QueueId, jobs: &mut VecDeque<Job>) -> bool {
         let mut state = self.state();
-        jobs.append(state.waiting.get_mut(&lane).expect("only this ends a lane"));
+        jobs.append(state.waiting.get_mut(&queue).expect("only this ends a lane"));
         if jobs.is_empty() {
-            state.waiting.remove(&lane);
+            state.waiting.remove(&queue);
         }
         !jobs.is_empty()
     }
 
-    pub(super) fn answer(&self, job: Job, reply: Vec<u8>) {
+    pub(super) fn complete(&self, job: Job, reply: Vec<u8>) {
         let mut state = self.state();
         for key in &job.keys {
             let (_, count) = state.keys.get_mut(key).expect("the job has counted it");

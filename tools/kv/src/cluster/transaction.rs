@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use synod::GroupId;
 
 use crate::machine::Machine;
-use crate::machine::two_phase::{Act, Decision, Ledger, Order, Told, TransactionId};
+use crate::machine::two_phase::{Action, Decision, TransactionId, TwoPhaseMessage, TwoPhaseResult, TwoPhaseState};
 use crate::resp::reply::Protocol;
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 
 /// The time from a transaction's start to its commit deadline.
 const TIME_MS: u64 = 60_000;
@@ -22,7 +22,7 @@ pub(crate) type Proposal = (GroupId, Vec<u8>);
 /// One group's part of a transaction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Part {
-    pub(crate) commands: Vec<Words>,
+    pub(crate) commands: Vec<Strings>,
     /// Keys that must still have these versions.
     pub(crate) watched: Vec<(Vec<u8>, u64)>,
 }
@@ -45,7 +45,7 @@ pub(crate) enum Outcome {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Propose the next entries.
-    Go,
+    Continue,
     /// Retry the same entry shortly: another transaction has locked a key, or the proposal was rejected.
     Wait,
     /// The outcome is final. Only the [`Cleanup`] remains.
@@ -62,7 +62,7 @@ pub(crate) struct Transaction {
     parts: Vec<(GroupId, Part)>,
     replies: Vec<Vec<Vec<u8>>>,
     /// A response was lost, so the home must resolve the outcome.
-    asks: bool,
+    is_in_doubt: bool,
     /// All parts are proposed in parallel.
     is_staged: bool,
 }
@@ -84,13 +84,13 @@ impl Transaction {
             protocol,
             parts,
             replies: Vec::new(),
-            asks: false,
+            is_in_doubt: false,
             is_staged: false,
         }
     }
 
-    fn order(&self, act: Act) -> Order {
-        Order { id: self.id, until_ms: self.until_ms, is_strict: self.is_strict, act }
+    fn message(&self, action: Action) -> TwoPhaseMessage {
+        TwoPhaseMessage { id: self.id, until_ms: self.until_ms, is_strict: self.is_strict, action }
     }
 
     fn home(&self) -> GroupId {
@@ -98,7 +98,7 @@ impl Transaction {
     }
 
     /// The participants other than the home.
-    fn others(&self) -> impl Iterator<Item = GroupId> {
+    fn participants(&self) -> impl Iterator<Item = GroupId> {
         self.parts.iter().map(|(group, _)| *group).filter(|group| *group != self.home())
     }
 
@@ -109,20 +109,20 @@ impl Transaction {
 
     /// The entries to propose now, concurrently.
     pub(crate) fn proposals(&self) -> Vec<Proposal> {
-        if self.asks {
-            let act = if self.is_staged { Act::Decide { is_committed: false } } else { Act::Ask };
-            return vec![(self.home(), entry(&self.order(act)))];
+        if self.is_in_doubt {
+            let action = if self.is_staged { Action::Decide { is_committed: false } } else { Action::Resolve };
+            return vec![(self.home(), entry(&self.message(action)))];
         }
         let proposal = |(group, part): &(GroupId, Part)| {
             let home = self.home();
-            let act = match (self.is_staged, *group == home) {
-                (true, true) => Act::Stage { home, others: self.others().collect() },
-                (true, false) => Act::Stage { home, others: Vec::new() },
-                (false, true) => Act::Commit { others: self.others().collect() },
-                (false, false) => Act::Prepare { home },
+            let action = match (self.is_staged, *group == home) {
+                (true, true) => Action::Stage { home, participants: self.participants().collect() },
+                (true, false) => Action::Stage { home, participants: Vec::new() },
+                (false, true) => Action::Commit { participants: self.participants().collect() },
+                (false, false) => Action::Prepare { home },
             };
             let watched: Vec<(&[u8], u64)> = part.watched.iter().map(|(key, version)| (&key[..], *version)).collect();
-            (*group, Machine::part(&self.order(act), &part.commands, &watched, self.protocol))
+            (*group, Machine::part(&self.message(action), &part.commands, &watched, self.protocol))
         };
         self.parts[self.replies.len()..]
             .iter()
@@ -132,106 +132,112 @@ impl Transaction {
     }
 
     /// Handles the responses to the last [`proposals`](Self::proposals). `None` is an unknown outcome.
-    pub(crate) fn told(&mut self, mut told: Vec<Option<Told>>) -> Step {
+    pub(crate) fn on_results(&mut self, mut results: Vec<Option<TwoPhaseResult>>) -> Step {
         if !self.is_staged {
-            return self.told_one(told.pop().flatten());
+            return self.on_single_result(results.pop().flatten());
         }
-        if self.asks {
+        if self.is_in_doubt {
             // If recovery has committed the transaction meanwhile, a part's replies are lost.
-            return Step::End(if told == [Some(Told::Aborted)] { Outcome::Aborted } else { Outcome::Unknown });
+            return Step::End(if results == [Some(TwoPhaseResult::Aborted)] {
+                Outcome::Aborted
+            } else {
+                Outcome::Unknown
+            });
         }
         let mut replies = Vec::new();
-        for told in told.into_iter().flatten() {
+        for result in results.into_iter().flatten() {
             // One part that will never be staged aborts the transaction.
-            match told {
-                Told::Done(of_part) => replies.push(of_part),
-                Told::Changed => return Step::End(Outcome::Changed),
-                Told::Failed(reply) => return Step::End(Outcome::Failed(reply)),
+            match result {
+                TwoPhaseResult::Done(part_replies) => replies.push(part_replies),
+                TwoPhaseResult::Changed => return Step::End(Outcome::Changed),
+                TwoPhaseResult::Failed(reply) => return Step::End(Outcome::Failed(reply)),
                 _ => return Step::End(Outcome::Aborted),
             }
         }
-        self.asks = replies.len() < self.parts.len();
-        if self.asks { Step::Go } else { Step::End(Outcome::Done(replies)) }
+        self.is_in_doubt = replies.len() < self.parts.len();
+        if self.is_in_doubt { Step::Continue } else { Step::End(Outcome::Done(replies)) }
     }
 
-    fn told_one(&mut self, told: Option<Told>) -> Step {
+    fn on_single_result(&mut self, result: Option<TwoPhaseResult>) -> Step {
         let commits = self.replies.len() + 1 == self.parts.len();
-        match told {
-            Some(Told::Done(replies)) => {
+        match result {
+            Some(TwoPhaseResult::Done(replies)) => {
                 self.replies.push(replies);
-                if commits { Step::End(Outcome::Done(self.replies.clone())) } else { Step::Go }
+                if commits { Step::End(Outcome::Done(self.replies.clone())) } else { Step::Continue }
             }
-            Some(Told::Locked) => Step::Wait,
-            Some(Told::Changed) => Step::End(Outcome::Changed),
-            Some(Told::Failed(reply)) => Step::End(Outcome::Failed(reply)),
-            Some(Told::Aborted) => Step::End(Outcome::Aborted),
-            None if commits && !self.asks => {
-                self.asks = true;
-                Step::Go
+            Some(TwoPhaseResult::Locked) => Step::Wait,
+            Some(TwoPhaseResult::Changed) => Step::End(Outcome::Changed),
+            Some(TwoPhaseResult::Failed(reply)) => Step::End(Outcome::Failed(reply)),
+            Some(TwoPhaseResult::Aborted) => Step::End(Outcome::Aborted),
+            None if commits && !self.is_in_doubt => {
+                self.is_in_doubt = true;
+                Step::Continue
             }
-            None | Some(Told::Forgotten | Told::Undecided) if commits => Step::End(Outcome::Unknown),
-            None | Some(Told::Forgotten | Told::Undecided) => Step::End(Outcome::Aborted),
+            None | Some(TwoPhaseResult::Forgotten | TwoPhaseResult::Undecided) if commits => {
+                Step::End(Outcome::Unknown)
+            }
+            None | Some(TwoPhaseResult::Forgotten | TwoPhaseResult::Undecided) => Step::End(Outcome::Aborted),
         }
     }
 
     /// The outcome if the caller stops retrying.
     pub(crate) fn give_up(&self) -> Outcome {
-        if self.asks { Outcome::Unknown } else { Outcome::Aborted }
+        if self.is_in_doubt { Outcome::Unknown } else { Outcome::Aborted }
     }
 
     /// The cleanup after `outcome`. If the caller does not run it, the groups' leaders do so later.
-    pub(crate) fn chores(&self, outcome: &Outcome) -> Chores {
+    pub(crate) fn cleanup(&self, outcome: &Outcome) -> Cleanup {
         if *outcome == Outcome::Unknown || self.parts.is_empty() {
-            return Chores::default();
+            return Cleanup::default();
         }
         let is_committed = matches!(outcome, Outcome::Done(_));
-        let decides = self.is_staged.then(|| (self.home(), Act::Decide { is_committed }));
+        let decides = self.is_staged.then(|| (self.home(), Action::Decide { is_committed }));
         // The last part that was proposed may be prepared, even though its response was lost.
         let begun = if self.is_staged { usize::MAX } else { self.replies.len() + 1 };
-        let finishes = self.others().take(begun).map(|group| (group, Act::Finish { is_committed }));
+        let finishes = self.participants().take(begun).map(|group| (group, Action::Finish { is_committed }));
         // Once a part has refused to stage, no late entry can commit, so the abort record can be deleted too.
-        let is_over = is_committed || self.is_staged && !self.asks;
-        let settles = is_over.then(|| (self.home(), Act::Settle { is_forgotten: true }));
-        let left = decides.into_iter().chain(finishes).chain(settles).collect();
-        Chores { id: self.id, until_ms: self.until_ms, asker: 0, left }
+        let is_over = is_committed || self.is_staged && !self.is_in_doubt;
+        let completes = is_over.then(|| (self.home(), Action::Complete { is_forgotten: true }));
+        let remaining = decides.into_iter().chain(finishes).chain(completes).collect();
+        Cleanup { id: self.id, until_ms: self.until_ms, found_in: 0, remaining }
     }
 }
 
-fn entry(order: &Order) -> Vec<u8> {
-    Machine::part(order, &[], &[], Protocol::Two)
+fn entry(message: &TwoPhaseMessage) -> Vec<u8> {
+    Machine::part(message, &[], &[], Protocol::Two)
 }
 
 /// The entries that release a transaction's locks and delete its record. After an entry with an unknown outcome, the
 /// rest is left to recovery by the groups' leaders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Chores {
+pub(crate) struct Cleanup {
     id: TransactionId,
     until_ms: u64,
     /// During recovery: the group in which the unfinished transaction was found.
-    asker: GroupId,
-    left: VecDeque<(GroupId, Act)>,
+    found_in: GroupId,
+    remaining: VecDeque<(GroupId, Action)>,
 }
 
-impl Chores {
+impl Cleanup {
     /// The recovery work for each unfinished transaction in `group`, in case its coordinator has failed.
-    pub(crate) fn of(group: GroupId, ledger: &Ledger) -> Vec<Self> {
-        let prepared = ledger.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
+    pub(crate) fn of(group: GroupId, two_phase: &TwoPhaseState) -> Vec<Self> {
+        let prepared = two_phase.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
             id: *id,
             until_ms: part.until_ms,
-            asker: group,
-            left: [(part.home, Act::Ask)].into(),
+            found_in: group,
+            remaining: [(part.home, Action::Resolve)].into(),
         });
-        let committed = ledger.decided.iter().filter_map(|(id, decision)| {
-            let Decision::Committed { others, until_ms, .. } = decision else { return None };
-            let finished = others.iter().map(|group| (*group, Act::Finish { is_committed: true }));
-            let left = finished.chain([(group, Act::Settle { is_forgotten: false })]).collect();
-            (!others.is_empty()).then_some(Self { id: *id, until_ms: *until_ms, asker: group, left })
+        let committed = two_phase.decided.iter().filter_map(|(id, decision)| {
+            let Decision::Committed { participants, until_ms, .. } = decision else { return None };
+            let finished = participants.iter().map(|group| (*group, Action::Finish { is_committed: true }));
+            let remaining = finished.chain([(group, Action::Complete { is_forgotten: false })]).collect();
+            (!participants.is_empty()).then_some(Self { id: *id, until_ms: *until_ms, found_in: group, remaining })
         });
-        let staged = ledger.decided.iter().filter_map(|(id, decision)| {
-            let Decision::Staged { others, until_ms } = decision else { return None };
-            let probes = others.iter().map(|group| (*group, Act::Probe));
-            let left = probes.chain([(group, Act::Decide { is_committed: true })]).collect();
-            Some(Self { id: *id, until_ms: *until_ms, asker: group, left })
+        let staged = two_phase.decided.iter().filter_map(|(id, decision)| {
+            let Decision::Staged { participants, until_ms } = decision else { return None };
+            let probes = participants.iter().map(|group| (*group, Action::Probe));
+            let remaining = probes.chain([(group, Action::Decide { is_committed: true })]).collect();
+            Some(Self { id: *id, until_ms: *until_ms, found_in: group, remaining })
         });
         prepared.chain(staged).chain(committed).collect()
     }
@@ -242,33 +248,36 @@ impl Chores {
 
     /// The next entry to propose.
     pub(crate) fn proposal(&self) -> Option<Proposal> {
-        self.left.front().map(|next| self.proposal_of(next))
+        self.remaining.front().map(|next| self.proposal_of(next))
     }
 
     /// The leading `Finish` entries, which can run concurrently, so that an unavailable group blocks no other. Includes
     /// a decision to abort, which precedes them only when the abort is certain.
     pub(crate) fn finishes(&self) -> Vec<Proposal> {
-        self.left
+        self.remaining
             .iter()
-            .take_while(|(_, act)| matches!(act, Act::Finish { .. } | Act::Decide { is_committed: false }))
+            .take_while(|(_, action)| matches!(action, Action::Finish { .. } | Action::Decide { is_committed: false }))
             .map(|next| self.proposal_of(next))
             .collect()
     }
 
-    fn proposal_of(&self, (group, act): &(GroupId, Act)) -> Proposal {
-        (*group, entry(&Order { id: self.id, until_ms: self.until_ms, is_strict: false, act: act.clone() }))
+    fn proposal_of(&self, (group, action): &(GroupId, Action)) -> Proposal {
+        (
+            *group,
+            entry(&TwoPhaseMessage { id: self.id, until_ms: self.until_ms, is_strict: false, action: action.clone() }),
+        )
     }
 
     /// Handles the response to the next entry. `None` is an unknown outcome.
-    pub(crate) fn told(&mut self, told: Option<&Told>) {
-        match (self.left.pop_front(), told) {
-            (_, None | Some(Told::Undecided)) => self.left.clear(),
-            (Some((_, Act::Probe)), Some(Told::Aborted | Told::Forgotten)) => {
-                self.left = [(self.asker, Act::Decide { is_committed: false })].into();
+    pub(crate) fn on_result(&mut self, result: Option<&TwoPhaseResult>) {
+        match (self.remaining.pop_front(), result) {
+            (_, None | Some(TwoPhaseResult::Undecided)) => self.remaining.clear(),
+            (Some((_, Action::Probe)), Some(TwoPhaseResult::Aborted | TwoPhaseResult::Forgotten)) => {
+                self.remaining = [(self.found_in, Action::Decide { is_committed: false })].into();
             }
-            (Some((_, Act::Ask)), Some(told)) => {
-                let is_committed = matches!(told, Told::Done(_));
-                self.left.push_back((self.asker, Act::Finish { is_committed }));
+            (Some((_, Action::Resolve)), Some(result)) => {
+                let is_committed = matches!(result, TwoPhaseResult::Done(_));
+                self.remaining.push_back((self.found_in, Action::Finish { is_committed }));
             }
             _ => {}
         }

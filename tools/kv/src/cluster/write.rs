@@ -16,7 +16,7 @@ use super::requests::{self, Query, Request, lacks_group};
 use super::runtime::until;
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, RETRY_PAUSE, TIMEOUT, batcher};
 use crate::machine::entry::ENTRY_BYTES_MAX;
-use crate::machine::parked::PARKED_ANSWER;
+use crate::machine::parked::PARKED_MARKER;
 use crate::machine::{Machine, is_locked};
 use crate::resp::Error;
 
@@ -40,7 +40,7 @@ pub(crate) enum Failure {
     /// The entry may take effect, at most once.
     Unknown(String),
     /// The entry took effect, but its reply was lost.
-    AnswerLost,
+    ReplyLost,
 }
 
 impl From<Failure> for Error {
@@ -48,12 +48,12 @@ impl From<Failure> for Error {
         match failure {
             Failure::Rejected(error) => error,
             Failure::Unknown(why) => Self::coded("ERR the outcome is unknown:", why),
-            Failure::AnswerLost => Self::new("ERR it was done, but its reply is lost"),
+            Failure::ReplyLost => Self::new("ERR it was done, but its reply is lost"),
         }
     }
 }
 
-pub(crate) type Answer = Result<Vec<u8>, Failure>;
+pub(crate) type WriteResult = Result<Vec<u8>, Failure>;
 
 fn rejected(group: GroupId, rejection: Rejection) -> Failure {
     Failure::Rejected(match rejection {
@@ -82,55 +82,55 @@ pub(crate) fn must_wait(cluster: &Cluster, entry: &[u8]) -> bool {
 }
 
 /// Waits until no hold covers the entry's keys and the cluster clock is ready.
-pub(crate) async fn wait_turn(cluster: &Cluster, entry: &[u8], since: Instant) -> Result<(), Error> {
+pub(crate) async fn wait_writable(cluster: &Cluster, entry: &[u8], since: Instant) -> Result<(), Error> {
     if cluster.holds.is_any() {
-        cluster.holds.wait(&cluster.waits, &Machine::keys_of(entry)).await;
+        cluster.holds.wait(&cluster.runtime, &Machine::keys_of(entry)).await;
     }
     cluster.wait_clock(since).await
 }
 
 /// Commits [stamped](stamp) entries in order, each at most once.
-pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<Answer> {
+pub(super) async fn submit(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<WriteResult> {
     let failure = match cluster.handle.submit_batch(group, entries.clone(), TIMEOUT).await {
         Ok(done) => {
-            let mut answers = Vec::with_capacity(entries.len());
-            for (index, answer) in (done.committed.first_index..).zip(done.answers) {
-                answers.push(match answer {
-                    Some(answer) if answer == PARKED_ANSWER => Box::pin(fetch_parked(cluster, group, index)).await,
-                    answer => answer.ok_or(Failure::AnswerLost),
+            let mut results = Vec::with_capacity(entries.len());
+            for (index, result) in (done.committed.first_index..).zip(done.answers) {
+                results.push(match result {
+                    Some(result) if result == PARKED_MARKER => Box::pin(fetch_parked(cluster, group, index)).await,
+                    result => result.ok_or(Failure::ReplyLost),
                 });
             }
-            return answers;
+            return results;
         }
         Err(SubmitError::NeedsUpgrade(_) | SubmitError::Rejected(Rejection::TooLarge)) => {
             return Box::pin(send_each(cluster, group, entries)).await;
         }
         Err(SubmitError::Rejected(rejection)) => rejected(group, rejection),
-        Err(SubmitError::AnswerLost(_)) => Failure::AnswerLost,
+        Err(SubmitError::AnswerLost(_)) => Failure::ReplyLost,
         Err(_) => Failure::Unknown("no quorum has confirmed it in time".into()),
     };
     vec![Err(failure); entries.len()]
 }
 
-async fn fetch_parked(cluster: &Arc<Cluster>, group: GroupId, index: u64) -> Answer {
-    requests::ask(cluster, group, Query::Parked { index }).await.or(Err(Failure::AnswerLost))
+async fn fetch_parked(cluster: &Arc<Cluster>, group: GroupId, index: u64) -> WriteResult {
+    requests::query_any(cluster, group, Query::Parked { index }).await.or(Err(Failure::ReplyLost))
 }
 
-async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<Answer> {
-    let mut answers: Vec<Answer> = Vec::new();
+async fn send_each(cluster: &Arc<Cluster>, group: GroupId, entries: &Entries) -> Vec<WriteResult> {
+    let mut results: Vec<WriteResult> = Vec::new();
     for entry in entries.iter() {
-        answers.push(match answers.last() {
+        results.push(match results.last() {
             // After one entry has timed out, fail the rest without waiting again.
             Some(Err(Failure::Rejected(_) | Failure::Unknown(_))) => Err(Failure::Rejected(NO_LEADER)),
             _ => send_to_leader(cluster, group, entry.to_vec()).await,
         });
     }
-    answers
+    results
 }
 
 /// Sends an entry to the current leader, and retries until a reply arrives or the timeout expires.
-async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
-    let _number = (!Machine::is_numbered(&entry)).then(|| cluster.numbers.give(&mut entry));
+async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
+    let _request_id = (!Machine::has_request_id(&entry)).then(|| cluster.request_ids.assign(&mut entry));
     Machine::unmark_remote(&mut entry);
     let (begin, mut failure) = (Instant::now(), Failure::Rejected(NO_LEADER));
     while begin.elapsed() < TIMEOUT {
@@ -139,29 +139,29 @@ async fn send_to_leader(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u
             // heartbeats queue behind large entries: a retry would discard the response and add to the load.
             let is_over = async {
                 while begin.elapsed() < 2 * TIMEOUT && cluster.leader(group).await.is_none_or(|now| now == leader) {
-                    cluster.waits.sleep(LEADER_PERIOD).await;
+                    cluster.runtime.sleep(LEADER_PERIOD).await;
                 }
             };
-            let answer = until(is_over, propose_at(cluster, leader, group, &entry)).await;
-            match answer.unwrap_or_else(|| Err(Failure::Unknown(format!("node {leader} has not answered")))) {
-                Ok(answer) => return Ok(answer),
+            let result = until(is_over, propose_at(cluster, leader, group, &entry)).await;
+            match result.unwrap_or_else(|| Err(Failure::Unknown(format!("node {leader} has not answered")))) {
+                Ok(result) => return Ok(result),
                 Err(Failure::Rejected(_)) if !matches!(failure, Failure::Rejected(_)) => {}
                 Err(newer) => failure = newer,
             }
         }
-        cluster.waits.sleep(RETRY_PAUSE).await;
+        cluster.runtime.sleep(RETRY_PAUSE).await;
     }
     Err(failure)
 }
 
-async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry: &[u8]) -> Answer {
+async fn propose_at(cluster: &Arc<Cluster>, node: NodeId, group: GroupId, entry: &[u8]) -> WriteResult {
     if node == cluster.handle.node() {
         return propose_here(cluster, group, entry).await;
     }
     match requests::call(cluster, node, &Request::Group(group, Query::Propose(entry.to_vec())), 2 * TIMEOUT).await {
-        Ok(Ok(answer)) => answer,
+        Ok(Ok(result)) => result,
         Ok(Err(error)) => Err(Failure::Unknown(error.0.into_owned())),
-        Err(CallError::NeedsUpgrade) => cluster.legacy.execute(&cluster.waits, node, group, entry).await,
+        Err(CallError::NeedsUpgrade) => cluster.legacy.execute(&cluster.runtime, node, group, entry).await,
         Err(error @ CallError::NoResponse) => Err(Failure::Unknown(format!("node {node}: {error}"))),
         Err(error) => {
             Err(Failure::Rejected(Error::coded("CLUSTERDOWN", format_args!("node {node}, which leads: {error}"))))
@@ -174,9 +174,9 @@ pub(super) fn propose_here(
     cluster: &Cluster,
     group: GroupId,
     entry: &[u8],
-) -> impl Future<Output = Answer> + Send + use<> {
+) -> impl Future<Output = WriteResult> + Send + use<> {
     cluster.handle.execute(group, entry).map(move |outcome| match outcome {
-        Ok(executed) => executed.answer.ok_or(Failure::AnswerLost),
+        Ok(executed) => executed.answer.ok_or(Failure::ReplyLost),
         Err(ProposeError::Rejected(rejection)) => Err(rejected(group, rejection)),
         Err(ProposeError::Superseded) => Err(Failure::Rejected(Error::new("TRYAGAIN the leader has changed"))),
         Err(error) => Err(Failure::Unknown(error.to_string())),
@@ -184,7 +184,7 @@ pub(super) fn propose_here(
 }
 
 /// Commits one entry, at most once.
-pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>) -> Answer {
+pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>) -> WriteResult {
     if entry.len() > ENTRY_BYTES_MAX {
         return Err(Failure::Rejected(TOO_LONG));
     }
@@ -193,32 +193,32 @@ pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>)
 }
 
 /// Like [`once`], but retries while a transaction has locked a key.
-pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]) -> Answer {
+pub(crate) async fn execute(cluster: &Arc<Cluster>, group: GroupId, entry: &[u8]) -> WriteResult {
     let begin = Instant::now();
     loop {
         match once(cluster, group, entry.to_vec()).await? {
-            answer if !is_locked(&answer) => return Ok(answer),
+            result if !is_locked(&result) => return Ok(result),
             _ if begin.elapsed() > TIMEOUT => return Err(Failure::Rejected(LOCKED_TOO_LONG)),
-            _ => cluster.waits.sleep(LOCKED_PAUSE).await,
+            _ => cluster.runtime.sleep(LOCKED_PAUSE).await,
         }
     }
 }
 
 /// Like [`execute`], for an entry whose reply must not be lost, such as a popped element. The group caches the reply,
 /// in checkpoints too, and the entry is retried until the reply arrives.
-pub(super) async fn execute_for_answer(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> Answer {
-    let (_number, begin) = (cluster.numbers.give(&mut entry), Instant::now());
-    let mut doubt = None;
+pub(super) async fn execute_until_reply(cluster: &Arc<Cluster>, group: GroupId, mut entry: Vec<u8>) -> WriteResult {
+    let (_request_id, begin) = (cluster.request_ids.assign(&mut entry), Instant::now());
+    let mut unknown = None;
     loop {
         match execute(cluster, group, &entry).await {
-            Err(Failure::Rejected(_)) if doubt.is_some() => {}
-            Err(failure @ (Failure::Unknown(_) | Failure::AnswerLost)) => doubt = Some(failure),
-            answer => return answer,
+            Err(Failure::Rejected(_)) if unknown.is_some() => {}
+            Err(failure @ (Failure::Unknown(_) | Failure::ReplyLost)) => unknown = Some(failure),
+            result => return result,
         }
-        if let Some(doubt) = doubt.take_if(|_| begin.elapsed() > LONG_TIMEOUT || cluster.is_stopping()) {
-            return Err(doubt);
+        if let Some(unknown) = unknown.take_if(|_| begin.elapsed() > LONG_TIMEOUT || cluster.is_stopping()) {
+            return Err(unknown);
         }
-        cluster.waits.sleep(RETRY_PAUSE).await;
+        cluster.runtime.sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -264,12 +264,12 @@ impl Pipeline {
     /// Commits all writes, and passes their replies to `on_reply` in order.
     pub(crate) async fn flush(&mut self, cluster: &Arc<Cluster>, mut on_reply: impl FnMut(Result<Vec<u8>, Error>)) {
         if let [batch] = &self.batches[..] {
-            batch.commit(cluster).await.into_iter().for_each(|answer| on_reply(answer.map_err(Error::from)));
+            batch.commit(cluster).await.into_iter().for_each(|result| on_reply(result.map_err(Error::from)));
         } else {
             let commits: Vec<_> = self.batches.iter().map(|batch| batch.commit(cluster)).collect();
-            let mut answers: Vec<_> = join_all(commits).await.into_iter().map(Vec::into_iter).collect();
-            let in_order = self.order.iter().filter_map(|at| answers[usize::from(*at)].next());
-            in_order.for_each(|answer| on_reply(answer.map_err(Error::from)));
+            let mut results: Vec<_> = join_all(commits).await.into_iter().map(Vec::into_iter).collect();
+            let in_order = self.order.iter().filter_map(|at| results[usize::from(*at)].next());
+            in_order.for_each(|result| on_reply(result.map_err(Error::from)));
         }
         self.batches.clear();
         self.order.clear();
@@ -277,21 +277,21 @@ impl Pipeline {
 }
 
 impl Batch {
-    async fn commit(&self, cluster: &Arc<Cluster>) -> Vec<Answer> {
-        let mut answers = batcher::write(cluster, self.group, &self.entries, self.bytes).await;
-        let was_locked = |answer: &Answer| answer.as_deref().is_ok_and(is_locked);
+    async fn commit(&self, cluster: &Arc<Cluster>) -> Vec<WriteResult> {
+        let mut results = batcher::write(cluster, self.group, &self.entries, self.bytes).await;
+        let was_locked = |result: &WriteResult| result.as_deref().is_ok_and(is_locked);
         // Only a trailing run of writes that hit a lock can be retried without reordering.
-        let repeated = answers.iter().rposition(|answer| !was_locked(answer)).map_or(0, |last| last + 1);
-        for answer in answers[..repeated].iter_mut().filter(|answer| was_locked(answer)) {
+        let repeated = results.iter().rposition(|result| !was_locked(result)).map_or(0, |last| last + 1);
+        for result in results[..repeated].iter_mut().filter(|result| was_locked(result)) {
             let error = Error::new("TRYAGAIN a transaction has locked the key, and later commands have taken effect");
-            *answer = Err(Failure::Rejected(error));
+            *result = Err(Failure::Rejected(error));
         }
         for (at, entry) in self.entries.iter().enumerate().skip(repeated) {
-            answers[at] = match at > repeated && answers[at - 1].is_err() {
+            results[at] = match at > repeated && results[at - 1].is_err() {
                 true => Err(Failure::Rejected(LOCKED_TOO_LONG)),
                 false => Box::pin(execute(cluster, self.group, entry)).await,
             };
         }
-        answers
+        results
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Answer, Args, Command, Error, Keys, TWO, free, lists, unlogged, write};
+use super::{Args, Command, CommandResult, Error, Keys, TWO, free, lists, unlogged, write};
 use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -37,7 +37,7 @@ pub(crate) struct Pop<'a, 'b> {
 }
 
 fn timeout(text: &[u8]) -> Result<Option<Duration>, Error> {
-    let seconds = number::real(text).ok_or(Error::new("ERR timeout is not a float or out of range"))?;
+    let seconds = number::float(text).ok_or(Error::new("ERR timeout is not a float or out of range"))?;
     if seconds < 0.0 {
         return Err(Error::new("ERR timeout is negative"));
     }
@@ -62,7 +62,7 @@ impl<'a, 'b> Pop<'a, 'b> {
     }
 
     /// The logged command that pops from `key`.
-    pub(crate) fn words_for<'k>(&self, key: &'k [u8]) -> Vec<&'k [u8]>
+    pub(crate) fn argv_for<'k>(&self, key: &'k [u8]) -> Vec<&'k [u8]>
     where
         'b: 'k,
     {
@@ -77,7 +77,7 @@ impl<'a, 'b> Pop<'a, 'b> {
             Reply::List(mut pair) if pair.len() == 2 => {
                 // RESP2 encodes scores as strings.
                 if let Reply::Bytes(score) = &pair[1] {
-                    pair[1] = Reply::Real(number::real(score)?);
+                    pair[1] = Reply::Real(number::float(score)?);
                 }
                 Some(Reply::List([vec![Reply::bytes(key)], pair].concat()))
             }
@@ -99,12 +99,12 @@ impl<'a, 'b> Pop<'a, 'b> {
     }
 }
 
-fn at_once(store: &mut Store, name: &'static str, args: Args<'_, '_>) -> Answer {
+fn at_once(store: &mut Store, name: &'static str, args: Args<'_, '_>) -> CommandResult {
     let pop = Pop::parse(name, args)?;
     let Some(key) = pop.sources.iter().find(|key| store.item(key).is_some()) else {
         return Ok(if pop.destination.is_empty() { Reply::NoList } else { Reply::Nothing });
     };
-    let words = pop.words_for(key);
-    let popped = Command::of(&words)?.execute(store, &words[1..])?;
+    let argv = pop.argv_for(key);
+    let popped = Command::of(&argv)?.execute(store, &argv[1..])?;
     Ok(pop.reply(key, popped).expect("no collection is empty"))
 }

@@ -2,7 +2,7 @@
 
 use super::options::Scan;
 use super::strings::sum;
-use super::{Args, Command, Error, ONE, free, read, real, whole, write};
+use super::{Args, Command, Error, ONE, float, free, integer, read, write};
 use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -39,19 +39,19 @@ pub(super) const COMMANDS: &[Command] = &[
     read("hvals", 2, ONE, |store, args| each(store, args, |_, value| vec![Reply::bytes(value)]).map(Reply::List)),
     read("hgetall", 2, ONE, |store, args| each(store, args, pair).map(Reply::Map)),
     write("hincrby", 4, ONE, |store, args| {
-        let more = whole(args[2])?;
+        let more = integer(args[2])?;
         let old = field(store, args)?
-            .map_or(Ok(0), |text| number::whole(&text).ok_or(Error::new("ERR hash value is not an integer")))?;
+            .map_or(Ok(0), |text| number::integer(&text).ok_or(Error::new("ERR hash value is not an integer")))?;
         let sum = old.checked_add(more).ok_or(Error::OVERFLOW)?;
         store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], sum.to_string().as_bytes()))?;
         Ok(Reply::Whole(sum))
     }),
     write("hincrbyfloat", 4, ONE, |store, args| {
-        if !real(args[2])?.is_finite() {
+        if !float(args[2])?.is_finite() {
             return Err(Error::new("ERR value is NaN or Infinity"));
         }
         let old = field(store, args)?.unwrap_or_else(|| b"0".into());
-        number::real(&old).ok_or(Error::new("ERR hash value is not a float"))?;
+        number::float(&old).ok_or(Error::new("ERR hash value is not a float"))?;
         let sum = sum(&old, args[2])?;
         store.edit(args[0], |hash: &mut Hash| hash.insert(args[1], &sum))?;
         Ok(Reply::Bytes(sum))
@@ -61,7 +61,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let hash = store.read::<Hash>(args[0])?;
         let (next, found) = hash.scan(scan.from, scan.count);
         let wanted = found.into_iter().filter(|(field, _)| scan.wants(field));
-        Ok(Scan::answer(next, wanted.flat_map(|(field, value)| pair(field, value)).collect()))
+        Ok(Scan::reply(next, wanted.flat_map(|(field, value)| pair(field, value)).collect()))
     }),
 ];
 
@@ -73,9 +73,9 @@ fn field(store: &Store, args: Args<'_, '_>) -> Result<Option<Vec<u8>>, Error> {
     Ok(store.read::<Hash>(args[0])?.get(args[1]).map(<[u8]>::to_vec))
 }
 
-fn each(store: &Store, args: Args<'_, '_>, told: fn(&[u8], &[u8]) -> Vec<Reply>) -> Result<Vec<Reply>, Error> {
+fn each(store: &Store, args: Args<'_, '_>, to_replies: fn(&[u8], &[u8]) -> Vec<Reply>) -> Result<Vec<Reply>, Error> {
     let hash = store.read::<Hash>(args[0])?;
-    Ok(hash.iter().flat_map(|(field, value)| told(field, value)).collect())
+    Ok(hash.iter().flat_map(|(field, value)| to_replies(field, value)).collect())
 }
 
 /// Sets fields, and returns how many are new.

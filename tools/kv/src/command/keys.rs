@@ -1,8 +1,8 @@
 //! Commands for keys of any type.
 
 use super::options::{Scan, Unit};
-use super::{ALL, Answer, Args, Command, Error, NONE, ONE, TWO, free, is, read, read_at};
-use crate::command::pattern::fits;
+use super::{ALL, Args, Command, CommandResult, Error, NONE, ONE, TWO, free, is, read, read_at};
+use crate::command::pattern::is_match;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::keyspace::ItemRef;
@@ -13,10 +13,10 @@ pub(super) const COMMANDS: &[Command] = &[
     read("exists", -2, ALL, count),
     read("touch", -2, ALL, count),
     read("type", 2, ONE, |store, args| Ok(Reply::Word(store.item(args[0]).map_or("none", |item| item.kind.name())))),
-    free("expire", -3, ONE, |store, args| keep(store, args, "ex", "expire")),
-    free("pexpire", -3, ONE, |store, args| keep(store, args, "px", "pexpire")),
-    free("expireat", -3, ONE, |store, args| keep(store, args, "exat", "expireat")),
-    free("pexpireat", -3, ONE, |store, args| keep(store, args, "pxat", "pexpireat")),
+    free("expire", -3, ONE, |store, args| expire(store, args, "ex", "expire")),
+    free("pexpire", -3, ONE, |store, args| expire(store, args, "px", "pexpire")),
+    free("expireat", -3, ONE, |store, args| expire(store, args, "exat", "expireat")),
+    free("pexpireat", -3, ONE, |store, args| expire(store, args, "pxat", "pexpireat")),
     read_at("ttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| (ms.saturating_sub(now_ms) + 500) / 1000))),
     read_at("pttl", |store, now_ms, args| Ok(deadline(store, args[0], |ms| ms.saturating_sub(now_ms)))),
     read("expiretime", 2, ONE, |store, args| Ok(deadline(store, args[0], |ms| ms / 1000))),
@@ -24,7 +24,7 @@ pub(super) const COMMANDS: &[Command] = &[
     free("persist", 2, ONE, |store, args| {
         let ends = store.item(args[0]).is_some_and(|item| item.deadline_ms.is_some());
         if ends {
-            store.keep_until(args[0], None);
+            store.set_deadline(args[0], None);
         }
         Ok(Reply::is(ends))
     }),
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
     read("scan", -2, NONE, scan),
     read("keys", 2, NONE, |store, args| {
-        let found = store.keys_from(0).filter(|key| fits(args[0], key));
+        let found = store.keys_from(0).filter(|key| is_match(args[0], key));
         Ok(Reply::List(found.map(Reply::bytes).collect()))
     }),
     read("dbsize", 1, NONE, |store, _| Ok(Reply::count(store.len()))),
@@ -51,21 +51,21 @@ pub(super) const COMMANDS: &[Command] = &[
     free("flushall", -1, NONE, flush),
 ];
 
-fn delete(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn delete(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     Ok(Reply::count(args.iter().filter(|key| store.remove(key)).count()))
 }
 
-fn count(store: &Store, args: Args<'_, '_>) -> Answer {
+fn count(store: &Store, args: Args<'_, '_>) -> CommandResult {
     Ok(Reply::count(args.iter().filter(|key| store.item(key).is_some()).count()))
 }
 
 /// The key's deadline, converted; -2 if the key does not exist, and -1 if it has no deadline.
-fn deadline(store: &Store, key: &[u8], told: impl Fn(u64) -> u64) -> Reply {
+fn deadline(store: &Store, key: &[u8], convert: impl Fn(u64) -> u64) -> Reply {
     let Some(item) = store.item(key) else { return Reply::Whole(-2) };
-    Reply::Whole(item.deadline_ms.map_or(-1, |ms| told(ms) as i64))
+    Reply::Whole(item.deadline_ms.map_or(-1, |ms| convert(ms) as i64))
 }
 
-fn keep(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Answer {
+fn expire(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
     let unit = Unit::named(unit.as_bytes()).expect("it is one");
     let until = unit.deadline(store, args[1], command)?;
     let [mut if_none, mut if_any, mut if_later, mut if_sooner] = [false; 4];
@@ -97,7 +97,7 @@ fn keep(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Ans
     if until <= store.now_ms() as i64 {
         store.remove(args[0]);
     } else {
-        store.keep_until(args[0], Some(until as u64));
+        store.set_deadline(args[0], Some(until as u64));
     }
     Ok(Reply::Whole(1))
 }
@@ -113,14 +113,14 @@ fn rename(store: &mut Store, from: &[u8], to: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-fn scan(store: &Store, args: Args<'_, '_>) -> Answer {
+fn scan(store: &Store, args: Args<'_, '_>) -> CommandResult {
     let scan = Scan::read(args, true)?;
     let (next, found) = store.scan(scan.from, scan.count);
     let wanted = found.filter(|(key, item)| scan.wants(key) && scan.kind.is_none_or(|kind| is(kind, item.kind.name())));
-    Ok(Scan::answer(next, wanted.map(|(key, _)| Reply::bytes(key)).collect()))
+    Ok(Scan::reply(next, wanted.map(|(key, _)| Reply::bytes(key)).collect()))
 }
 
-fn flush(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn flush(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     if !matches!(args, []) && !matches!(args, [how] if is(how, "async") || is(how, "sync")) {
         return Err(Error::SYNTAX);
     }

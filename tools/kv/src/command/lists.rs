@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{Answer, Args, Command, Error, ONE, TWO, count, free, is, read, span, whole, write};
+use super::{Args, Command, CommandResult, Error, ONE, TWO, count, free, integer, is, read, span, write};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::list::List;
@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
     free("rpop", -2, ONE, |store, args| pop(store, args, false, "rpop")),
     read("llen", 2, ONE, |store, args| Ok(Reply::count(list(store, args[0])?.len()))),
     read("lrange", 4, ONE, |store, args| {
-        let (first, last) = (whole(args[1])?, whole(args[2])?);
+        let (first, last) = (integer(args[1])?, integer(args[2])?);
         let list = list(store, args[0])?;
         let items = list.range(span(first, last, list.len()));
         Ok(Reply::List(items.map(Reply::bytes).collect()))
@@ -26,19 +26,19 @@ pub(super) const COMMANDS: &[Command] = &[
         if list.len() == 0 {
             return Ok(Reply::Nothing);
         }
-        let at = place(whole(args[1])?, list.len());
+        let at = resolve_index(integer(args[1])?, list.len());
         Ok(Reply::maybe(at.map(|at| list.get(at))))
     }),
     write("lset", 4, ONE, |store, args| {
         let len = Some(list(store, args[0])?.len()).filter(|len| *len > 0).ok_or(Error::NO_KEY)?;
-        let at = place(whole(args[1])?, len).ok_or(Error::OUT_OF_RANGE)?;
+        let at = resolve_index(integer(args[1])?, len).ok_or(Error::OUT_OF_RANGE)?;
         store.edit(args[0], |list: &mut List| list.set(at, args[2]))?;
         Ok(Reply::OK)
     }),
     write("linsert", 5, ONE, insert),
     free("lrem", 4, ONE, remove),
     free("ltrim", 4, ONE, |store, args| {
-        let (first, last) = (whole(args[1])?, whole(args[2])?);
+        let (first, last) = (integer(args[1])?, integer(args[2])?);
         store.edit(args[0], |list: &mut List| list.keep(span(first, last, list.len())))?;
         Ok(Reply::OK)
     }),
@@ -54,7 +54,7 @@ fn list<'a>(store: &'a Store, key: &[u8]) -> Result<Cow<'a, List>, Error> {
 }
 
 /// Resolves an index, which counts from the end if negative. `None` if out of range.
-fn place(rank: i64, len: usize) -> Option<usize> {
+fn resolve_index(rank: i64, len: usize) -> Option<usize> {
     let rank = if rank < 0 { rank.checked_add(len as i64)? } else { rank };
     usize::try_from(rank).ok().filter(|rank| *rank < len)
 }
@@ -67,18 +67,18 @@ pub(super) fn at_front(side: &[u8]) -> Result<bool, Error> {
     }
 }
 
-fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Answer {
+fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> CommandResult {
     store.edit(args[0], |list: &mut List| {
         args[1..].iter().for_each(|item| list.push(item, at_front));
         Reply::count(list.len())
     })
 }
 
-fn push_if_there(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Answer {
+fn push_if_there(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> CommandResult {
     if list(store, args[0])?.len() == 0 { Ok(Reply::Whole(0)) } else { push(store, args, at_front) }
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> Answer {
+fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> CommandResult {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -94,7 +94,7 @@ fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> 
     store.edit_if(args[0], pop, |_| count != Some(0))
 }
 
-fn insert(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn insert(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     let (is_after, pivot) = (is(args[1], "after"), args[2]);
     if !is_after && !is(args[1], "before") {
         return Err(Error::SYNTAX);
@@ -109,8 +109,8 @@ fn insert(store: &mut Store, args: Args<'_, '_>) -> Answer {
     })
 }
 
-fn remove(store: &mut Store, args: Args<'_, '_>) -> Answer {
-    let count = whole(args[1])?;
+fn remove(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+    let count = integer(args[1])?;
     let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
     let remove = |list: &mut List| {
         let matches = list.iter().enumerate().filter(|(_, item)| *item == args[2]).map(|(index, _)| index);
@@ -123,7 +123,7 @@ fn remove(store: &mut Store, args: Args<'_, '_>) -> Answer {
     store.edit_some(args[0], remove).map(Reply::count)
 }
 
-fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> Answer {
+fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> CommandResult {
     if list(store, from)?.len() == 0 {
         return Ok(Reply::Nothing);
     }

@@ -1,7 +1,7 @@
 //! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[abc]`, `[^a-c]`, and `\` to escape a character.
 
 /// Whether `name` matches `pattern`. Takes at most O(pattern length × name length) time.
-pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn is_match(pattern: &[u8], name: &[u8]) -> bool {
     let (mut at, mut of) = (0, 0);
     // For backtracking: the position after the last `*`, and where its match ends in the name.
     let mut star: Option<(usize, usize)> = None;
@@ -54,7 +54,7 @@ fn class(pattern: &[u8], byte: u8) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::fits;
+    use super::is_match;
 
     #[test]
     fn patterns_fit_as_in_redis() {
@@ -69,18 +69,18 @@ mod tests {
             ("*a*b*", "xxaxxbxx"),
         ];
         for (pattern, name) in right {
-            assert!(fits(pattern.as_bytes(), name.as_bytes()), "{pattern} {name}");
+            assert!(is_match(pattern.as_bytes(), name.as_bytes()), "{pattern} {name}");
         }
         for (pattern, name) in
             [("h?llo", "hllo"), ("h[^e]llo", "hello"), ("a*b", "ac"), ("", "a"), (r"h\*llo", "hello")]
         {
-            assert!(!fits(pattern.as_bytes(), name.as_bytes()), "{pattern} {name}");
+            assert!(!is_match(pattern.as_bytes(), name.as_bytes()), "{pattern} {name}");
         }
     }
 
     #[test]
     fn many_stars_cost_little() {
         let pattern = "a*".repeat(2000) + "b";
-        assert!(!fits(pattern.as_bytes(), "a".repeat(20_000).as_bytes()));
+        assert!(!is_match(pattern.as_bytes(), "a".repeat(20_000).as_bytes()));
     }
 }

@@ -2,27 +2,27 @@
 
 use std::ops::Range;
 
-use super::{Error, span, whole};
+use super::{Error, integer, span};
 use crate::resp::number;
 use crate::store::sorted::Sorted;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum End<T> {
-    First,
-    Last,
-    With(T),
-    Without(T),
+pub(super) enum Bound<T> {
+    Min,
+    Max,
+    Inclusive(T),
+    Exclusive(T),
 }
 
-impl<T: Copy> End<T> {
+impl<T: Copy> Bound<T> {
     /// The rank of this bound among `len` members. `is_first` marks the lower bound. `count_below` counts the members
     /// below a value, optionally including equal ones.
     fn rank(self, is_first: bool, len: usize, count_below: impl Fn(T, bool) -> usize) -> usize {
         match self {
-            Self::First => 0,
-            Self::Last => len,
-            Self::With(end) => count_below(end, !is_first),
-            Self::Without(end) => count_below(end, is_first),
+            Self::Min => 0,
+            Self::Max => len,
+            Self::Inclusive(end) => count_below(end, !is_first),
+            Self::Exclusive(end) => count_below(end, is_first),
         }
     }
 }
@@ -31,8 +31,8 @@ impl<T: Copy> End<T> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Members<'a> {
     Ranks(i64, i64),
-    Scores(End<f64>, End<f64>),
-    Names(End<&'a [u8]>, End<&'a [u8]>),
+    Scores(Bound<f64>, Bound<f64>),
+    Names(Bound<&'a [u8]>, Bound<&'a [u8]>),
 }
 
 /// How the bounds of a range are given.
@@ -46,7 +46,7 @@ pub(super) enum By {
 impl<'a> Members<'a> {
     pub(super) fn read(by: By, first: &'a [u8], last: &'a [u8]) -> Result<Self, Error> {
         Ok(match by {
-            By::Rank => Self::Ranks(whole(first)?, whole(last)?),
+            By::Rank => Self::Ranks(integer(first)?, integer(last)?),
             By::Score => Self::Scores(score(first)?, score(last)?),
             By::Name => Self::Names(name(first)?, name(last)?),
         })
@@ -72,21 +72,21 @@ impl<'a> Members<'a> {
     }
 }
 
-fn score(text: &[u8]) -> Result<End<f64>, Error> {
-    let no_end = Error::new("ERR min or max is not a float");
+fn score(text: &[u8]) -> Result<Bound<f64>, Error> {
+    let invalid = Error::new("ERR min or max is not a float");
     match text {
-        [b'(', text @ ..] => number::real(text).map(End::Without),
-        text => number::real(text).map(End::With),
+        [b'(', text @ ..] => number::float(text).map(Bound::Exclusive),
+        text => number::float(text).map(Bound::Inclusive),
     }
-    .ok_or(no_end)
+    .ok_or(invalid)
 }
 
-fn name(text: &[u8]) -> Result<End<&[u8]>, Error> {
+fn name(text: &[u8]) -> Result<Bound<&[u8]>, Error> {
     match text {
-        b"-" => Ok(End::First),
-        b"+" => Ok(End::Last),
-        [b'[', name @ ..] => Ok(End::With(name)),
-        [b'(', name @ ..] => Ok(End::Without(name)),
+        b"-" => Ok(Bound::Min),
+        b"+" => Ok(Bound::Max),
+        [b'[', name @ ..] => Ok(Bound::Inclusive(name)),
+        [b'(', name @ ..] => Ok(Bound::Exclusive(name)),
         _ => Err(Error::new("ERR min or max not valid string range item")),
     }
 }

@@ -14,8 +14,8 @@ use std::rc::Rc;
 
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Value, Variadic, VmState};
 
-use super::{Answer, Args, Command, Error};
-use crate::lua::values::{Room, cause, from_lua};
+use super::{Args, Command, CommandResult, Error};
+use crate::lua::values::{Budget, cause, from_lua};
 use crate::lua::{Script, on_deep_stack};
 use crate::resp::number;
 use crate::resp::reply::Reply;
@@ -32,7 +32,7 @@ const COST_MAX: u64 = 1_000_000_000;
 /// The number of instructions between two calls of the counting hook.
 const INSTRUCTIONS: u32 = 1_000;
 /// The maximum size of a reply, and of a command.
-const WORDS_BYTES_MAX: usize = 16 << 20;
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 const PRELUDE: &str = include_str!("replay/prelude.lua");
 const GUARDS: &str = include_str!("replay/guards.lua");
@@ -65,7 +65,7 @@ impl Steps {
 }
 
 /// Runs a script with its keys and arguments.
-pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> Answer {
+pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> CommandResult {
     let both = || {
         let trial = Rc::new(Steps { is_trial: true, ..Steps::default() });
         // Only these names lead to the two functions.
@@ -118,8 +118,8 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
     let before = lua.used_memory();
     lua.set_memory_limit(before + MEMORY_BYTES_MAX * if steps.is_trial { 2 } else { 1 })?;
     let globals = lua.globals();
-    let list = |words: Args<'_, '_>| {
-        lua.create_sequence_from(words.iter().map(|word| lua.create_string(word)).collect::<mlua::Result<Vec<_>>>()?)
+    let list = |argv: Args<'_, '_>| {
+        lua.create_sequence_from(argv.iter().map(|word| lua.create_string(word)).collect::<mlua::Result<Vec<_>>>()?)
     };
     globals.set("KEYS", list(keys)?)?;
     globals.set("ARGV", list(args)?)?;
@@ -133,14 +133,15 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
         let copied = lua.used_memory().saturating_sub(before) as u64 / 16;
         counted.add(u64::from(INSTRUCTIONS) + copied).map(|()| VmState::Continue)
     })?;
-    let told: Value = lua.scope(|scope| {
-        let call = scope.create_function(|lua, words: Variadic<Value>| {
-            to_lua(lua, &command(&mut store.borrow_mut(), &declared, steps, &words)?)
+    let result: Value = lua.scope(|scope| {
+        let call = scope.create_function(|lua, argv: Variadic<Value>| {
+            to_lua(lua, &command(&mut store.borrow_mut(), &declared, steps, &argv)?)
         })?;
         let charge = scope.create_function(|_, count: f64| steps.add(count as u64))?;
         let is_over = scope.create_function(|_, ()| Ok(steps.is_over()))?;
         // 53 bits are exact.
-        let draw = scope.create_function(|_, ()| Ok((store.borrow().draw() >> 11) as f64 / (1_u64 << 53) as f64))?;
+        let draw =
+            scope.create_function(|_, ()| Ok((store.borrow().next_random() >> 11) as f64 / (1_u64 << 53) as f64))?;
         let name = scope.create_function(|_, text: mlua::LuaString| {
             steps.add(text.as_bytes().len() as u64 / 10)?;
             Ok(crate::lua::name_of(&text.as_bytes()))
@@ -149,15 +150,15 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
         let run: Function = lua.load(PRELUDE).set_name("=prelude").call((call, charge, is_over, draw))?;
         run.call(lua.load(text).set_name("=script").set_mode(mlua::chunk::ChunkMode::Text).into_function()?)
     })?;
-    from_lua(&told, 0, &mut Room(WORDS_BYTES_MAX))
+    from_lua(&result, 0, &mut Budget(MESSAGE_BYTES_MAX))
 }
 
 /// Executes a command of a script.
-fn command(store: &mut Store, declared: &BTreeSet<&[u8]>, steps: &Steps, words: &[Value]) -> mlua::Result<Reply> {
-    let mut room = Room(WORDS_BYTES_MAX);
+fn command(store: &mut Store, declared: &BTreeSet<&[u8]>, steps: &Steps, argv: &[Value]) -> mlua::Result<Reply> {
+    let mut budget = Budget(MESSAGE_BYTES_MAX);
     let word = |value: &Value| match value {
         Value::String(text) => {
-            room.take(text.as_bytes().len())?;
+            budget.take(text.as_bytes().len())?;
             steps.add(text.as_bytes().len() as u64 / 100)?;
             Ok(text.as_bytes().to_vec())
         }
@@ -166,25 +167,25 @@ fn command(store: &mut Store, declared: &BTreeSet<&[u8]>, steps: &Steps, words: 
         Value::Number(number) => Ok(number::text(*number).into_bytes()),
         _ => Err(mlua::Error::runtime("a command is made of texts and numbers")),
     };
-    let words = words.iter().map(word).collect::<mlua::Result<Vec<_>>>()?;
-    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+    let argv = argv.iter().map(word).collect::<mlua::Result<Vec<_>>>()?;
+    let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
     let allowed = |command: &'static Command| {
         if command.name.starts_with("lock.") || command.name == "eval" {
             return Err(Error::new("ERR this command is not allowed from script"));
         }
-        if command.keys_of(&words).iter().any(|key| !declared.contains(key)) || command.keys.first == 0 {
+        if command.keys_of(&argv).iter().any(|key| !declared.contains(key)) || command.keys.first == 0 {
             return Err(Error::new("ERR a script may use only keys that EVAL has named"));
         }
         Ok(command)
     };
-    let command = match Command::of(&words).and_then(allowed) {
+    let command = match Command::of(&argv).and_then(allowed) {
         Ok(command) => command,
         Err(error) => return Ok(error.into()),
     };
-    steps.add_cost(cost::of_command(store, command, &words))?;
-    let bytes = cost::of_size(store, command, &words);
-    let reply = command.execute(store, &words[1..]).unwrap_or_else(Reply::from);
-    steps.add_cost(cost::of_reply(&reply) + cost::of_size(store, command, &words).saturating_sub(bytes))?;
+    steps.add_cost(cost::of_command(store, command, &argv))?;
+    let bytes = cost::of_size(store, command, &argv);
+    let reply = command.execute(store, &argv[1..]).unwrap_or_else(Reply::from);
+    steps.add_cost(cost::of_reply(&reply) + cost::of_size(store, command, &argv).saturating_sub(bytes))?;
     Ok(reply)
 }
 
@@ -309,11 +310,11 @@ mod tests {
             run_in(&mut store, "return {type(x), type(string.y)}", &[]),
             Reply::List(vec![Reply::bytes(b"nil"), Reply::bytes(b"nil")])
         );
-        let drawn = [7, 7, 8].map(|index| {
+        let rng_state = [7, 7, 8].map(|index| {
             store.begin(index);
             run_in(&mut store, "return tostring(math.random()) .. math.random(10)", &[])
         });
-        assert!(drawn[0] == drawn[1] && drawn[1] != drawn[2], "{drawn:?}");
+        assert!(rng_state[0] == rng_state[1] && rng_state[1] != rng_state[2], "{rng_state:?}");
     }
 
     #[test]
@@ -350,7 +351,7 @@ mod tests {
         ] {
             let mut store = Store::default();
             run_in(&mut store, text, &[]);
-            let found = number::real(store.text(b"key").unwrap().unwrap()).unwrap();
+            let found = number::float(store.text(b"key").unwrap().unwrap()).unwrap();
             assert!((found / count - 1.0).abs() < 0.1, "{text}: {found}");
         }
     }

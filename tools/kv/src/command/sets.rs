@@ -4,7 +4,9 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 
 use super::options::Scan;
-use super::{ALL, Answer, Args, Command, Error, ONE, REPLY_BYTES_MAX, TWO, count, free, read, unlogged, whole, write};
+use super::{
+    ALL, Args, Command, CommandResult, Error, ONE, REPLY_BYTES_MAX, TWO, count, free, integer, read, unlogged, write,
+};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::value::{Set, Value};
@@ -45,14 +47,14 @@ pub(super) const COMMANDS: &[Command] = &[
     read("sunion", -2, ALL, |store, args| unite(store, args).map(|set| all(&set))),
     read("sinter", -2, ALL, |store, args| intersect(store, args).map(|set| all(&set))),
     read("sdiff", -2, ALL, |store, args| subtract(store, args).map(|set| all(&set))),
-    write("sunionstore", -3, ALL, |store, args| keep(store, args, unite)),
-    write("sinterstore", -3, ALL, |store, args| keep(store, args, intersect)),
-    write("sdiffstore", -3, ALL, |store, args| keep(store, args, subtract)),
+    write("sunionstore", -3, ALL, |store, args| store_result(store, args, unite)),
+    write("sinterstore", -3, ALL, |store, args| store_result(store, args, intersect)),
+    write("sdiffstore", -3, ALL, |store, args| store_result(store, args, subtract)),
     read("sscan", -3, ONE, |store, args| {
         let (scan, set) = (Scan::read(&args[1..], false)?, set(store, args[0])?);
         let (next, found) = set.0.scan(scan.from, scan.count);
         let wanted = found.into_iter().filter(|(member, _)| scan.wants(member));
-        Ok(Scan::answer(next, wanted.map(|(member, _)| Reply::bytes(member)).collect()))
+        Ok(Scan::reply(next, wanted.map(|(member, _)| Reply::bytes(member)).collect()))
     }),
 ];
 
@@ -96,18 +98,18 @@ fn collect<'a>(members: impl Iterator<Item = &'a [u8]>) -> Set {
 }
 
 fn cursor(store: &Store) -> u64 {
-    store.draw() & u64::from(u32::MAX)
+    store.next_random() & u64::from(u32::MAX)
 }
 
 /// A random member.
 fn any<'a>(store: &Store, Set(set): &'a Set, choice: Choice) -> Option<&'a [u8]> {
     (set.len() > 0).then(|| match choice {
-        Choice::Uniform => set.name_at(store.below(set.len())),
+        Choice::Uniform => set.name_at(store.random_below(set.len())),
         Choice::ByCursor => set.name_from(cursor(store)),
     })
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> Answer {
+fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -129,11 +131,11 @@ fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> Answer {
 /// The maximum number of members that `SRANDMEMBER` returns with repetition.
 const PICKED_MAX: usize = 1 << 20;
 
-fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Answer {
+fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
     let set = set(store, args[0])?;
     let count = match args[1..] {
         [] => return Ok(Reply::maybe(any(store, &set, choice))),
-        [count] => whole(count)?,
+        [count] => integer(count)?,
         _ => return Err(Error::SYNTAX),
     };
     let (len, most) = (set.0.len(), count.unsigned_abs() as usize);
@@ -159,7 +161,7 @@ fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Answer {
     // A partial Fisher-Yates shuffle of the ranks. Only swapped ranks are stored.
     let mut swapped = HashMap::new();
     let next = |index: usize| {
-        let (other, own) = (index + store.below(len - index), swapped.get(&index).copied().unwrap_or(index));
+        let (other, own) = (index + store.random_below(len - index), swapped.get(&index).copied().unwrap_or(index));
         Reply::bytes(set.0.name_at(swapped.insert(other, own).unwrap_or(other)))
     };
     Ok(Reply::List((0..most.min(len)).map(next).collect()))
@@ -180,8 +182,12 @@ fn subtract(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
     Ok(collect(members(&sets[0]).filter(|member| !sets[1..].iter().any(|set| has(set, member)))))
 }
 
-fn keep(store: &mut Store, args: Args<'_, '_>, make: fn(&Store, Args<'_, '_>) -> Result<Set, Error>) -> Answer {
-    let set = make(store, &args[1..])?;
+fn store_result(
+    store: &mut Store,
+    args: Args<'_, '_>,
+    combine: fn(&Store, Args<'_, '_>) -> Result<Set, Error>,
+) -> CommandResult {
+    let set = combine(store, &args[1..])?;
     let count = Reply::count(set.0.len());
     store.set(args[0], Value::Set(set), None);
     Ok(count)
@@ -195,10 +201,10 @@ mod tests {
     fn clients_get_each_member_equally_often() {
         let mut store = Store::default();
         for line in ["spop s", "spop s 2", "srandmember s", "srandmember s 2", "srandmember s -1"] {
-            let (words, mut counts) = (line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), [0; 3]);
+            let (argv, mut counts) = (line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), [0; 3]);
             for _ in 0..3000 {
                 store.set(b"s", Value::Set(collect([&b"a"[..], b"b", b"c"].into_iter())), None);
-                let picked = match Command::for_client(&words).unwrap().execute(&mut store, &words[1..]).unwrap() {
+                let picked = match Command::for_client(&argv).unwrap().execute(&mut store, &argv[1..]).unwrap() {
                     Reply::List(picked) | Reply::Set(picked) => picked,
                     one => vec![one],
                 };

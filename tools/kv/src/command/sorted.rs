@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::options::Scan;
 use super::ranges::{By, Members};
-use super::{Answer, Args, Command, Error, ONE, count, free, is, read, real, whole, write};
+use super::{Args, Command, CommandResult, Error, ONE, count, float, free, integer, is, read, write};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::sorted::Sorted;
@@ -14,7 +14,7 @@ const NAN: Error = Error::new("ERR resulting score is not a number (NaN)");
 pub(super) const COMMANDS: &[Command] = &[
     write("zadd", -4, ONE, add),
     write("zincrby", 4, ONE, |store, args| {
-        let more = real(args[1])?;
+        let more = float(args[1])?;
         let sum = set(store, args[0])?.score(args[2]).unwrap_or(0.0) + more;
         if sum.is_nan() {
             return Err(NAN);
@@ -36,16 +36,20 @@ pub(super) const COMMANDS: &[Command] = &[
     read("zrevrank", 3, ONE, |store, args| rank(store, args, true)),
     read("zcount", 4, ONE, |store, args| count_in(store, args, By::Score)),
     read("zlexcount", 4, ONE, |store, args| count_in(store, args, By::Name)),
-    read("zrange", -4, ONE, |store, args| range(store, args, Kind { by: None, is_back: None })),
-    read("zrevrange", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Rank), is_back: Some(true) })),
+    read("zrange", -4, ONE, |store, args| range(store, args, Kind { by: None, is_reverse: None })),
+    read("zrevrange", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Rank), is_reverse: Some(true) })),
     read("zrangebyscore", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Score), is_back: Some(false) })
+        range(store, args, Kind { by: Some(By::Score), is_reverse: Some(false) })
     }),
     read("zrevrangebyscore", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Score), is_back: Some(true) })
+        range(store, args, Kind { by: Some(By::Score), is_reverse: Some(true) })
     }),
-    read("zrangebylex", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Name), is_back: Some(false) })),
-    read("zrevrangebylex", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Name), is_back: Some(true) })),
+    read("zrangebylex", -4, ONE, |store, args| {
+        range(store, args, Kind { by: Some(By::Name), is_reverse: Some(false) })
+    }),
+    read("zrevrangebylex", -4, ONE, |store, args| {
+        range(store, args, Kind { by: Some(By::Name), is_reverse: Some(true) })
+    }),
     free("zremrangebyrank", 4, ONE, |store, args| remove(store, args, By::Rank)),
     free("zremrangebyscore", 4, ONE, |store, args| remove(store, args, By::Score)),
     free("zremrangebylex", 4, ONE, |store, args| remove(store, args, By::Name)),
@@ -57,7 +61,7 @@ pub(super) const COMMANDS: &[Command] = &[
         let (next, found) = set.scan(scan.from, scan.count);
         let wanted = found.filter(|(member, _)| scan.wants(member));
         let text = |score: f64| Reply::Bytes(crate::resp::number::text(score).into_bytes());
-        Ok(Scan::answer(next, wanted.flat_map(|(member, score)| [Reply::bytes(member), text(score)]).collect()))
+        Ok(Scan::reply(next, wanted.flat_map(|(member, score)| [Reply::bytes(member), text(score)]).collect()))
     }),
 ];
 
@@ -69,8 +73,8 @@ fn score(set: &Sorted, member: &[u8]) -> Reply {
     set.score(member).map_or(Reply::Nothing, Reply::Real)
 }
 
-fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
-    let [mut if_new, mut if_there, mut if_greater, mut if_less, mut tells_changes, mut adds_up] = [false; 6];
+fn add(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+    let [mut if_new, mut if_there, mut if_greater, mut if_less, mut counts_changed, mut is_incr] = [false; 6];
     let mut rest = &args[1..];
     while let [option, after @ ..] = rest {
         match () {
@@ -78,8 +82,8 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
             () if is(option, "xx") => if_there = true,
             () if is(option, "gt") => if_greater = true,
             () if is(option, "lt") => if_less = true,
-            () if is(option, "ch") => tells_changes = true,
-            () if is(option, "incr") => adds_up = true,
+            () if is(option, "ch") => counts_changed = true,
+            () if is(option, "incr") => is_incr = true,
             () => break,
         }
         rest = after;
@@ -93,15 +97,15 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
     if if_greater && if_less || if_new && (if_greater || if_less) {
         return Err(Error::new("ERR GT, LT, and/or NX options at the same time are not compatible"));
     }
-    if adds_up && rest.len() > 2 {
+    if is_incr && rest.len() > 2 {
         return Err(Error::new("ERR INCR option supports a single increment-element pair"));
     }
-    let pairs = rest.chunks(2).map(|pair| Ok((real(pair[0])?, pair[1]))).collect::<Result<Vec<_>, Error>>()?;
+    let pairs = rest.chunks(2).map(|pair| Ok((float(pair[0])?, pair[1]))).collect::<Result<Vec<_>, Error>>()?;
     let add = |set: &mut Sorted| {
         let (mut added, mut changed, mut last) = (0, 0, Reply::Nothing);
         for (given, member) in pairs {
             let old = set.score(member);
-            let new = if adds_up { old.unwrap_or(0.0) + given } else { given };
+            let new = if is_incr { old.unwrap_or(0.0) + given } else { given };
             if new.is_nan() {
                 return Err(NAN);
             }
@@ -115,19 +119,19 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> Answer {
                 (added, changed) = (added + usize::from(old.is_none()), changed + 1);
             }
         }
-        Ok((if adds_up { last } else { Reply::count(if tells_changes { changed } else { added }) }, changed))
+        Ok((if is_incr { last } else { Reply::count(if counts_changed { changed } else { added }) }, changed))
     };
     store.edit_if(args[0], add, |done| matches!(done, Ok((_, 1..))))?.map(|(reply, _)| reply)
 }
 
-fn rank(store: &Store, args: Args<'_, '_>, is_back: bool) -> Answer {
+fn rank(store: &Store, args: Args<'_, '_>, is_reverse: bool) -> CommandResult {
     let set = set(store, args[0])?;
     let Some(score) = set.score(args[1]) else { return Ok(Reply::Nothing) };
     let rank = set.rank(args[1], score).expect("each member has a rank");
-    Ok(Reply::count(if is_back { set.len() - 1 - rank } else { rank }))
+    Ok(Reply::count(if is_reverse { set.len() - 1 - rank } else { rank }))
 }
 
-fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> Answer {
+fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> CommandResult {
     let members = Members::read(by, args[1], args[2])?;
     Ok(Reply::count(members.ranks(&*set(store, args[0])?).len()))
 }
@@ -135,23 +139,23 @@ fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> Answer {
 /// The range options that a command's name implies. `None` leaves the choice to the arguments.
 struct Kind {
     by: Option<By>,
-    is_back: Option<bool>,
+    is_reverse: Option<bool>,
 }
 
-fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
-    let (mut by, mut is_back) = (kind.by.unwrap_or(By::Rank), kind.is_back.unwrap_or(false));
+fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> CommandResult {
+    let (mut by, mut is_reverse) = (kind.by.unwrap_or(By::Rank), kind.is_reverse.unwrap_or(false));
     let (mut has_scores, mut limit) = (false, None);
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
         match () {
             () if is(option, "withscores") => has_scores = true,
             () if is(option, "limit") => {
-                let mut next = || options.next().ok_or(Error::SYNTAX).and_then(|number| whole(number));
+                let mut next = || options.next().ok_or(Error::SYNTAX).and_then(|number| integer(number));
                 limit = Some((next()?, next()?));
             }
             () if is(option, "byscore") && kind.by.is_none() => by = By::Score,
             () if is(option, "bylex") && kind.by.is_none() => by = By::Name,
-            () if is(option, "rev") && kind.is_back.is_none() => is_back = true,
+            () if is(option, "rev") && kind.is_reverse.is_none() => is_reverse = true,
             () => return Err(Error::SYNTAX),
         }
     }
@@ -164,23 +168,23 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
         return Err(Error::new("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
     }
     // In reverse, a score or name range gives the upper bound first, and ranks count from the end.
-    let is_swapped = is_back && by != By::Rank;
+    let is_swapped = is_reverse && by != By::Rank;
     let (first, last) = if is_swapped { (args[2], args[1]) } else { (args[1], args[2]) };
     let members = Members::read(by, first, last)?;
     let set = set(store, args[0])?;
     let mut ranks = members.ranks(&set);
-    if is_back && !is_swapped {
+    if is_reverse && !is_swapped {
         ranks = set.len() - ranks.end..set.len() - ranks.start;
     }
     if let Some((skipped, most)) = limit {
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(ranks.len());
         // A negative count means no limit.
         let most = usize::try_from(most).unwrap_or(usize::MAX).min(ranks.len() - skipped);
-        let begin = if is_back { ranks.end - skipped - most } else { ranks.start + skipped };
+        let begin = if is_reverse { ranks.end - skipped - most } else { ranks.start + skipped };
         ranks = begin..begin + most;
     }
     let found = set.range(ranks);
-    let found: Vec<_> = if is_back { found.rev().collect() } else { found.collect() };
+    let found: Vec<_> = if is_reverse { found.rev().collect() } else { found.collect() };
     Ok(if has_scores {
         Reply::Scores(found.into_iter().map(|(member, score)| (member.to_vec(), score)).collect())
     } else {
@@ -188,7 +192,7 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Answer {
     })
 }
 
-fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> Answer {
+fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> CommandResult {
     let members = Members::read(by, args[1], args[2])?;
     let remove = |set: &mut Sorted| {
         let ranks = members.ranks(set);
@@ -198,7 +202,7 @@ fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> Answer {
     store.edit_some(args[0], remove).map(Reply::count)
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, is_back: bool) -> Answer {
+fn pop(store: &mut Store, args: Args<'_, '_>, is_reverse: bool) -> CommandResult {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -207,10 +211,10 @@ fn pop(store: &mut Store, args: Args<'_, '_>, is_back: bool) -> Answer {
     let popped = store.edit(args[0], |set: &mut Sorted| {
         let len = set.len();
         let most = count.unwrap_or(1).min(len);
-        let ranks = if is_back { len - most..len } else { 0..most };
+        let ranks = if is_reverse { len - most..len } else { 0..most };
         let found = set.range(ranks.clone());
         let mut found: Vec<_> = found.map(|(member, score)| (member.to_vec(), score)).collect();
-        if is_back {
+        if is_reverse {
             found.reverse();
         }
         set.remove_range(ranks);

@@ -1,7 +1,9 @@
 //! String and counter commands.
 
 use super::options::Unit;
-use super::{ALL, Answer, Args, Command, Error, ONE, PAIRS, REPLY_BYTES_MAX, free, is, read, real, span, whole, write};
+use super::{
+    ALL, Args, Command, CommandResult, Error, ONE, PAIRS, REPLY_BYTES_MAX, float, free, integer, is, read, span, write,
+};
 use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -19,8 +21,8 @@ pub(super) const COMMANDS: &[Command] = &[
         }
         Ok(Reply::is(is_new))
     }),
-    write("setex", 4, ONE, |store, args| put_for(store, args, "ex", "setex")),
-    write("psetex", 4, ONE, |store, args| put_for(store, args, "px", "psetex")),
+    write("setex", 4, ONE, |store, args| put_with_ttl(store, args, "ex", "setex")),
+    write("psetex", 4, ONE, |store, args| put_with_ttl(store, args, "px", "psetex")),
     write("getset", 3, ONE, |store, args| {
         let old = text(store, args[0]).map(Reply::maybe)?;
         put(store, args[0], args[1], None);
@@ -31,7 +33,7 @@ pub(super) const COMMANDS: &[Command] = &[
         store.remove(args[0]);
         Ok(old)
     }),
-    free("getex", -2, ONE, get_and_keep),
+    free("getex", -2, ONE, getex),
     read("mget", -2, ALL, |store, args| {
         // The same key may be listed many times.
         let mut bytes = 0;
@@ -68,9 +70,9 @@ pub(super) const COMMANDS: &[Command] = &[
     write("setrange", 4, ONE, set_range),
     write("incr", 2, ONE, |store, args| add(store, args[0], 1)),
     write("decr", 2, ONE, |store, args| add(store, args[0], -1)),
-    write("incrby", 3, ONE, |store, args| add(store, args[0], whole(args[1])?)),
+    write("incrby", 3, ONE, |store, args| add(store, args[0], integer(args[1])?)),
     write("decrby", 3, ONE, |store, args| {
-        let less = whole(args[1])?.checked_neg().ok_or(Error::new("ERR decrement would overflow"))?;
+        let less = integer(args[1])?.checked_neg().ok_or(Error::new("ERR decrement would overflow"))?;
         add(store, args[0], less)
     }),
     write("incrbyfloat", 3, ONE, |store, args| {
@@ -88,9 +90,9 @@ fn put(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
     store.set_text(key, value, deadline_ms);
 }
 
-fn put_for(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Answer {
+fn put_with_ttl(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
     let unit = Unit::named(unit.as_bytes()).expect("it is one");
-    let deadline_ms = unit.later(store, args[1], command)?;
+    let deadline_ms = unit.positive_deadline(store, args[1], command)?;
     put(store, args[0], args[2], Some(deadline_ms));
     Ok(Reply::OK)
 }
@@ -103,14 +105,14 @@ fn put_all(store: &mut Store, args: Args<'_, '_>, command: &str) -> Result<(), E
     Ok(())
 }
 
-fn set(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn set(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     let (key, value) = (args[0], args[1]);
     let (mut if_there, mut gets, mut keeps, mut until) = (None, false, false, None);
     let mut options = args[2..].iter();
     while let Some(option) = options.next() {
         match Unit::named(option) {
             Some(unit) if until.is_none() && !keeps => {
-                until = Some(unit.later(store, options.next().ok_or(Error::SYNTAX)?, "set")?);
+                until = Some(unit.positive_deadline(store, options.next().ok_or(Error::SYNTAX)?, "set")?);
             }
             _ if is(option, "nx") && if_there != Some(true) => if_there = Some(false),
             _ if is(option, "xx") && if_there != Some(false) => if_there = Some(true),
@@ -129,33 +131,33 @@ fn set(store: &mut Store, args: Args<'_, '_>) -> Answer {
     Ok(old)
 }
 
-fn get_and_keep(store: &mut Store, args: Args<'_, '_>) -> Answer {
+fn getex(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     let until = match args[1..] {
         [] => None,
         [option] if is(option, "persist") => Some(None),
         [unit, time] => {
             let unit = Unit::named(unit).ok_or(Error::SYNTAX)?;
-            Some(Some(unit.later(store, time, "getex")?))
+            Some(Some(unit.positive_deadline(store, time, "getex")?))
         }
         _ => return Err(Error::SYNTAX),
     };
     let old = text(store, args[0]).map(Reply::maybe)?;
     if let Some(until) = until.filter(|_| old != Reply::Nothing) {
-        store.keep_until(args[0], until);
+        store.set_deadline(args[0], until);
     }
     Ok(old)
 }
 
-fn range(store: &Store, args: Args<'_, '_>) -> Answer {
-    let (first, last) = (whole(args[1])?, whole(args[2])?);
+fn range(store: &Store, args: Args<'_, '_>) -> CommandResult {
+    let (first, last) = (integer(args[1])?, integer(args[2])?);
     let text = text(store, args[0])?.unwrap_or_default();
     // As in Redis, an end index before the start of the string is clamped to the first byte.
     let is_before = last < 0 && last.saturating_add(text.len() as i64) < 0 && !(first < 0 && first > last);
     Ok(Reply::bytes(&text[span(first, if is_before { 0 } else { last }, text.len())]))
 }
 
-fn set_range(store: &mut Store, args: Args<'_, '_>) -> Answer {
-    let at = usize::try_from(whole(args[1])?).map_err(|_| Error::new("ERR offset is out of range"))?;
+fn set_range(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+    let at = usize::try_from(integer(args[1])?).map_err(|_| Error::new("ERR offset is out of range"))?;
     let len = text(store, args[0])?.map_or(0, <[u8]>::len);
     if args[2].is_empty() {
         return Ok(Reply::count(len));
@@ -168,8 +170,8 @@ fn set_range(store: &mut Store, args: Args<'_, '_>) -> Answer {
     })
 }
 
-fn add(store: &mut Store, key: &[u8], more: i64) -> Answer {
-    let old = text(store, key)?.map_or(Ok(0), whole)?;
+fn add(store: &mut Store, key: &[u8], more: i64) -> CommandResult {
+    let old = text(store, key)?.map_or(Ok(0), integer)?;
     let sum = old.checked_add(more).ok_or(Error::OVERFLOW)?;
     put(store, key, sum.to_string().as_bytes(), store.item(key).and_then(|item| item.deadline_ms));
     Ok(Reply::Whole(sum))
@@ -177,7 +179,7 @@ fn add(store: &mut Store, key: &[u8], more: i64) -> Answer {
 
 /// Adds two numbers given as text, and formats the sum without an exponent.
 pub(super) fn sum(first: &[u8], second: &[u8]) -> Result<Vec<u8>, Error> {
-    let sum = real(first)? + real(second)?;
+    let sum = float(first)? + float(second)?;
     if !sum.is_finite() {
         return Err(Error::new("ERR increment would produce NaN or Infinity"));
     }

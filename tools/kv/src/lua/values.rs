@@ -9,9 +9,9 @@ use crate::resp::reply::Reply;
 const DEPTH_MAX: usize = 32;
 
 /// The remaining byte budget of a command or reply. Each element has a fixed overhead, even if it is empty.
-pub(crate) struct Room(pub(crate) usize);
+pub(crate) struct Budget(pub(crate) usize);
 
-impl Room {
+impl Budget {
     pub(crate) fn take(&mut self, bytes: usize) -> mlua::Result<()> {
         self.0 =
             self.0.checked_sub(bytes + 16).ok_or_else(|| mlua::Error::runtime("a command or reply is too long"))?;
@@ -64,8 +64,8 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply) -> mlua::Result<Value> {
     }
 }
 
-pub(crate) fn from_lua(value: &Value, depth: usize, room: &mut Room) -> mlua::Result<Reply> {
-    room.take(0)?;
+pub(crate) fn from_lua(value: &Value, depth: usize, budget: &mut Budget) -> mlua::Result<Reply> {
+    budget.take(0)?;
     let special = |table: &Table, name: &str| match table.raw_get::<Value>(name) {
         Ok(Value::String(text)) => Some(text.as_bytes().to_vec()),
         _ => None,
@@ -75,7 +75,7 @@ pub(crate) fn from_lua(value: &Value, depth: usize, room: &mut Room) -> mlua::Re
         Value::Integer(number) => Reply::Whole(*number),
         Value::Number(number) => Reply::Whole(*number as i64),
         Value::String(text) => {
-            room.take(text.as_bytes().len())?;
+            budget.take(text.as_bytes().len())?;
             Reply::bytes(&text.as_bytes())
         }
         Value::Table(_) if depth == DEPTH_MAX => return Err(mlua::Error::runtime("the reply is too deep")),
@@ -89,10 +89,10 @@ pub(crate) fn from_lua(value: &Value, depth: usize, room: &mut Room) -> mlua::Re
                 None => {}
             }
             let mut replies = Vec::new();
-            for place in 1_i64.. {
-                match table.raw_get(place)? {
+            for index in 1_i64.. {
+                match table.raw_get(index)? {
                     Value::Nil => break,
-                    value => replies.push(from_lua(&value, depth + 1, room)?),
+                    value => replies.push(from_lua(&value, depth + 1, budget)?),
                 }
             }
             Reply::List(replies)

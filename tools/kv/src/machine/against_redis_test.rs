@@ -44,27 +44,27 @@ impl Redis {
         Some(Self { process, stream: BufReader::new(stream) })
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> Told {
-        let mut sent = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
+    fn call(&mut self, argv: &[&[u8]]) -> Parsed {
+        let mut sent = format!("*{}\r\n", argv.len()).into_bytes();
+        for word in argv {
             sent.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
             sent.extend_from_slice(word);
             sent.extend_from_slice(b"\r\n");
         }
         self.stream.get_mut().write_all(&sent).unwrap();
-        Told::read(&mut self.stream)
+        Parsed::read(&mut self.stream)
     }
 }
 
 /// A parsed RESP reply.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Told {
+enum Parsed {
     Line(String),
     Bytes(Option<String>),
     List(Option<Vec<Self>>),
 }
 
-impl Told {
+impl Parsed {
     fn read(from: &mut impl BufRead) -> Self {
         let mut line = String::new();
         from.read_line(&mut line).unwrap();
@@ -192,14 +192,14 @@ fn scripts_come_to_the_same_as_in_redis() {
     let Some(mut redis) = start() else { return };
     let mut machine = Machine::new(usize::MAX);
     for (index, script) in SCRIPTS.iter().enumerate() {
-        let words = [b"eval", script.as_bytes(), b"2", b"k1", b"k2", b"3", b"x"];
+        let argv = [b"eval", script.as_bytes(), b"2", b"k1", b"k2", b"3", b"x"];
         let snapshot = machine.snapshot(vec![b"k1".into(), b"k2".into()]).unwrap();
         let (mut sandbox, mut ours) = (Sandbox::new(vec![snapshot], system_us(), 1), Vec::new());
         sandbox.lift_time_limit();
-        let reply = interpreter::run(&mut sandbox, Script::parse(&words[1..]).unwrap(), &Limit::new(Duration::MAX));
+        let reply = interpreter::run(&mut sandbox, Script::parse(&argv[1..]).unwrap(), &Limit::new(Duration::MAX));
         reply.unwrap().write(Protocol::Two, &mut ours);
         machine.execute(index as u64 + 1, &sandbox.finish().entry()).unwrap();
-        assert_eq!(Told::read(&mut &ours[..]), redis.ask(&words), "{script}");
+        assert_eq!(Parsed::read(&mut &ours[..]), redis.call(&argv), "{script}");
     }
 }
 
@@ -208,13 +208,13 @@ fn replies_are_those_of_redis() {
     let Some(mut redis) = start() else { return };
     let lines: Vec<&str> = LINES.split(['|', '\n']).collect();
     let mut machine = Machine::new(usize::MAX);
-    let dice = Store::default();
-    let roll = |sides: usize| (dice.draw() >> 33) as usize % sides;
+    let rng = Store::default();
+    let roll = |sides: usize| (rng.next_random() >> 33) as usize % sides;
     let mut last = Vec::new();
     for index in 1..30_000_u64 {
         let pick = |from: &[&str]| from[roll(from.len())].to_owned();
         let line = pick(&lines);
-        let words = line.split(' ').map(|word| match word {
+        let argv = line.split(' ').map(|word| match word {
             "K" => pick(&["k1", "k2", "k3", "k4", "k5", "k6"]),
             "M" => pick(&["a", "b", "c", "dd", "", "7"]),
             "N" => pick(&["0", "1", "2", "-1", "-2", "3", "10", "x"]),
@@ -224,18 +224,18 @@ fn replies_are_those_of_redis() {
             "L" => pick(&["-", "+", "[a", "(b", "[dd", "x"]),
             plain => plain.to_owned(),
         });
-        let words: Vec<String> = words.collect();
-        let words: Vec<&[u8]> = words.iter().map(String::as_bytes).collect();
-        let entry = machine.before_propose(&Machine::entry(&words, Protocol::Two)).unwrap().unwrap();
-        let watched = words.get(1).filter(|_| index % 3 == 0).map(|key| (*key, machine.version(key)));
+        let argv: Vec<String> = argv.collect();
+        let argv: Vec<&[u8]> = argv.iter().map(String::as_bytes).collect();
+        let entry = machine.before_propose(&Machine::entry(&argv, Protocol::Two)).unwrap().unwrap();
+        let watched = argv.get(1).filter(|_| index % 3 == 0).map(|key| (*key, machine.version(key)));
         if let Some((key, _)) = watched {
-            redis.ask(&[b"watch", key]);
+            redis.call(&[b"watch", key]);
         }
-        let ours = Told::read(&mut &machine.execute(index, &entry).unwrap()[..]);
-        let theirs = redis.ask(&words);
+        let ours = Parsed::read(&mut &machine.execute(index, &entry).unwrap()[..]);
+        let theirs = redis.call(&argv);
         if let Some((key, version)) = watched {
-            redis.ask(&[b"multi"]);
-            let is_changed = redis.ask(&[b"exec"]) == Told::List(None);
+            redis.call(&[b"multi"]);
+            let is_changed = redis.call(&[b"exec"]) == Parsed::List(None);
             assert_eq!(machine.version(key) != version, is_changed, "for WATCH: {line} -> {theirs:?}");
         }
         let step = match line.split(' ').next().unwrap() {
@@ -245,7 +245,7 @@ fn replies_are_those_of_redis() {
         };
         last.push(format!(
             "{} -> {theirs:?}",
-            words.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
+            argv.iter().map(|word| String::from_utf8_lossy(word)).collect::<Vec<_>>().join(" ")
         ));
         let recent = &last[last.len().saturating_sub(30)..];
         assert_eq!(ours.sorted(step), theirs.sorted(step), "\n{}", recent.join("\n"));

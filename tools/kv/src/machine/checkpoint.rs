@@ -12,13 +12,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use synod::Checkpoint;
 
-use crate::machine::dedup::{Receipts, Replies};
-use crate::machine::two_phase::{Decision, Ledger, Prepared};
+use crate::machine::dedup::{CachedReplies, DedupTable};
+use crate::machine::two_phase::{Decision, Prepared, TwoPhaseState};
 use crate::store::Store;
 use crate::store::keyspace::{Item, Keyspace};
 use crate::store::layout::Layout;
 use crate::store::list::List;
-use crate::store::locks::{Lock, Locks, Turn};
+use crate::store::locks::{Claim, Lock, Locks};
 use crate::store::sorted::Sorted;
 use crate::store::table::Table;
 use crate::store::value::{Set, Value};
@@ -33,9 +33,9 @@ pub(crate) struct Frozen {
     pub(crate) now_ms: u64,
     pub(crate) latest_ms: u64,
     pub(crate) layout: Layout,
-    pub(crate) ledger: Ledger,
+    pub(crate) two_phase: TwoPhaseState,
     pub(crate) locks: Locks,
-    pub(crate) receipts: Receipts,
+    pub(crate) dedup: DedupTable,
 }
 
 fn put(out: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
@@ -97,14 +97,14 @@ fn put_groups(out: &mut dyn Write, groups: &[u64]) -> io::Result<()> {
     groups.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))
 }
 
-fn put_ledger(out: &mut dyn Write, ledger: &Ledger) -> io::Result<()> {
-    put_count(out, ledger.prepared.len())?;
-    for (id, Prepared { home, until_ms, before }) in &ledger.prepared {
+fn put_two_phase(out: &mut dyn Write, two_phase: &TwoPhaseState) -> io::Result<()> {
+    put_count(out, two_phase.prepared.len())?;
+    for (id, Prepared { home, until_ms, undo_log }) in &two_phase.prepared {
         out.write_all(&id.to_le_bytes())?;
         out.write_all(&home.to_le_bytes())?;
         out.write_all(&until_ms.to_le_bytes())?;
-        put_count(out, before.len())?;
-        for (key, item) in before {
+        put_count(out, undo_log.len())?;
+        for (key, item) in undo_log {
             out.write_all(&[item.is_some().into()])?;
             match item {
                 Some(item) => put_item(out, key, item)?,
@@ -112,24 +112,24 @@ fn put_ledger(out: &mut dyn Write, ledger: &Ledger) -> io::Result<()> {
             }
         }
     }
-    put_count(out, ledger.decided.len())?;
-    for (id, decision) in &ledger.decided {
+    put_count(out, two_phase.decided.len())?;
+    for (id, decision) in &two_phase.decided {
         out.write_all(&id.to_le_bytes())?;
         match decision {
             Decision::Aborted { until_ms } => {
                 out.write_all(&[0])?;
                 out.write_all(&until_ms.to_le_bytes())?;
             }
-            Decision::Committed { others, answer, until_ms } => {
+            Decision::Committed { participants, response, until_ms } => {
                 out.write_all(&[1])?;
                 out.write_all(&until_ms.to_le_bytes())?;
-                put_groups(out, others)?;
-                put(out, answer)?;
+                put_groups(out, participants)?;
+                put(out, response)?;
             }
-            Decision::Staged { others, until_ms } => {
+            Decision::Staged { participants, until_ms } => {
                 out.write_all(&[2])?;
                 out.write_all(&until_ms.to_le_bytes())?;
-                put_groups(out, others)?;
+                put_groups(out, participants)?;
             }
         }
     }
@@ -141,20 +141,20 @@ fn put_locks(out: &mut dyn Write, Locks(locks): &Locks) -> io::Result<()> {
     for (name, lock) in locks {
         put(out, name)?;
         out.write_all(&lock.token.to_le_bytes())?;
-        put_count(out, lock.turns.len())?;
-        for turn in &lock.turns {
-            put(out, &turn.owner)?;
-            out.write_all(&turn.lease_ms.to_le_bytes())?;
-            out.write_all(&turn.renewed.to_le_bytes())?;
+        put_count(out, lock.claims.len())?;
+        for claim in &lock.claims {
+            put(out, &claim.owner)?;
+            out.write_all(&claim.lease_ms.to_le_bytes())?;
+            out.write_all(&claim.renewed.to_le_bytes())?;
         }
     }
     Ok(())
 }
 
-fn put_receipts(out: &mut dyn Write, Receipts(servers): &Receipts) -> io::Result<()> {
+fn put_dedup(out: &mut dyn Write, DedupTable(servers): &DedupTable) -> io::Result<()> {
     put_count(out, servers.len())?;
-    for (server, Replies { settled, used, replies }) in servers {
-        [server, settled, used].into_iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
+    for (server, CachedReplies { watermark, last_index, replies }) in servers {
+        [server, watermark, last_index].into_iter().try_for_each(|number| out.write_all(&number.to_le_bytes()))?;
         put_count(out, replies.len())?;
         for (number, reply) in replies {
             out.write_all(&number.to_le_bytes())?;
@@ -173,9 +173,9 @@ impl Checkpoint for Frozen {
             out.write_all(&self.latest_ms.to_le_bytes())?;
         }
         out.write_all(&self.layout.encode())?;
-        put_ledger(out, &self.ledger)?;
+        put_two_phase(out, &self.two_phase)?;
         put_locks(out, &self.locks)?;
-        put_receipts(out, &self.receipts)?;
+        put_dedup(out, &self.dedup)?;
         while self.keys.len() > 0 {
             let count = self.keys.len().min(KEYS_AT_ONCE);
             for (key, item) in self.keys.iter_from(0).take(count) {
@@ -270,34 +270,34 @@ fn take_groups(input: &mut dyn Read) -> io::Result<Vec<u64>> {
     (0..count(input)?).map(|_| long(input)).collect()
 }
 
-fn take_ledger(input: &mut dyn Read) -> io::Result<Ledger> {
-    let mut ledger = Ledger::default();
+fn take_two_phase(input: &mut dyn Read) -> io::Result<TwoPhaseState> {
+    let mut two_phase = TwoPhaseState::default();
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
         let (home, until_ms) = (long(input)?, long(input)?);
-        let mut before = Vec::new();
+        let mut undo_log = Vec::new();
         for _ in 0..count(input)? {
-            let is_there = number(input)? != [0];
-            before.push(if is_there {
+            let exists = number(input)? != [0];
+            undo_log.push(if exists {
                 take_item(input).map(|(key, item)| (key, Some(item)))?
             } else {
                 (take_one(input)?, None)
             });
         }
-        ledger.prepare(id, Prepared { home, until_ms, before });
+        two_phase.prepare(id, Prepared { home, until_ms, undo_log });
     }
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
         let ([kind], until_ms) = (number(input)?, long(input)?);
         let decision = match kind {
             0 => Decision::Aborted { until_ms },
-            1 => Decision::Committed { others: take_groups(input)?, answer: take_one(input)?, until_ms },
-            2 => Decision::Staged { others: take_groups(input)?, until_ms },
+            1 => Decision::Committed { participants: take_groups(input)?, response: take_one(input)?, until_ms },
+            2 => Decision::Staged { participants: take_groups(input)?, until_ms },
             _ => return Err(invalid("a transaction is in an unknown state")),
         };
-        ledger.decided.insert(id, decision);
+        two_phase.decided.insert(id, decision);
     }
-    Ok(ledger)
+    Ok(two_phase)
 }
 
 fn take_locks(input: &mut dyn Read) -> io::Result<Locks> {
@@ -305,28 +305,28 @@ fn take_locks(input: &mut dyn Read) -> io::Result<Locks> {
     for _ in 0..count(input)? {
         let (name, token) = (take_one(input)?, long(input)?);
         let waiting = count(input)?;
-        let turn = |_| Ok(Turn { owner: take_one(input)?, lease_ms: long(input)?, renewed: long(input)? });
-        let turns = (0..waiting).map(turn).collect::<io::Result<_>>()?;
-        locks.0.insert(name, Lock { token, turns });
+        let claim = |_| Ok(Claim { owner: take_one(input)?, lease_ms: long(input)?, renewed: long(input)? });
+        let claims = (0..waiting).map(claim).collect::<io::Result<_>>()?;
+        locks.0.insert(name, Lock { token, claims });
     }
     Ok(locks)
 }
 
-fn take_receipts(input: &mut dyn Read) -> io::Result<Receipts> {
-    let mut receipts = Receipts::default();
+fn take_dedup(input: &mut dyn Read) -> io::Result<DedupTable> {
+    let mut dedup = DedupTable::default();
     for _ in 0..count(input)? {
         let server = long(input)?;
-        let mut of = Replies { settled: long(input)?, used: long(input)?, replies: BTreeMap::new() };
+        let mut cached = CachedReplies { watermark: long(input)?, last_index: long(input)?, replies: BTreeMap::new() };
         for _ in 0..count(input)? {
             let number = long(input)?;
-            of.replies.insert(number, take_one(input)?.into());
+            cached.replies.insert(number, take_one(input)?.into());
         }
-        receipts.0.insert(server, of);
+        dedup.0.insert(server, cached);
     }
-    Ok(receipts)
+    Ok(dedup)
 }
 
-pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, Ledger, Receipts)> {
+pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, TwoPhaseState, DedupTable)> {
     let [version] = number(input)?;
     if !(1..=VERSION).contains(&version) {
         return Err(invalid("this checkpoint of a key-value store is from a newer version"));
@@ -338,12 +338,12 @@ pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, Ledger, Receip
     if version >= 4 {
         store.layout = Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is wrong"))?;
     }
-    let ledger = if version == 1 { Ledger::default() } else { take_ledger(input)? };
+    let two_phase = if version == 1 { TwoPhaseState::default() } else { take_two_phase(input)? };
     store.locks = if version == 1 { Locks::default() } else { take_locks(input)? };
-    let receipts = if version == 1 { Receipts::default() } else { take_receipts(input)? };
+    let dedup = if version == 1 { DedupTable::default() } else { take_dedup(input)? };
     while !input.fill_buf()?.is_empty() {
         let (key, item) = take_item(input)?;
         store.put(&key, Some(item));
     }
-    Ok((store, ledger, receipts))
+    Ok((store, two_phase, dedup))
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use synod::GroupId;
 
 use super::Machine;
-use super::two_phase::{Decision, Ledger, TransactionId};
+use super::two_phase::{Decision, TransactionId, TwoPhaseState};
 use crate::resp::number;
 use crate::resp::strings::{Slices, join, split, unpack};
 use crate::store::keyspace::Keyspace;
@@ -33,7 +33,7 @@ pub(crate) struct Piece<'a> {
     pub(crate) offset: u64,
     pub(crate) is_last: bool,
     /// The elements, as arguments of `SET`, `HSET`, `RPUSH`, `SADD` or `ZADD`.
-    pub(crate) words: Slices<'a>,
+    pub(crate) args: Slices<'a>,
 }
 
 impl<'a> Piece<'a> {
@@ -43,25 +43,25 @@ impl<'a> Piece<'a> {
         let start = chunk.len() + 4;
         chunk.extend([0; 4]);
         join(&[&head, self.key], chunk);
-        join(&self.words, chunk);
+        join(&self.args, chunk);
         let len = (chunk.len() - start) as u32;
         chunk[start - 4..start].copy_from_slice(&len.to_le_bytes());
     }
 
     fn decode(bytes: &'a [u8]) -> Option<Self> {
         let all = unpack(bytes)?;
-        let [head, key, words @ ..] = &all[..] else { return None };
+        let [head, key, args @ ..] = &all[..] else { return None };
         let (&[kind, is_last @ (0 | 1)], numbers) = head.split_first_chunk()? else { return None };
         let (&[deadline_ms, offset], []) = numbers.as_chunks() else { return None };
         let kind = *Type::ALL.get(usize::from(kind))?;
-        let is_whole = match kind {
-            Type::Text => words.len() == 1,
-            Type::List | Type::Set => !words.is_empty(),
-            Type::Hash | Type::Sorted => !words.is_empty() && words.len().is_multiple_of(2),
+        let is_complete = match kind {
+            Type::Text => args.len() == 1,
+            Type::List | Type::Set => !args.is_empty(),
+            Type::Hash | Type::Sorted => !args.is_empty() && args.len().is_multiple_of(2),
         };
         let (deadline_ms, offset) =
             (Some(u64::from_le_bytes(deadline_ms)).filter(|ms| *ms > 0), u64::from_le_bytes(offset));
-        is_whole.then(|| Self { key, kind, deadline_ms, offset, is_last: is_last == 1, words: words.into() })
+        is_complete.then(|| Self { key, kind, deadline_ms, offset, is_last: is_last == 1, args: args.into() })
     }
 
     /// The pieces of a chunk; `None` if it is malformed.
@@ -96,7 +96,7 @@ pub(crate) fn cut(earlier: &[Summary], later: &[Summary]) -> Option<Vec<Vec<Tran
 pub(crate) struct Dump {
     /// The keys that have not been read yet.
     keys: Keyspace,
-    ledger: Ledger,
+    two_phase: TwoPhaseState,
     now_ms: u64,
     /// The number of elements already read from the first key.
     offset: usize,
@@ -105,27 +105,27 @@ pub(crate) struct Dump {
 impl Machine {
     /// Takes a copy-on-write snapshot, which is cheap.
     pub(crate) fn dump(&self) -> (Summary, Dump) {
-        let (store, ledger) = (&self.store, &self.ledger);
-        let committed = ledger.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
+        let (store, two_phase) = (&self.store, &self.two_phase);
+        let committed = two_phase.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
         let summary = Summary {
             index: store.index(),
             keys: store.len() as u64,
-            has_staged: ledger.decided.values().any(|decision| matches!(decision, Decision::Staged { .. })),
-            prepared: ledger.prepared.iter().map(|(id, part)| (*id, part.home)).collect(),
+            has_staged: two_phase.decided.values().any(|decision| matches!(decision, Decision::Staged { .. })),
+            prepared: two_phase.prepared.iter().map(|(id, part)| (*id, part.home)).collect(),
             committed: committed.map(|(id, _)| *id).collect(),
         };
-        (summary, Dump { keys: store.freeze(), ledger: ledger.clone(), now_ms: store.now_ms(), offset: 0 })
+        (summary, Dump { keys: store.freeze(), two_phase: two_phase.clone(), now_ms: store.now_ms(), offset: 0 })
     }
 }
 
 /// Appends up to one piece of elements, starting at `offset`. Returns their number.
 fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
     let mut count = 0;
-    let mut add = |words: &[&[u8]]| {
-        let bytes: usize = words.iter().map(|word| word.len()).sum();
+    let mut add = |args: &[&[u8]]| {
+        let bytes: usize = args.iter().map(|arg| arg.len()).sum();
         let fits = count == 0 || count < PIECE_ELEMENTS && out.len() + bytes <= PIECE_BYTES;
         if fits {
-            join(words, out);
+            join(args, out);
             count += 1;
         }
         fits
@@ -145,7 +145,9 @@ fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
 impl Dump {
     /// Rolls back these prepared transactions. Must be called before the first chunk is read.
     pub(crate) fn undo(&mut self, transactions: &[TransactionId]) {
-        for (key, item) in transactions.iter().filter_map(|id| self.ledger.finish(*id)).flat_map(|part| part.before) {
+        for (key, item) in
+            transactions.iter().filter_map(|id| self.two_phase.finish(*id)).flat_map(|part| part.undo_log)
+        {
             match item {
                 Some(item) => _ = self.keys.put(&key, item),
                 None => _ = self.keys.remove(&key),
@@ -167,7 +169,7 @@ impl Dump {
                 let offset = self.offset as u64;
                 self.offset += join_elements(&value, self.offset, &mut joined);
                 is_last = self.offset == value.len();
-                Piece { key, kind: item.kind, deadline_ms, offset, is_last, words: split(&joined).collect() }
+                Piece { key, kind: item.kind, deadline_ms, offset, is_last, args: split(&joined).collect() }
                     .append(&mut chunk);
             }
             (self.offset, done) = (0, done + 1);

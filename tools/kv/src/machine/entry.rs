@@ -9,8 +9,8 @@
 use synod::Format;
 
 use super::Machine;
-use super::dedup::Receipt;
-use super::two_phase::Order;
+use super::dedup::RequestId;
+use super::two_phase::TwoPhaseMessage;
 use crate::command::Command;
 use crate::resp::reply::Protocol;
 use crate::resp::strings::{Slices, join, joined_len, unpack};
@@ -25,17 +25,17 @@ pub(super) const FORMAT: Format = Format::new("synod-kv", FORMAT_VERSION);
 /// The maximum entry size: slightly below the engine's limit.
 pub(crate) const ENTRY_BYTES_MAX: usize = 63 << 20;
 /// Header size: version, flags and timestamp.
-pub(super) const ENTRY_HEAD: usize = 10;
+pub(super) const HEADER_BYTES: usize = 10;
 /// Encode the reply in RESP3.
-pub(super) const FLAG_THREE: u8 = 1;
+pub(super) const FLAG_RESP3: u8 = 1;
 /// The leader is at its memory limit: commands that need more memory fail.
 pub(super) const FLAG_FULL: u8 = 2;
 /// The arguments are the commands of a transaction.
-pub(super) const FLAG_TOGETHER: u8 = 4;
+pub(super) const FLAG_TRANSACTION: u8 = 4;
 /// The entry is a step of a cross-group transaction.
-pub(super) const FLAG_ACROSS: u8 = 8;
+pub(super) const FLAG_CROSS_GROUP: u8 = 8;
 /// A [`RequestId`] precedes the arguments.
-pub(super) const FLAG_NUMBERED: u8 = 16;
+pub(super) const FLAG_REQUEST_ID: u8 = 16;
 /// A no-op write keeps its key's version. Older entries lack the flag, and replay with their original behavior.
 pub(super) const FLAG_EXACT: u8 = 32;
 /// Exempt from the memory limit, such as a script's writes that were checked already. Not read on apply.
@@ -47,14 +47,14 @@ pub(super) const LAYOUT_NAME: &[u8] = b"synod.groups";
 
 impl Machine {
     /// Builds the log entry for a [write](crate::Command::writes) command. Its reply will be encoded in `protocol`.
-    pub fn entry(words: &[&[u8]], protocol: Protocol) -> Vec<u8> {
-        let flags = if protocol == Protocol::Three { FLAG_THREE } else { 0 };
+    pub fn entry(argv: &[&[u8]], protocol: Protocol) -> Vec<u8> {
+        let flags = if protocol == Protocol::Three { FLAG_RESP3 } else { 0 };
         // Reserve space for a request id.
-        let bytes = ENTRY_HEAD + Receipt::BYTES + joined_len(words);
+        let bytes = HEADER_BYTES + RequestId::BYTES + joined_len(argv);
         let mut entry = Vec::with_capacity(bytes);
         entry.extend_from_slice(&[ENTRY_VERSION, flags]);
         entry.extend_from_slice(&[0; 8]);
-        join(words, &mut entry);
+        join(argv, &mut entry);
         entry
     }
 
@@ -62,7 +62,7 @@ impl Machine {
     /// longer has the given [version](Machine::version), no command runs and the reply is a null array.
     pub fn transaction<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], protocol: Protocol) -> Vec<u8> {
         let mut entry = Self::entry(&[], protocol);
-        entry[1] |= FLAG_TOGETHER;
+        entry[1] |= FLAG_TRANSACTION;
         join_part(commands, watched, &mut entry);
         entry
     }
@@ -85,41 +85,41 @@ impl Machine {
 
     /// The keys that an entry accesses or watches.
     pub(crate) fn keys_of(entry: &[u8]) -> Vec<&[u8]> {
-        let Some((flags, _, words)) = decode(entry) else { return Vec::new() };
-        if flags & (FLAG_TOGETHER | FLAG_ACROSS) == 0 {
-            return Command::of(&words).map(|command| command.keys_of(&words)).unwrap_or_default();
+        let Some((flags, _, argv)) = decode(entry) else { return Vec::new() };
+        if flags & (FLAG_TRANSACTION | FLAG_CROSS_GROUP) == 0 {
+            return Command::of(&argv).map(|command| command.keys_of(&argv)).unwrap_or_default();
         }
-        let part = Part::decode(&words[usize::from(flags & FLAG_ACROSS != 0)..]);
+        let part = Part::decode(&argv[usize::from(flags & FLAG_CROSS_GROUP != 0)..]);
         part.map(|part| part.keys().collect()).unwrap_or_default()
     }
 
     /// Builds the entry for one group's part of a cross-group transaction.
     pub(crate) fn part(
-        order: &Order,
+        message: &TwoPhaseMessage,
         commands: &[Vec<Vec<u8>>],
         watched: &[(&[u8], u64)],
         protocol: Protocol,
     ) -> Vec<u8> {
-        let mut entry = Self::entry(&[&order.encode()], protocol);
-        entry[1] |= FLAG_ACROSS;
+        let mut entry = Self::entry(&[&message.encode()], protocol);
+        entry[1] |= FLAG_CROSS_GROUP;
         join_part(commands, watched, &mut entry);
         entry
     }
 
     /// Adds a request id to an entry, so that retries are deduplicated.
-    pub(crate) fn number(entry: &mut Vec<u8>, receipt: Receipt) {
-        entry[1] |= FLAG_NUMBERED;
-        entry.extend_from_slice(&receipt.encode());
-        entry[ENTRY_HEAD..].rotate_right(Receipt::BYTES);
+    pub(crate) fn add_request_id(entry: &mut Vec<u8>, request_id: RequestId) {
+        entry[1] |= FLAG_REQUEST_ID;
+        entry.extend_from_slice(&request_id.encode());
+        entry[HEADER_BYTES..].rotate_right(RequestId::BYTES);
     }
 
-    pub(crate) fn is_numbered(entry: &[u8]) -> bool {
-        entry[1] & FLAG_NUMBERED != 0
+    pub(crate) fn has_request_id(entry: &[u8]) -> bool {
+        entry[1] & FLAG_REQUEST_ID != 0
     }
 
     /// Sets an entry's timestamp.
     pub(crate) fn at(mut entry: Vec<u8>, now_ms: u64) -> Vec<u8> {
-        if let Some(time) = entry.get_mut(2..ENTRY_HEAD) {
+        if let Some(time) = entry.get_mut(2..HEADER_BYTES) {
             time.copy_from_slice(&now_ms.to_le_bytes());
         }
         entry
@@ -150,17 +150,16 @@ pub(super) struct Part<'a> {
 }
 
 impl<'a> Part<'a> {
-    pub(super) fn decode(words: &[&'a [u8]]) -> Option<Self> {
-        let (watched, commands) = words.split_first()?;
+    pub(super) fn decode(argv: &[&'a [u8]]) -> Option<Self> {
+        let (watched, commands) = argv.split_first()?;
         let pairs = unpack(watched)?;
         let (pairs, []) = pairs.as_chunks::<2>() else { return None };
         let watched = pairs.iter().map(|[key, version]| (*key, *version)).collect();
-        Some(Self { watched, commands: commands.iter().map(|words| unpack(words)).collect::<Option<_>>()? })
+        Some(Self { watched, commands: commands.iter().map(|argv| unpack(argv)).collect::<Option<_>>()? })
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &'a [u8]> {
-        let of_command =
-            |words: &Slices<'a>| Command::of(words).map(|command| command.keys_of(words)).unwrap_or_default();
+        let of_command = |argv: &Slices<'a>| Command::of(argv).map(|command| command.keys_of(argv)).unwrap_or_default();
         self.watched.iter().map(|(key, _)| *key).chain(self.commands.iter().flat_map(of_command))
     }
 
@@ -173,30 +172,30 @@ fn join_part<W: AsRef<[u8]>>(commands: &[Vec<W>], watched: &[(&[u8], u64)], out:
     let mut packed = Vec::new();
     watched.iter().for_each(|(key, version)| join(&[key, &version.to_le_bytes()], &mut packed));
     join(&[&packed], out);
-    for words in commands {
+    for argv in commands {
         packed.clear();
-        words.iter().for_each(|word| join(&[word.as_ref()], &mut packed));
+        argv.iter().for_each(|arg| join(&[arg.as_ref()], &mut packed));
         join(&[&packed], out);
     }
 }
 
-pub(super) fn receipt_of(entry: &[u8]) -> Option<Receipt> {
-    let after = entry.get(ENTRY_HEAD..).filter(|_| Machine::is_numbered(entry))?;
-    after.first_chunk().map(Receipt::decode)
+pub(super) fn request_id_of(entry: &[u8]) -> Option<RequestId> {
+    let after = entry.get(HEADER_BYTES..).filter(|_| Machine::has_request_id(entry))?;
+    after.first_chunk().map(RequestId::decode)
 }
 
-pub(super) fn joined_words(entry: &[u8]) -> Option<&[u8]> {
-    let receipt = if entry.get(1)? & FLAG_NUMBERED == 0 { 0 } else { Receipt::BYTES };
-    entry.get(ENTRY_HEAD + receipt..)
+pub(super) fn joined_argv(entry: &[u8]) -> Option<&[u8]> {
+    let request_id = if entry.get(1)? & FLAG_REQUEST_ID == 0 { 0 } else { RequestId::BYTES };
+    entry.get(HEADER_BYTES + request_id..)
 }
 
 /// Returns an entry's flags, timestamp and arguments.
 pub(super) fn decode(entry: &[u8]) -> Option<(u8, u64, Slices<'_>)> {
-    let head = entry.get(..ENTRY_HEAD)?;
+    let head = entry.get(..HEADER_BYTES)?;
     let (&[version, flags], time) = head.split_first_chunk()?;
-    let words = unpack(joined_words(entry)?)?;
+    let argv = unpack(joined_argv(entry)?)?;
     let time = u64::from_le_bytes(time.try_into().ok()?);
-    (version == ENTRY_VERSION && !words.is_empty()).then_some((flags, time, words))
+    (version == ENTRY_VERSION && !argv.is_empty()).then_some((flags, time, argv))
 }
 
 pub(super) fn decode_set_back(entry: &[u8]) -> Option<u64> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::Machine;
 
 /// Sent in place of a parked reply. No RESP reply starts with this byte.
-pub(crate) const PARKED_ANSWER: &[u8] = &[0xfe];
+pub(crate) const PARKED_MARKER: &[u8] = &[0xfe];
 /// The reply bytes per batch that are sent inline.
 const SENT_BYTES_MAX: usize = 512 << 10;
 const BYTES_MAX: usize = 256 << 20;
@@ -16,35 +16,35 @@ const LIFE_MS: u64 = 6_000;
 #[derive(Debug, Default)]
 pub(super) struct Parked {
     /// By log index: the reply, and when a sweep first saw it.
-    answers: BTreeMap<u64, (Vec<u8>, Option<u64>)>,
+    replies: BTreeMap<u64, (Vec<u8>, Option<u64>)>,
     bytes: usize,
 }
 
 impl Parked {
-    /// Returns `answer`, or parks it and returns the marker. `sent_bytes` counts the batch's inline replies.
-    pub(super) fn answer(&mut self, index: u64, answer: Vec<u8>, sent_bytes: &mut usize) -> Vec<u8> {
-        if *sent_bytes + answer.len() <= SENT_BYTES_MAX {
-            *sent_bytes += answer.len();
-            return answer;
+    /// Returns `reply`, or parks it and returns the marker. `sent_bytes` counts the batch's inline replies.
+    pub(super) fn inline_or_park(&mut self, index: u64, reply: Vec<u8>, sent_bytes: &mut usize) -> Vec<u8> {
+        if *sent_bytes + reply.len() <= SENT_BYTES_MAX {
+            *sent_bytes += reply.len();
+            return reply;
         }
-        while self.bytes + answer.len() > BYTES_MAX
-            && let Some((_, (oldest, _))) = self.answers.pop_first()
+        while self.bytes + reply.len() > BYTES_MAX
+            && let Some((_, (oldest, _))) = self.replies.pop_first()
         {
             self.bytes -= oldest.len();
         }
-        self.bytes += answer.len();
-        self.answers.insert(index, (answer, None));
-        PARKED_ANSWER.to_vec()
+        self.bytes += reply.len();
+        self.replies.insert(index, (reply, None));
+        PARKED_MARKER.to_vec()
     }
 
     pub(super) fn sweep(&mut self, now_ms: u64) {
-        self.answers.retain(|_, (_, seen_ms)| now_ms < *seen_ms.get_or_insert(now_ms) + LIFE_MS);
-        self.bytes = self.answers.values().map(|(answer, _)| answer.len()).sum();
+        self.replies.retain(|_, (_, seen_ms)| now_ms < *seen_ms.get_or_insert(now_ms) + LIFE_MS);
+        self.bytes = self.replies.values().map(|(reply, _)| reply.len()).sum();
     }
 }
 
 impl Machine {
     pub(crate) fn parked(&self, index: u64) -> Option<Vec<u8>> {
-        self.parked.borrow().answers.get(&index).map(|(answer, _)| answer.clone())
+        self.parked.borrow().replies.get(&index).map(|(reply, _)| reply.clone())
     }
 }

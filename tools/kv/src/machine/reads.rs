@@ -25,16 +25,16 @@ impl Reads {
         self.len == 0
     }
 
-    pub(crate) fn push(&mut self, words: &[&[u8]]) {
-        let bytes = joined_len(words);
+    pub(crate) fn push(&mut self, argv: &[&[u8]]) {
+        let bytes = joined_len(argv);
         self.joined.reserve(4 + bytes);
         self.joined.extend_from_slice(&(bytes as u32).to_le_bytes());
-        join(words, &mut self.joined);
+        join(argv, &mut self.joined);
         self.len += 1;
     }
 
     /// Checks `len` against the buffer, for a value received from another node.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         split(&self.joined).count() == self.len
     }
 
@@ -51,7 +51,7 @@ impl Reads {
 pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Protocol)>) -> Vec<(Vec<u8>, Reads)> {
     let commands: Vec<&[u8]> = clients.iter().flat_map(|(reads, _)| split(&reads.joined)).collect();
     let (mut first, mut fetched, mut bytes) = (0, 0, 0);
-    let (mut replies, mut words, mut out) = (Vec::with_capacity(clients.len()), Vec::new(), Vec::new());
+    let (mut replies, mut argv, mut out) = (Vec::with_capacity(clients.len()), Vec::new(), Vec::new());
     for (reads, protocol) in &clients {
         let mut done = 0;
         while done < reads.len && (done == 0 || bytes + out.len() <= OUT_BYTES_MAX) {
@@ -60,9 +60,9 @@ pub(crate) fn execute(machine: &Machine, now_ms: u64, clients: Vec<(Reads, Proto
                 machine.prefetch(commands[at..].iter().copied());
                 fetched = at + PREFETCHED;
             }
-            words.clear();
-            words.extend(split(commands[at]));
-            match machine.read_at(&words, now_ms) {
+            argv.clear();
+            argv.extend(split(commands[at]));
+            match machine.read_at(&argv, now_ms) {
                 Reply::Error(text) if text == LOCKED => break,
                 reply => reply.write(*protocol, &mut out),
             }

@@ -1,12 +1,12 @@
-use super::dedup::Receipt;
-use super::entry::ENTRY_HEAD;
+use super::dedup::RequestId;
+use super::entry::HEADER_BYTES;
 use super::*;
 
 /// Executes a command line at `now_ms`, and returns the RESP2 reply.
 fn run(machine: &mut Machine, now_ms: u64, line: &str) -> String {
-    let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    let mut entry = Machine::entry(&words, Protocol::Two);
-    entry[2..ENTRY_HEAD].copy_from_slice(&now_ms.to_le_bytes());
+    let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+    let mut entry = Machine::entry(&argv, Protocol::Two);
+    entry[2..HEADER_BYTES].copy_from_slice(&now_ms.to_le_bytes());
     String::from_utf8(machine.execute(now_ms, &entry).unwrap()).unwrap()
 }
 
@@ -66,7 +66,7 @@ fn entries_and_checkpoints_stay_what_they_are() {
     }
     run(&mut machine, 9, "lock.take l me 1000");
     let mut numbered = Machine::entry(&[b"incr", b"n"], Protocol::Two);
-    Machine::number(&mut numbered, Receipt { server: 1, number: 3, settled: 2 });
+    Machine::add_request_id(&mut numbered, RequestId { server: 1, number: 3, watermark: 2 });
     assert_eq!(
         numbered[1..],
         *b"\x10\0\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\x04\0\0\0incr\x01\0\0\0n"
@@ -75,35 +75,40 @@ fn entries_and_checkpoints_stay_what_they_are() {
         assert_eq!(machine.execute(index, &numbered).unwrap(), b":1\r\n", "it takes effect once");
     }
     // Transactions across groups: one is prepared here, and two are decided.
-    let order = |id, act| Order { id, until_ms: 99, is_strict: false, act };
+    let message = |id, action| TwoPhaseMessage { id, until_ms: 99, is_strict: false, action };
     let set = [vec![b"set".to_vec(), b"a".to_vec(), b"2".to_vec()]];
-    let prepare = Machine::part(&order(1, Act::Prepare { home: 3 }), &set, &[(b"b", 0)], Protocol::Two);
+    let prepare = Machine::part(&message(1, Action::Prepare { home: 3 }), &set, &[(b"b", 0)], Protocol::Two);
     let expected =
         b"\x01\x08\0\0\0\0\0\0\0\0\x22\0\0\0\0\0\x01\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x63\0\0\0\0\0\0\0\x03\0\0\0\0\0\0\0\
         \x11\0\0\0\x01\0\0\0b\x08\0\0\0\0\0\0\0\0\0\0\0\x11\0\0\0\x03\0\0\0set\x01\0\0\0a\x01\0\0\x002";
     assert_eq!(prepare, expected);
-    let commit = Machine::part(&order(2, Act::Commit { others: vec![2, 3] }), &[], &[], Protocol::Two);
-    let ask = Machine::part(&order(3, Act::Ask), &[], &[], Protocol::Two);
-    let told = [prepare, commit, ask].map(|entry| Told::decode(&machine.execute(10, &entry).unwrap()).unwrap());
-    assert_eq!(told, [Told::Done(vec![b"+OK\r\n".to_vec()]), Told::Done(Vec::new()), Told::Aborted]);
+    let commit = Machine::part(&message(2, Action::Commit { participants: vec![2, 3] }), &[], &[], Protocol::Two);
+    let resolve = Machine::part(&message(3, Action::Resolve), &[], &[], Protocol::Two);
+    let results =
+        [prepare, commit, resolve].map(|entry| TwoPhaseResult::decode(&machine.execute(10, &entry).unwrap()).unwrap());
+    assert_eq!(
+        results,
+        [TwoPhaseResult::Done(vec![b"+OK\r\n".to_vec()]), TwoPhaseResult::Done(Vec::new()), TwoPhaseResult::Aborted]
+    );
     let mut old = Machine::new(usize::MAX);
     old.restore(9, &mut &include_bytes!("checkpoint-2")[..]).unwrap();
-    assert_eq!(old.execute(10, &Machine::entry(&[b"get", b"a"], Protocol::Two)).unwrap(), LOCKED_ANSWER);
+    assert_eq!(old.execute(10, &Machine::entry(&[b"get", b"a"], Protocol::Two)).unwrap(), LOCKED_MARKER);
     assert_eq!(old.read(&[b"get", b"a"]), Reply::Error(LOCKED.into()));
-    assert_eq!(old.ledger.decided, machine.ledger.decided);
-    let stage = Machine::part(&order(4, Act::Stage { home: 3, others: vec![1, 2] }), &[], &[], Protocol::Two);
+    assert_eq!(old.two_phase.decided, machine.two_phase.decided);
+    let stage =
+        Machine::part(&message(4, Action::Stage { home: 3, participants: vec![1, 2] }), &[], &[], Protocol::Two);
     machine.execute(11, &stage).unwrap();
     let mut third = Machine::new(usize::MAX);
     third.restore(9, &mut &include_bytes!("checkpoint-3")[..]).unwrap();
-    assert_eq!((&third.ledger.decided, third.layout()), (&machine.ledger.decided, Layout::default()));
-    let layout = Layout { groups: 1, is_whole: true };
+    assert_eq!((&third.two_phase.decided, third.layout()), (&machine.two_phase.decided, Layout::default()));
+    let layout = Layout { groups: 1, is_complete: true };
     machine.execute(12, &Machine::layout_entry(layout)).unwrap();
     let mut bytes = Vec::new();
     machine.checkpoint().unwrap().write(&mut bytes).unwrap();
     assert_eq!(bytes, include_bytes!("checkpoint-4"));
     assert_eq!(restored(&mut machine).layout(), layout);
-    assert_eq!(restored(&mut machine).ledger.decided, machine.ledger.decided);
-    let abort = Machine::part(&order(1, Act::Finish { is_committed: false }), &[], &[], Protocol::Two);
+    assert_eq!(restored(&mut machine).two_phase.decided, machine.two_phase.decided);
+    let abort = Machine::part(&message(1, Action::Finish { is_committed: false }), &[], &[], Protocol::Two);
     old.execute(11, &abort).unwrap();
     assert_eq!(run(&mut old, 10, "get a"), "$1\r\n1\r\n");
     let mut older = Machine::new(usize::MAX);
@@ -116,8 +121,13 @@ fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
     let mut machine = Machine::new(usize::MAX);
     (0..200).for_each(|key| drop(run(&mut machine, 10, &format!("set {key} 1 px 100"))));
     run(&mut machine, 10, "set long 1 px 9000");
-    let order = |act| Machine::part(&Order { id: 1, until_ms: 99, is_strict: false, act }, &[], &[], Protocol::Two);
-    assert_eq!(machine.execute(11, &Machine::at(order(Act::Ask), 5000)).unwrap(), Told::Forgotten.encode());
+    let message = |action| {
+        Machine::part(&TwoPhaseMessage { id: 1, until_ms: 99, is_strict: false, action }, &[], &[], Protocol::Two)
+    };
+    assert_eq!(
+        machine.execute(11, &Machine::at(message(Action::Resolve), 5000)).unwrap(),
+        TwoPhaseResult::Forgotten.encode()
+    );
     let entry = Machine::set_back(20);
     assert_eq!(entry, b"\x02\0\x14\0\0\0\0\0\0\0");
     assert_eq!((machine.formats_of_state(), machine.before_propose(&entry).unwrap()), (vec![], None));
@@ -128,8 +138,8 @@ fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
     for mut machine in [restored(&mut machine), machine] {
         assert_eq!((machine.times(), machine.formats_of_state()), ((20, 5000), vec![FORMAT]));
         assert_eq!([run(&mut machine, 30, "dbsize"), run(&mut machine, 30, "pttl long")], [":1\r\n", ":8980\r\n"]);
-        let late = machine.execute(31, &order(Act::Commit { others: vec![2] }));
-        assert_eq!(late.unwrap(), Told::Aborted.encode());
+        let late = machine.execute(31, &message(Action::Commit { participants: vec![2] }));
+        assert_eq!(late.unwrap(), TwoPhaseResult::Aborted.encode());
         run(&mut machine, 5000, "dbsize");
         assert_eq!(machine.formats_of_state(), [], "the time has caught up");
     }
@@ -151,8 +161,8 @@ fn what_is_no_command_changes_nothing() {
 fn a_full_store_refuses_what_needs_room() {
     let mut machine = Machine::new(1000);
     let mut propose = |line: &str| {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        let entry = machine.before_propose(&Machine::entry(&words, Protocol::Two)).unwrap().unwrap();
+        let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        let entry = machine.before_propose(&Machine::entry(&argv, Protocol::Two)).unwrap().unwrap();
         String::from_utf8(machine.execute(1, &entry).unwrap()).unwrap()
     };
     assert_eq!(propose(&format!("set a {}", "x".repeat(2000))), "+OK\r\n");

@@ -38,19 +38,19 @@ pub(crate) struct Prepared {
     pub(crate) home: GroupId,
     pub(crate) until_ms: u64,
     /// The locked keys, with their previous values.
-    pub(crate) before: Vec<(Vec<u8>, Option<Item>)>,
+    pub(crate) undo_log: Vec<(Vec<u8>, Option<Item>)>,
 }
 
 /// A transaction's record in its home group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// Undecided: the transaction commits if these groups have staged their parts.
-    Staged { others: Vec<GroupId>, until_ms: u64 },
+    Staged { participants: Vec<GroupId>, until_ms: u64 },
     Committed {
         /// The groups that have yet to finish.
-        others: Vec<GroupId>,
+        participants: Vec<GroupId>,
         /// The home's encoded response, in case the coordinator missed it.
-        answer: Vec<u8>,
+        response: Vec<u8>,
         until_ms: u64,
     },
     Aborted {
@@ -60,13 +60,13 @@ pub(crate) enum Decision {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ledger {
+pub(crate) struct TwoPhaseState {
     pub(crate) prepared: BTreeMap<TransactionId, Prepared>,
     pub(crate) decided: BTreeMap<TransactionId, Decision>,
     locks: BTreeMap<Vec<u8>, TransactionId>,
 }
 
-impl Ledger {
+impl TwoPhaseState {
     pub(crate) fn locks_any<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> bool {
         !self.locks.is_empty() && keys.into_iter().any(|key| self.locks.contains_key(key))
     }
@@ -76,23 +76,23 @@ impl Ledger {
     }
 
     pub(crate) fn prepare(&mut self, id: TransactionId, part: Prepared) {
-        self.locks.extend(part.before.iter().map(|(key, _)| (key.clone(), id)));
+        self.locks.extend(part.undo_log.iter().map(|(key, _)| (key.clone(), id)));
         self.prepared.insert(id, part);
     }
 
     /// Releases a part's locks, and returns the part with its undo log.
     pub(crate) fn finish(&mut self, id: TransactionId) -> Option<Prepared> {
         let part = self.prepared.remove(&id)?;
-        for (key, _) in &part.before {
+        for (key, _) in &part.undo_log {
             self.locks.remove(key);
         }
         Some(part)
     }
 
     /// At the home: returns the transaction's record, and aborts it if there is none. `None` after its deadline.
-    pub(crate) fn ask(&mut self, id: TransactionId, until_ms: u64, now_ms: u64) -> Option<&Decision> {
-        self.decided.retain(|_, of| match of {
-            Decision::Committed { others, until_ms, .. } => !others.is_empty() || *until_ms >= now_ms,
+    pub(crate) fn resolve(&mut self, id: TransactionId, until_ms: u64, now_ms: u64) -> Option<&Decision> {
+        self.decided.retain(|_, decision| match decision {
+            Decision::Committed { participants, until_ms, .. } => !participants.is_empty() || *until_ms >= now_ms,
             Decision::Staged { .. } => true,
             Decision::Aborted { until_ms } => *until_ms >= now_ms,
         });
@@ -104,11 +104,11 @@ impl Ledger {
 
     /// At the home: decides a staged transaction. Returns false if the transaction is not in the staged state.
     pub(crate) fn decide(&mut self, id: TransactionId, is_committed: bool) -> bool {
-        let Some(Decision::Staged { others, until_ms }) = self.decided.get(&id).cloned() else { return false };
+        let Some(Decision::Staged { participants, until_ms }) = self.decided.get(&id).cloned() else { return false };
         // The coordinator got the replies when the parts were staged.
-        let answer = Told::Done(Vec::new()).encode();
+        let response = TwoPhaseResult::Done(Vec::new()).encode();
         let decision = if is_committed {
-            Decision::Committed { others, answer, until_ms }
+            Decision::Committed { participants, response, until_ms }
         } else {
             Decision::Aborted { until_ms }
         };
@@ -117,11 +117,11 @@ impl Ledger {
     }
 
     /// Records that all participants have finished, or deletes the record if `is_forgotten`.
-    pub(crate) fn settle(&mut self, id: TransactionId, is_forgotten: bool) {
+    pub(crate) fn complete(&mut self, id: TransactionId, is_forgotten: bool) {
         if is_forgotten {
             self.decided.remove(&id);
-        } else if let Some(Decision::Committed { others, .. }) = self.decided.get_mut(&id) {
-            others.clear();
+        } else if let Some(Decision::Committed { participants, .. }) = self.decided.get_mut(&id) {
+            participants.clear();
         }
     }
 }
@@ -130,19 +130,19 @@ impl Ledger {
 
 /// A step of two-phase commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Executes and locks a part until the home has decided.
     Prepare { home: GroupId },
     /// Executes the home's part, and commits.
-    Commit { others: Vec<GroupId> },
+    Commit { participants: Vec<GroupId> },
     /// Unlocks a prepared part, and rolls it back unless committed.
     Finish { is_committed: bool },
     /// Returns the home's decision. Aborts a transaction that is neither staged nor decided.
-    Ask,
+    Resolve,
     /// All participants have finished. `is_forgotten` deletes the record: nobody will query it again.
-    Settle { is_forgotten: bool },
+    Complete { is_forgotten: bool },
     /// Prepares a part in parallel with the others. Only the home's entry lists the `participants`.
-    Stage { home: GroupId, others: Vec<GroupId> },
+    Stage { home: GroupId, participants: Vec<GroupId> },
     /// Returns whether the part is staged. If not, prevents it from ever being staged.
     Probe,
     /// Decides a staged transaction and finishes the home's part. Returns the decision, which may be an earlier one.
@@ -151,26 +151,26 @@ pub(crate) enum Act {
 
 /// The first argument of a cross-group transaction's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Order {
+pub(crate) struct TwoPhaseMessage {
     pub(crate) id: TransactionId,
     /// The commit deadline, in the home's log time.
     pub(crate) until_ms: u64,
     /// A failed command aborts the transaction.
     pub(crate) is_strict: bool,
-    pub(crate) act: Act,
+    pub(crate) action: Action,
 }
 
-impl Order {
+impl TwoPhaseMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let (kind, groups): (u8, &[GroupId]) = match &self.act {
-            Act::Prepare { home } => (0, std::slice::from_ref(home)),
-            Act::Commit { others } => (1, others),
-            Act::Finish { is_committed } => (2 + u8::from(*is_committed), &[]),
-            Act::Ask => (4, &[]),
-            Act::Settle { is_forgotten } => (5 + u8::from(*is_forgotten), &[]),
-            Act::Stage { home, others } => (7, &[&[*home], &others[..]].concat()),
-            Act::Probe => (8, &[]),
-            Act::Decide { is_committed } => (9 + u8::from(*is_committed), &[]),
+        let (kind, groups): (u8, &[GroupId]) = match &self.action {
+            Action::Prepare { home } => (0, std::slice::from_ref(home)),
+            Action::Commit { participants } => (1, participants),
+            Action::Finish { is_committed } => (2 + u8::from(*is_committed), &[]),
+            Action::Resolve => (4, &[]),
+            Action::Complete { is_forgotten } => (5 + u8::from(*is_forgotten), &[]),
+            Action::Stage { home, participants } => (7, &[&[*home], &participants[..]].concat()),
+            Action::Probe => (8, &[]),
+            Action::Decide { is_committed } => (9 + u8::from(*is_committed), &[]),
         };
         let mut out = vec![kind, self.is_strict.into()];
         out.extend_from_slice(&self.id.to_le_bytes());
@@ -185,25 +185,25 @@ impl Order {
         let (until_ms, rest) = rest.split_first_chunk()?;
         let (groups, []) = rest.as_chunks() else { return None };
         let groups: Vec<GroupId> = groups.iter().map(|group| GroupId::from_le_bytes(*group)).collect();
-        let act = match (kind, &groups[..]) {
-            (0, [home]) => Act::Prepare { home: *home },
-            (1, _) => Act::Commit { others: groups },
-            (2 | 3, []) => Act::Finish { is_committed: kind == 3 },
-            (4, []) => Act::Ask,
-            (5 | 6, []) => Act::Settle { is_forgotten: kind == 6 },
-            (7, [home, others @ ..]) => Act::Stage { home: *home, others: others.to_vec() },
-            (8, []) => Act::Probe,
-            (9 | 10, []) => Act::Decide { is_committed: kind == 10 },
+        let action = match (kind, &groups[..]) {
+            (0, [home]) => Action::Prepare { home: *home },
+            (1, _) => Action::Commit { participants: groups },
+            (2 | 3, []) => Action::Finish { is_committed: kind == 3 },
+            (4, []) => Action::Resolve,
+            (5 | 6, []) => Action::Complete { is_forgotten: kind == 6 },
+            (7, [home, participants @ ..]) => Action::Stage { home: *home, participants: participants.to_vec() },
+            (8, []) => Action::Probe,
+            (9 | 10, []) => Action::Decide { is_committed: kind == 10 },
             _ => return None,
         };
         let (id, until_ms) = (TransactionId::from_le_bytes(*id), u64::from_le_bytes(*until_ms));
-        Some(Self { id, until_ms, is_strict: is_strict != 0, act })
+        Some(Self { id, until_ms, is_strict: is_strict != 0, action })
     }
 }
 
 /// A group's response to a [`TwoPhaseMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum TwoPhaseResult {
     /// Success, with the RESP-encoded replies to the part's commands.
     Done(Vec<Vec<u8>>),
     /// No effect: another transaction has locked a key.
@@ -220,7 +220,7 @@ pub(crate) enum Told {
     Undecided,
 }
 
-impl Told {
+impl TwoPhaseResult {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Done(replies) => {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot::Sender;
 
 use super::Machine;
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 use crate::store::Store;
 use crate::store::value::Type;
 
@@ -32,7 +32,7 @@ pub(crate) struct Ticket {
 pub(crate) struct Waiter {
     pub(crate) ticket: Ticket,
     /// In priority order.
-    pub(crate) keys: Words,
+    pub(crate) keys: Strings,
     pub(crate) kind: Type,
     /// First registration. A key of the wrong type then triggers a grant too, so that the client gets `WRONGTYPE`.
     pub(crate) is_new: bool,

@@ -50,7 +50,11 @@ impl Frames {
 
     /// Consumes a bulk string if it is complete. A string above `bytes_max` fails with `if_longer` as soon as its
     /// header arrives.
-    pub(crate) fn word(&mut self, bytes_max: usize, if_longer: &'static str) -> Result<Option<&[u8]>, &'static str> {
+    pub(crate) fn bulk_string(
+        &mut self,
+        bytes_max: usize,
+        if_longer: &'static str,
+    ) -> Result<Option<&[u8]>, &'static str> {
         let rest = &self.buffer[self.at..];
         if rest.first().is_some_and(|kind| *kind != b'$') {
             return Err("expected '$'");
@@ -71,7 +75,7 @@ fn may_fit(begun: &[u8], bytes_max: usize) -> bool {
     match begun.iter().take(LENGTH_BYTES_MAX).position(|byte| *byte == b'\n') {
         None => begun.len() < LENGTH_BYTES_MAX,
         Some(end) => {
-            let len = begun[1..end].strip_suffix(b"\r").and_then(crate::resp::number::whole);
+            let len = begun[1..end].strip_suffix(b"\r").and_then(crate::resp::number::integer);
             len.and_then(|len| usize::try_from(len).ok()).is_some_and(|len| len <= bytes_max)
         }
     }

@@ -1,14 +1,14 @@
 //! Parses and formats numbers as Redis does.
 
 /// Parses a canonical integer, without spaces, a plus sign or leading zeros, so that it round-trips.
-pub(crate) fn whole(text: &[u8]) -> Option<i64> {
+pub(crate) fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
     let is_plain = matches!(digits.first(), Some(b'1'..=b'9')) || text == b"0";
     if is_plain { std::str::from_utf8(text).ok()?.parse().ok() } else { None }
 }
 
 /// Parses any float except NaN.
-pub(crate) fn real(text: &[u8]) -> Option<f64> {
+pub(crate) fn float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
     let number: f64 = text.parse().ok()?;
     (!number.is_nan()).then_some(number)
@@ -40,19 +40,19 @@ const PLACES: usize = 17;
 /// Parses a number with at most [`PLACES`] decimal places as fixed-point.
 pub(crate) fn decimal(text: &[u8]) -> Option<i128> {
     let text = std::str::from_utf8(text).ok()?;
-    let (whole, part) = text.split_once('.').unwrap_or((text, ""));
+    let (integer, part) = text.split_once('.').unwrap_or((text, ""));
     let is_plain =
-        part.bytes().all(|byte| byte.is_ascii_digit()) && part.len() <= PLACES && (1..=18).contains(&whole.len());
-    let digits = is_plain.then(|| format!("{whole}{part:0<PLACES$}"))?;
+        part.bytes().all(|byte| byte.is_ascii_digit()) && part.len() <= PLACES && (1..=18).contains(&integer.len());
+    let digits = is_plain.then(|| format!("{integer}{part:0<PLACES$}"))?;
     digits.parse().ok()
 }
 
 /// Formats a fixed-point number from [`decimal`] without trailing zeros.
 pub(crate) fn decimal_text(number: i128) -> String {
     let digits = format!("{:0>1$}", number.unsigned_abs(), PLACES + 1);
-    let (whole, part) = digits.split_at(digits.len() - PLACES);
+    let (integer, part) = digits.split_at(digits.len() - PLACES);
     let (sign, part) = (if number < 0 { "-" } else { "" }, part.trim_end_matches('0'));
-    if part.is_empty() { format!("{sign}{whole}") } else { format!("{sign}{whole}.{part}") }
+    if part.is_empty() { format!("{sign}{integer}") } else { format!("{sign}{integer}.{part}") }
 }
 
 #[cfg(test)]
@@ -74,17 +74,20 @@ mod tests {
     #[test]
     fn numbers_read_and_write_as_in_redis() {
         for text in ["0", "-1", "9223372036854775807", "-9223372036854775808"] {
-            assert_eq!(whole(text.as_bytes()).unwrap().to_string(), text);
+            assert_eq!(integer(text.as_bytes()).unwrap().to_string(), text);
         }
         for text in ["", "+1", "01", " 1", "1 ", "-0", "1.0", "9223372036854775808", "one"] {
-            assert_eq!(whole(text.as_bytes()), None, "{text}");
+            assert_eq!(integer(text.as_bytes()), None, "{text}");
         }
         for (number, is) in
             [(1.0, "1"), (-0.5, "-0.5"), (3.1, "3.1"), (1e30, "1e+30"), (1.5e-9, "1.5e-9"), (1e5, "100000")]
         {
             assert_eq!(text(number), is);
         }
-        assert_eq!((real(b"inf"), real(b"-inf"), real(b"nan")), (Some(f64::INFINITY), Some(f64::NEG_INFINITY), None));
+        assert_eq!(
+            (float(b"inf"), float(b"-inf"), float(b"nan")),
+            (Some(f64::INFINITY), Some(f64::NEG_INFINITY), None)
+        );
         assert_eq!((text(f64::INFINITY), text(f64::NEG_INFINITY)), ("inf".into(), "-inf".into()));
     }
 }

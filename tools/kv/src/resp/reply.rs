@@ -95,7 +95,7 @@ impl Reply {
         // Parse arrays here, since `redis-protocol` does not distinguish the null array from the null string.
         if let Some(rest) = bytes.strip_prefix(b"*") {
             let (count, mut rest) = rest.split_at(rest.iter().position(|byte| *byte == b'\n')? + 1);
-            let count = number::whole(count.trim_ascii_end())?;
+            let count = number::integer(count.trim_ascii_end())?;
             let mut replies = Vec::new();
             for _ in 0..count {
                 let (reply, after) = Self::read(rest)?;
@@ -136,8 +136,8 @@ impl Reply {
                 out.extend_from_slice(b"\r\n");
             }
             Self::Whole(number) => write!(out, ":{number}\r\n").expect("memory takes everything"),
-            Self::Real(real) if is_new => out.extend_from_slice(format!(",{}\r\n", number::text(*real)).as_bytes()),
-            Self::Real(real) => Self::Bytes(number::text(*real).into_bytes()).write(protocol, out),
+            Self::Real(float) if is_new => out.extend_from_slice(format!(",{}\r\n", number::text(*float)).as_bytes()),
+            Self::Real(float) => Self::Bytes(number::text(*float).into_bytes()).write(protocol, out),
             Self::Bytes(bytes) => {
                 head(out, '$', bytes.len());
                 out.extend_from_slice(bytes);

@@ -3,18 +3,18 @@
 //! Size limits are enforced before the data is buffered.
 
 use crate::resp::frames::{BAD_LENGTH, Frames};
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 
 /// The maximum size of an argument: a command must fit into one log entry.
-pub(crate) const WORD_BYTES_MAX: usize = 32 << 20;
+pub(crate) const ARG_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of arguments, as in Redis.
-const WORDS_MAX: usize = 1 << 20;
+const ARGS_MAX: usize = 1 << 20;
 /// The maximum total size of a command's arguments.
 const BYTES_MAX: usize = 48 << 20;
 
 /// The limits before a client has authenticated, as in Redis.
-const UNAUTHENTICATED_WORDS_MAX: usize = 10;
-const UNAUTHENTICATED_WORD_BYTES_MAX: usize = 16 << 10;
+const UNAUTHENTICATED_ARGS_MAX: usize = 10;
+const UNAUTHENTICATED_ARG_BYTES_MAX: usize = 16 << 10;
 
 const TOO_LONG: &str = "the command is too long";
 
@@ -23,10 +23,10 @@ const TOO_LONG: &str = "the command is too long";
 pub(crate) struct Requests {
     frames: Frames,
     /// The command being parsed, and the number of arguments still missing.
-    words: Words,
-    lacks: usize,
+    argv: Strings,
+    missing: usize,
     /// Argument buffers of the previous command, in reverse order, for reuse.
-    spare: Words,
+    spare: Strings,
     bytes: usize,
     is_unauthenticated: bool,
 }
@@ -47,51 +47,51 @@ impl Requests {
     }
 
     /// Reuses the buffers of the command that was just returned, unless they are large.
-    pub(crate) fn recycle(&mut self, mut words: Words) {
-        if self.spare.len() + words.capacity() <= 16 && words.iter().all(|word| word.capacity() <= 1024) {
-            self.spare.extend(words.drain(..).rev());
-            self.words = words;
+    pub(crate) fn recycle(&mut self, mut argv: Strings) {
+        if self.spare.len() + argv.capacity() <= 16 && argv.iter().all(|arg| arg.capacity() <= 1024) {
+            self.spare.extend(argv.drain(..).rev());
+            self.argv = argv;
         }
     }
 
     /// The next complete command, which may be empty. After an error, the stream cannot be parsed any further.
-    pub(crate) fn next(&mut self) -> Result<Option<Words>, &'static str> {
-        if self.lacks == 0 {
+    pub(crate) fn next(&mut self) -> Result<Option<Strings>, &'static str> {
+        if self.missing == 0 {
             let Some(line) = self.frames.line()? else { return Ok(None) };
             let Some(count) = line.strip_prefix(b"*") else {
                 return split(line).map(Some).ok_or("unbalanced quotes in request");
             };
-            let count = crate::resp::number::whole(count).filter(|count| *count <= WORDS_MAX as i64);
-            self.lacks = usize::try_from(count.ok_or("invalid multibulk length")?).unwrap_or(0);
-            if self.is_unauthenticated && self.lacks > UNAUTHENTICATED_WORDS_MAX {
+            let count = crate::resp::number::integer(count).filter(|count| *count <= ARGS_MAX as i64);
+            self.missing = usize::try_from(count.ok_or("invalid multibulk length")?).unwrap_or(0);
+            if self.is_unauthenticated && self.missing > UNAUTHENTICATED_ARGS_MAX {
                 return Err("unauthenticated multibulk length");
             }
             self.bytes = 0;
         }
-        while self.lacks > 0 {
-            let room = BYTES_MAX.checked_sub(self.bytes + 4).ok_or(TOO_LONG)?;
+        while self.missing > 0 {
+            let budget = BYTES_MAX.checked_sub(self.bytes + 4).ok_or(TOO_LONG)?;
             let (limit, if_longer) = match self.is_unauthenticated {
-                true => (UNAUTHENTICATED_WORD_BYTES_MAX, "unauthenticated bulk length"),
-                false if room < WORD_BYTES_MAX => (room, TOO_LONG),
-                false => (WORD_BYTES_MAX, BAD_LENGTH),
+                true => (UNAUTHENTICATED_ARG_BYTES_MAX, "unauthenticated bulk length"),
+                false if budget < ARG_BYTES_MAX => (budget, TOO_LONG),
+                false => (ARG_BYTES_MAX, BAD_LENGTH),
             };
-            let Some(word) = self.frames.word(limit, if_longer)? else { return Ok(None) };
+            let Some(arg) = self.frames.bulk_string(limit, if_longer)? else { return Ok(None) };
             let mut own = self.spare.pop().unwrap_or_default();
-            word.clone_into(&mut own);
-            self.words.push(own);
-            (self.bytes, self.lacks) = (self.bytes + word.len() + 4, self.lacks - 1);
+            arg.clone_into(&mut own);
+            self.argv.push(own);
+            (self.bytes, self.missing) = (self.bytes + arg.len() + 4, self.missing - 1);
         }
-        Ok(Some(std::mem::take(&mut self.words)))
+        Ok(Some(std::mem::take(&mut self.argv)))
     }
 }
 
 /// Splits an inline command at whitespace. Quoted arguments may contain spaces, and double-quoted ones escapes such as
 /// `\n` and `\x00`. `None` if a quote is unterminated, or text directly follows a closing quote.
-fn split(line: &[u8]) -> Option<Words> {
-    let mut words = Words::new();
+fn split(line: &[u8]) -> Option<Strings> {
+    let mut argv = Strings::new();
     let mut rest = line.trim_ascii();
     while let Some(first) = rest.first() {
-        let mut word = Vec::new();
+        let mut arg = Vec::new();
         if let quote @ (b'"' | b'\'') = first {
             rest = &rest[1..];
             loop {
@@ -104,12 +104,12 @@ fn split(line: &[u8]) -> Option<Words> {
                         let hex =
                             rest.get(1..3).filter(|_| *code == b'x').and_then(|hex| std::str::from_utf8(hex).ok());
                         if let Some(byte) = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-                            word.push(byte);
+                            arg.push(byte);
                             rest = &rest[3..];
                             continue;
                         }
                         rest = after;
-                        word.push(match code {
+                        arg.push(match code {
                             b'n' => b'\n',
                             b'r' => b'\r',
                             b't' => b'\t',
@@ -119,10 +119,10 @@ fn split(line: &[u8]) -> Option<Words> {
                         });
                     }
                     b'\\' if rest.first() == Some(&b'\'') => {
-                        word.push(b'\'');
+                        arg.push(b'\'');
                         rest = &rest[1..];
                     }
-                    plain => word.push(plain),
+                    plain => arg.push(plain),
                 }
             }
             if rest.first().is_some_and(|next| !next.is_ascii_whitespace()) {
@@ -130,13 +130,13 @@ fn split(line: &[u8]) -> Option<Words> {
             }
         } else {
             let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-            word.extend_from_slice(&rest[..end]);
+            arg.extend_from_slice(&rest[..end]);
             rest = &rest[end..];
         }
-        words.push(word);
+        argv.push(arg);
         rest = rest.trim_ascii_start();
     }
-    Some(words)
+    Some(argv)
 }
 
 #[cfg(test)]
@@ -144,8 +144,8 @@ mod tests {
     use super::*;
     use crate::resp::frames::LINE_BYTES_MAX;
 
-    fn words(words: &[&str]) -> Words {
-        words.iter().map(|word| word.as_bytes().to_vec()).collect()
+    fn argv(argv: &[&str]) -> Strings {
+        argv.iter().map(|arg| arg.as_bytes().to_vec()).collect()
     }
 
     #[test]
@@ -153,19 +153,19 @@ mod tests {
         let sent =
             b"*2\r\n$3\r\nGET\r\n$4\r\na\r\nb\r\nPING\r\n*0\r\n\r\n set \"a b\\x41\\n\" 'c d'\n*1\r\n$4\r\nQUIT\r\n";
         let all = [
-            words(&["GET", "a\r\nb"]),
-            words(&["PING"]),
-            words(&[]),
-            words(&[]),
-            words(&["set", "a bA\n", "c d"]),
-            words(&["QUIT"]),
+            argv(&["GET", "a\r\nb"]),
+            argv(&["PING"]),
+            argv(&[]),
+            argv(&[]),
+            argv(&["set", "a bA\n", "c d"]),
+            argv(&["QUIT"]),
         ];
         for piece in 1..sent.len() {
             let (mut requests, mut read) = (Requests::default(), Vec::new());
             for part in sent.chunks(piece) {
                 requests.push(part);
-                while let Some(words) = requests.next().unwrap() {
-                    read.push(words);
+                while let Some(argv) = requests.next().unwrap() {
+                    read.push(argv);
                 }
             }
             assert_eq!(read, all, "in pieces of {piece}");
@@ -176,12 +176,12 @@ mod tests {
     fn what_is_too_long_or_no_command_is_refused_at_once() {
         let long = format!("*1\r\n${}\r\n", 1_u64 << 63);
         let line = "x".repeat(LINE_BYTES_MAX + 1);
-        let (zeros, word) = (format!("*1\r\n${}", "0".repeat(40)), format!("*1\r\n${}\r\n", WORD_BYTES_MAX + 1));
+        let (zeros, arg) = (format!("*1\r\n${}", "0".repeat(40)), format!("*1\r\n${}\r\n", ARG_BYTES_MAX + 1));
         let cases: [&str; 12] = [
             &long,
             &line,
             &zeros,
-            &word,
+            &arg,
             "*1\r\n$1\na\n",
             "*1\r\n*1\r\n",
             "*9999999\r\n",
@@ -199,11 +199,11 @@ mod tests {
         let mut requests = Requests::default();
         requests.push(b"*3\r\n");
         for _ in 0..2 {
-            requests.push(format!("${WORD_BYTES_MAX}\r\n").as_bytes());
+            requests.push(format!("${ARG_BYTES_MAX}\r\n").as_bytes());
             if requests.next().is_err() {
                 return;
             }
-            requests.push(&vec![b'x'; WORD_BYTES_MAX]);
+            requests.push(&vec![b'x'; ARG_BYTES_MAX]);
             requests.push(b"\r\n");
         }
         assert!(requests.next().is_err(), "together they are too long");

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use crate::command::is;
 use crate::lua::name_of;
 use crate::resp::Error;
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 
 /// The cache is cleared when it would exceed this size.
 const BYTES_MAX: usize = 16 << 20;
@@ -22,8 +22,8 @@ struct Known {
     bytes: usize,
 }
 
-pub(crate) fn is_script(words: &Words) -> bool {
-    is(&words[0], "eval") || is(&words[0], "evalsha")
+pub(crate) fn is_script(argv: &Strings) -> bool {
+    is(&argv[0], "eval") || is(&argv[0], "evalsha")
 }
 
 impl Scripts {
@@ -59,15 +59,15 @@ impl Scripts {
     }
 
     /// Caches the script of an `EVAL`, or rewrites an `EVALSHA` to `EVAL`. Fails with `NOSCRIPT` on a miss.
-    pub(crate) fn resolve(&self, words: &mut Words) -> Result<(), Error> {
-        if words.len() < 2 {
+    pub(crate) fn resolve(&self, argv: &mut Strings) -> Result<(), Error> {
+        if argv.len() < 2 {
             return Ok(());
         }
-        if is(&words[0], "eval") {
-            self.add(&words[1]);
-        } else if is(&words[0], "evalsha") {
-            let text = self.get(&words[1]).ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL."))?;
-            (words[0], words[1]) = (b"eval".to_vec(), text.to_vec());
+        if is(&argv[0], "eval") {
+            self.add(&argv[1]);
+        } else if is(&argv[0], "evalsha") {
+            let text = self.get(&argv[1]).ok_or(Error::new("NOSCRIPT No matching script. Please use EVAL."))?;
+            (argv[0], argv[1]) = (b"eval".to_vec(), text.to_vec());
         }
         Ok(())
     }

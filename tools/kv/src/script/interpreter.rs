@@ -11,10 +11,10 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 use super::running::Limit;
 use super::sandbox::Sandbox;
 use super::{json, patterns};
-use crate::command::{self, Answer, Command, is};
+use crate::command::{self, Command, CommandResult, is};
 use crate::lua::Script;
 use crate::lua::name_of;
-use crate::lua::values::{Room, cause, from_lua, list, string, to_lua};
+use crate::lua::values::{Budget, cause, from_lua, list, string, to_lua};
 use crate::resp::Error;
 use crate::resp::number;
 use crate::resp::reply::Reply;
@@ -85,7 +85,7 @@ pub(crate) fn check_syntax(text: &[u8]) -> Result<(), Error> {
 /// Runs a script. A Lua error becomes an error reply, and the writes before it stay in the sandbox, as in Redis.
 ///
 /// Fails if the script was killed or hit a limit. The sandbox must then be discarded.
-pub(crate) fn run(sandbox: &mut Sandbox, script: Script<'_, '_>, limit: &Limit) -> Answer {
+pub(crate) fn run(sandbox: &mut Sandbox, script: Script<'_, '_>, limit: &Limit) -> CommandResult {
     let guard = Rc::new(Guard { limit: limit.clone(), reason: RefCell::default() });
     let ended = execute(sandbox, script, &guard).map_err(|error| guard.explain(&error));
     let ended = guard.reason.take().map_or(ended, Err);
@@ -99,8 +99,8 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
         Err(error) => return Ok(error.into()),
     };
     let globals = lua.globals();
-    for (name, words) in [("KEYS", script.keys), ("ARGV", script.args)] {
-        globals.set(name, list(&lua, words.iter().map(|word| string(&lua, word)))?)?;
+    for (name, argv) in [("KEYS", script.keys), ("ARGV", script.args)] {
+        globals.set(name, list(&lua, argv.iter().map(|arg| string(&lua, arg)))?)?;
     }
     let redis = lua.create_table()?;
     redis.set("sha1hex", lua.create_function(|_, text: LuaString| Ok(name_of(&text.as_bytes())))?)?;
@@ -108,32 +108,32 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
     globals.set("bit", bit_library(&lua)?)?;
     globals.set("cjson", json::library(&lua, guard)?)?;
     let declared: BTreeSet<&[u8]> = script.keys.iter().copied().collect();
-    let (mut dice, line, is_handled) = (Store::default(), Cell::new(None), Cell::new(false));
-    dice.begin(sandbox.draw());
+    let (mut rng, line, is_handled) = (Store::default(), Cell::new(None), Cell::new(false));
+    rng.begin(sandbox.next_random());
     let (is_done, result): (bool, Value) = lua.scope(|scope| {
-        let call = scope.create_function_mut(|lua, (words, count): (Table, usize)| {
-            let reply = call(sandbox, &declared, guard, &words, count)?.unwrap_or_else(Reply::from);
+        let call = scope.create_function_mut(|lua, (argv, count): (Table, usize)| {
+            let reply = call(sandbox, &declared, guard, &argv, count)?.unwrap_or_else(Reply::from);
             Ok((to_lua(lua, &reply)?, matches!(reply, Reply::Error(_))))
         })?;
         let check = scope.create_function(|_, ()| guard.check())?;
         let explain =
             scope.create_function(|_, error: Value| Ok(error.as_error().map(|error| guard.explain(error))))?;
-        let note_line = scope.create_function(|lua, ()| {
-            let of_script = |frame: &mlua::debug::Debug| {
+        let record_line = scope.create_function(|lua, ()| {
+            let script_line = |frame: &mlua::debug::Debug| {
                 frame.current_line().filter(|_| frame.source().source.as_deref() == Some(NAME))
             };
-            line.set((0..20).map_while(|level| lua.inspect_stack(level, of_script)).flatten().next());
+            line.set((0..20).map_while(|level| lua.inspect_stack(level, script_line)).flatten().next());
             is_handled.set(true);
             Ok(())
         })?;
         let search = scope.create_function(|lua, args| patterns::search(lua, guard, args))?;
         let replace = scope.create_function(|lua, args| patterns::replace(lua, guard, args))?;
         let draw = scope.create_function_mut(|_, seed: Option<f64>| {
-            seed.into_iter().for_each(|seed| dice.begin(seed.to_bits()));
+            seed.into_iter().for_each(|seed| rng.begin(seed.to_bits()));
             // An `f64` holds 53 bits exactly.
-            Ok((dice.draw() >> 11) as f64 / (1_u64 << 53) as f64)
+            Ok((rng.next_random() >> 11) as f64 / (1_u64 << 53) as f64)
         })?;
-        let natives = (call, check, explain, note_line, search, replace, draw);
+        let natives = (call, check, explain, record_line, search, replace, draw);
         let run: Function = lua.load(&RUNTIME[..]).set_mode(ChunkMode::Binary).call(natives)?;
         let checked = Rc::clone(guard);
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
@@ -142,7 +142,7 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
         run.call(function)
     })?;
     if is_done {
-        return from_lua(&result, 0, &mut Room(MEMORY_BYTES_MAX));
+        return from_lua(&result, 0, &mut Budget(MEMORY_BYTES_MAX));
     }
     // Lua does not call the error handler when it is out of memory.
     if !is_handled.get() {
@@ -167,24 +167,24 @@ fn call(
     guard: &Guard,
     values: &Table,
     count: usize,
-) -> mlua::Result<Answer> {
-    let (mut room, mut words) = (Room(MEMORY_BYTES_MAX), Vec::with_capacity(count));
+) -> mlua::Result<CommandResult> {
+    let (mut budget, mut argv) = (Budget(MEMORY_BYTES_MAX), Vec::with_capacity(count));
     for index in 1..=count {
-        let word = match values.raw_get(index)? {
+        let arg = match values.raw_get(index)? {
             Value::String(text) => text.as_bytes().to_vec(),
             Value::Integer(number) => number.to_string().into_bytes(),
             Value::Number(number) if number.is_nan() => b"nan".to_vec(),
             Value::Number(number) => number::text(number).into_bytes(),
             _ => return Ok(Err(Error::new("ERR Lua redis lib command arguments must be strings or integers"))),
         };
-        room.take(word.len())?;
-        words.push(word);
+        budget.take(arg.len())?;
+        argv.push(arg);
     }
-    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    if matches!(words[..], [name] if is(name, "time")) {
+    let argv: Vec<&[u8]> = argv.iter().map(Vec::as_slice).collect();
+    if matches!(argv[..], [name] if is(name, "time")) {
         return Ok(Ok(Reply::time(sandbox.time_us())));
     }
-    let command = match allowed(&words, declared) {
+    let command = match allowed(&argv, declared) {
         Ok(command) => command,
         Err(error) => return Ok(Err(error)),
     };
@@ -193,19 +193,19 @@ fn call(
         sandbox.check().unwrap_or_else(|reason| guard.stop(reason));
     }
     guard.check()?;
-    Ok(sandbox.execute(command, &words))
+    Ok(sandbox.execute(command, &argv))
 }
 
-fn allowed(words: &[&[u8]], declared: &BTreeSet<&[u8]>) -> Result<&'static Command, Error> {
-    let name = words.first().ok_or(Error::new("ERR Please specify at least one argument for this redis lib call"))?;
+fn allowed(argv: &[&[u8]], declared: &BTreeSet<&[u8]>) -> Result<&'static Command, Error> {
+    let name = argv.first().ok_or(Error::new("ERR Please specify at least one argument for this redis lib call"))?;
     command::find_for_client(name).ok_or(Error::new("ERR Unknown Redis command called from script"))?;
-    let command = Command::for_client(words)
+    let command = Command::for_client(argv)
         .map_err(|_| Error::new("ERR Wrong number of args calling Redis command from script"))?;
     if command.name.starts_with("lock.") || command.name == "eval" {
         return Err(Error::new("ERR This Redis command is not allowed from script"));
     }
     let concerns_all = command.keys.first == 0 && !command.is_constant() && !command.is_publish();
-    if concerns_all || command.keys_of(words).iter().any(|key| !declared.contains(key)) {
+    if concerns_all || command.keys_of(argv).iter().any(|key| !declared.contains(key)) {
         return Err(Error::new("ERR a script may use only keys that EVAL has named"));
     }
     Ok(command)

@@ -143,7 +143,7 @@ impl Decoder<'_> {
             () => {
                 let rest = &self.text[self.at..];
                 let len = rest.iter().take_while(|byte| b"+-.0123456789eE".contains(byte)).count();
-                let number = crate::resp::number::real(&rest[..len]).ok_or_else(|| self.expected("value"))?;
+                let number = crate::resp::number::float(&rest[..len]).ok_or_else(|| self.expected("value"))?;
                 self.at += len;
                 Ok(Value::Number(number))
             }

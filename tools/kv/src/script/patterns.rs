@@ -43,7 +43,7 @@ fn is_in_class(byte: u8, class: u8) -> bool {
 }
 
 /// Whether `byte` matches one pattern item: a literal, a class or a set.
-fn fits(byte: u8, item: &[u8]) -> bool {
+fn matches_item(byte: u8, item: &[u8]) -> bool {
     let (is_negated, mut set) = match item {
         [b'.'] => return true,
         [b'%', class] => return is_in_class(byte, *class),
@@ -96,9 +96,9 @@ impl Matcher<'_> {
         self.guard.check()
     }
 
-    fn fits_at(&mut self, at: usize, item: &[u8]) -> Result<bool> {
+    fn matches_item_at(&mut self, at: usize, item: &[u8]) -> Result<bool> {
         self.spend(item.len())?;
-        Ok(self.text.get(at).is_some_and(|byte| fits(*byte, item)))
+        Ok(self.text.get(at).is_some_and(|byte| matches_item(*byte, item)))
     }
 
     /// The start and end of the first match at or after `from`.
@@ -141,13 +141,13 @@ impl Matcher<'_> {
                     let (set, rest) = split_item(&pattern[2..])?;
                     self.spend(set.len())?;
                     let byte = |at: usize| self.text.get(at).copied().unwrap_or(0);
-                    ((!fits(byte(at.wrapping_sub(1)), set) && fits(byte(at), set)).then_some(at), rest)
+                    ((!matches_item(byte(at.wrapping_sub(1)), set) && matches_item(byte(at), set)).then_some(at), rest)
                 }
                 [b'%', b'f', ..] => return Err(Error::runtime("missing '[' after '%f' in pattern")),
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
                 _ => match split_item(pattern)? {
                     (item, [b'?', rest @ ..]) => {
-                        if self.fits_at(at, item)?
+                        if self.matches_item_at(at, item)?
                             && let Some(end) = self.match_at(at + 1, rest, depth + 1)?
                         {
                             return Ok(Some(end));
@@ -157,7 +157,7 @@ impl Matcher<'_> {
                     (item, [b'*', rest @ ..]) => return self.longest(at, item, 0, rest, depth),
                     (item, [b'+', rest @ ..]) => return self.longest(at, item, 1, rest, depth),
                     (item, [b'-', rest @ ..]) => return self.shortest(at, item, rest, depth),
-                    (item, rest) => (self.fits_at(at, item)?.then_some(at + 1), rest),
+                    (item, rest) => (self.matches_item_at(at, item)?.then_some(at + 1), rest),
                 },
             };
             let Some(end) = end else { return Ok(None) };
@@ -167,7 +167,7 @@ impl Matcher<'_> {
 
     fn longest(&mut self, at: usize, item: &[u8], least: usize, rest: &[u8], depth: usize) -> Result<Option<usize>> {
         let mut most = 0;
-        while self.fits_at(at + most, item)? {
+        while self.matches_item_at(at + most, item)? {
             most += 1;
         }
         (least..=most).rev().find_map(|count| self.match_at(at + count, rest, depth + 1).transpose()).transpose()
@@ -176,7 +176,7 @@ impl Matcher<'_> {
     fn shortest(&mut self, mut at: usize, item: &[u8], rest: &[u8], depth: usize) -> Result<Option<usize>> {
         loop {
             let end = self.match_at(at, rest, depth + 1)?;
-            if end.is_some() || !self.fits_at(at, item)? {
+            if end.is_some() || !self.matches_item_at(at, item)? {
                 return Ok(end);
             }
             at += 1;

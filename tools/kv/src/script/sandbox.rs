@@ -11,11 +11,11 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use crate::command::blocking::{Pop, is_blocking};
-use crate::command::{Answer, Command};
+use crate::command::{Command, CommandResult};
 use crate::machine::{Machine, Snapshot};
 use crate::resp::Error;
 use crate::resp::reply::Reply;
-use crate::resp::strings::{Words, joined_len, owned};
+use crate::resp::strings::{Strings, joined_len, owned};
 use crate::store::Store;
 
 /// The maximum size of the recorded commands: they must fit into one entry.
@@ -29,7 +29,7 @@ const APPLY_TIME_MAX: Duration = Duration::from_millis(250);
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Effects {
     pub(crate) watched: Vec<(Vec<u8>, u64)>,
-    pub(crate) commands: Vec<Words>,
+    pub(crate) commands: Vec<Strings>,
     /// Pairs of a channel and a message, to publish after the commit.
     pub(crate) messages: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -50,7 +50,7 @@ pub(crate) struct Sandbox {
     clock: (u64, Instant),
     /// Each key's version in the snapshot, and whether a command has used the key.
     keys: BTreeMap<Vec<u8>, (u64, bool)>,
-    commands: Vec<Words>,
+    commands: Vec<Strings>,
     messages: Vec<(Vec<u8>, Vec<u8>)>,
     /// Deadlines are recorded last: if one passed before the entry is applied, later commands would miss their key.
     has_deadlines: bool,
@@ -106,8 +106,8 @@ impl Sandbox {
     }
 
     /// A pseudo-random number.
-    pub(crate) fn draw(&self) -> u64 {
-        self.store.draw() ^ self.index
+    pub(crate) fn next_random(&self) -> u64 {
+        self.store.next_random() ^ self.index
     }
 
     /// Adds the key to the read set, and returns its version in the snapshot.
@@ -136,39 +136,39 @@ impl Sandbox {
     }
 
     /// Executes a command on keys of the snapshot.
-    pub(crate) fn execute(&mut self, command: &Command, words: &[&[u8]]) -> Answer {
-        let keys = command.keys_of(words);
+    pub(crate) fn execute(&mut self, command: &Command, argv: &[&[u8]]) -> CommandResult {
+        let keys = command.keys_of(argv);
         keys.iter().for_each(|key| _ = self.watch(key));
         self.index += 1;
         self.store.begin(self.index);
         if command.is_publish() {
-            self.effects_bytes += joined_len(words);
-            self.messages.push((words[1].to_vec(), words[2].to_vec()));
+            self.effects_bytes += joined_len(argv);
+            self.messages.push((argv[1].to_vec(), argv[2].to_vec()));
         }
         if !command.writes() {
-            return command.execute(&mut self.store, &words[1..]);
+            return command.execute(&mut self.store, &argv[1..]);
         }
         let versions = |store: &Store| keys.iter().map(|key| store.version(key)).collect::<Vec<_>>();
         let (before, begin) = (versions(&self.store), cpu_time());
-        let reply = command.execute(&mut self.store, &words[1..])?;
+        let reply = command.execute(&mut self.store, &argv[1..])?;
         // A write without key arguments may change any key.
         if keys.is_empty() || versions(&self.store) != before {
             self.apply_time += cpu_time().saturating_sub(begin);
-            self.record(command, words, &reply);
+            self.record(command, argv, &reply);
         }
         Ok(reply)
     }
 
-    fn record(&mut self, command: &Command, words: &[&[u8]], reply: &Reply) {
-        let item = words.get(1).and_then(|key| self.store.item(key));
+    fn record(&mut self, command: &Command, argv: &[&[u8]], reply: &Reply) {
+        let item = argv.get(1).and_then(|key| self.store.item(key));
         let recorded: Vec<&[u8]> = match (command.name, item) {
-            ("set", _) if words.len() == 3 => words.to_vec(),
+            ("set", _) if argv.len() == 3 => argv.to_vec(),
             ("set" | "setex" | "psetex" | "getex" | "expire" | "pexpire" | "expireat" | "pexpireat", None) => {
-                vec![b"del", words[1]]
+                vec![b"del", argv[1]]
             }
             ("set" | "setex" | "psetex", Some(item)) => {
                 self.has_deadlines |= item.deadline_ms.is_some();
-                vec![b"set", words[1], item.text().expect("it was just set")]
+                vec![b"set", argv[1], item.text().expect("it was just set")]
             }
             ("getex" | "expire" | "pexpire" | "expireat" | "pexpireat", _) => {
                 self.has_deadlines = true;
@@ -178,21 +178,21 @@ impl Sandbox {
                 let popped = if let Reply::Set(members) = reply { &members[..] } else { std::slice::from_ref(reply) };
                 let members =
                     popped.iter().filter_map(|of| if let Reply::Bytes(of) = of { Some(&of[..]) } else { None });
-                [b"srem", words[1]].into_iter().chain(members).collect()
+                [b"srem", argv[1]].into_iter().chain(members).collect()
             }
             _ if is_blocking(command) => {
-                let pop = Pop::parse(command.name, &words[1..]).expect("it has run");
+                let pop = Pop::parse(command.name, &argv[1..]).expect("it has run");
                 let named = if let Reply::List(parts) = reply { parts.first() } else { None };
-                pop.words_for(if let Some(Reply::Bytes(key)) = named { key } else { words[1] })
+                pop.argv_for(if let Some(Reply::Bytes(key)) = named { key } else { argv[1] })
             }
-            _ => words.to_vec(),
+            _ => argv.to_vec(),
         };
         self.effects_bytes += joined_len(&recorded);
         self.commands.push(owned(&recorded));
     }
 
     /// Takes the commands recorded so far, which [`finish`](Self::finish) then omits.
-    pub(crate) fn take_commands(&mut self) -> Vec<Words> {
+    pub(crate) fn take_commands(&mut self) -> Vec<Strings> {
         std::mem::take(&mut self.commands)
     }
 
@@ -218,8 +218,8 @@ impl Sandbox {
 }
 
 /// Parses the reply to an [`Effects`] entry. Returns false if a watched key had changed, so that nothing was written.
-pub(crate) fn is_committed(answer: &[u8]) -> Result<bool, Error> {
-    match Reply::read(answer) {
+pub(crate) fn is_committed(response: &[u8]) -> Result<bool, Error> {
+    match Reply::read(response) {
         Some((Reply::NoList, _)) => Ok(false),
         // A leader of release 3b0b169 that has just reached its memory limit rejects some of the writes.
         Some((Reply::List(replies), _)) => replies.into_iter().try_fold(true, |_, reply| match reply {

@@ -10,7 +10,7 @@ use super::view::node_id;
 use super::{info, subscriptions};
 use crate::cluster::backup::Backup;
 use crate::cluster::{channels, legacy, read, runner};
-use crate::command::{self, Answer, Args, is};
+use crate::command::{self, Args, CommandResult, is};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::store::slots::slot_of;
@@ -20,7 +20,7 @@ pub(crate) const FORWARD: &str = "synod.forward";
 /// `BEGIN` starts a [`Backup`], and replies with its time and key count. `NEXT` returns a chunk, or null at the end.
 pub(crate) const BACKUP: &str = "synod.backup";
 
-pub(super) struct Own {
+pub(super) struct Builtin {
     pub(super) name: &'static str,
     /// As [`Command::arity`](crate::Command::arity).
     pub(super) arity: isize,
@@ -67,23 +67,23 @@ const COMMANDS: &[(&str, isize, Option<Access>)] = &[
 static BY_NAME: LazyLock<FxHashMap<&[u8], usize>> =
     LazyLock::new(|| COMMANDS.iter().enumerate().map(|(index, (name, ..))| (name.as_bytes(), index)).collect());
 
-pub(super) fn find(name: &[u8]) -> Option<Own> {
+pub(super) fn find(name: &[u8]) -> Option<Builtin> {
     let (name, arity, access) = COMMANDS[command::look_up(&BY_NAME, name)?];
-    Some(Own { name, arity, access })
+    Some(Builtin { name, arity, access })
 }
 
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
     COMMANDS.iter().map(|(name, ..)| *name)
 }
 
-impl Own {
-    pub(super) fn check(&self, words: usize) -> Result<(), Error> {
+impl Builtin {
+    pub(super) fn check(&self, argc: usize) -> Result<(), Error> {
         let count = self.arity.unsigned_abs();
-        if words == count || self.arity < 0 && words > count { Ok(()) } else { Err(Error::arguments(self.name)) }
+        if argc == count || self.arity < 0 && argc > count { Ok(()) } else { Err(Error::arguments(self.name)) }
     }
 
     /// Whether the command runs immediately inside `MULTI`, instead of being queued.
-    pub(super) fn is_at_once(&self) -> bool {
+    pub(super) fn bypasses_multi(&self) -> bool {
         matches!(self.name, "exec" | "discard" | "quit" | "reset" | "watch" | "multi")
     }
 
@@ -94,13 +94,13 @@ impl Own {
     /// Whether the command needs the mapping from keys to groups.
     pub(super) fn needs_groups(&self, args: Args<'_, '_>) -> bool {
         match self.name {
-            "cluster" => !["info", "keyslot", "myid"].iter().any(|what| is(args[0], what)),
+            "cluster" => !["info", "keyslot", "myid"].iter().any(|subcommand| is(args[0], subcommand)),
             name => matches!(name, "watch" | BACKUP),
         }
     }
 }
 
-fn unknown_part(command: &str, args: Args<'_, '_>) -> Error {
+fn unknown_subcommand(command: &str, args: Args<'_, '_>) -> Error {
     let (part, command) = (String::from_utf8_lossy(&args[0][..args[0].len().min(128)]), command.to_uppercase());
     Error::coded(
         "ERR",
@@ -109,8 +109,8 @@ fn unknown_part(command: &str, args: Args<'_, '_>) -> Error {
 }
 
 /// Executes any built-in command except `EXEC` and those that change subscriptions.
-pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> Answer {
-    let unknown = || unknown_part(name, args);
+pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> CommandResult {
+    let unknown = || unknown_subcommand(name, args);
     match name {
         "ping" if session.subscriber.is_some() && session.protocol == Protocol::Two && args.len() <= 1 => {
             return Ok(Reply::List(vec![Reply::text("pong"), Reply::bytes(args.first().copied().unwrap_or_default())]));
@@ -136,7 +136,7 @@ pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -
         "auth" => auth(session, args).await?,
         "quit" => session.ends = true,
         "select" if args[0] != b"0" => return Err(Error::new("ERR SELECT is not allowed in cluster mode")),
-        "readonly" | "readwrite" => session.takes_stale = name == "readonly",
+        "readonly" | "readwrite" => session.allows_stale = name == "readonly",
         FORWARD => session.forwards = true,
         // These two errors do not abort the transaction.
         "multi" if session.transaction.is_some() => {
@@ -176,7 +176,7 @@ async fn auth(session: &mut Session, args: Args<'_, '_>) -> Result<(), Error> {
     }
 }
 
-async fn hello(session: &mut Session, args: Args<'_, '_>) -> Answer {
+async fn hello(session: &mut Session, args: Args<'_, '_>) -> CommandResult {
     let (protocol, mut options) = match args {
         [] => (session.protocol, args),
         [b"2", options @ ..] => (Protocol::Two, options),
@@ -221,65 +221,66 @@ async fn hello(session: &mut Session, args: Args<'_, '_>) -> Answer {
 
 fn client(session: &mut Session, args: Args<'_, '_>) -> Option<Reply> {
     Some(match args {
-        [what] if is(what, "id") => Reply::Whole(session.id as i64),
-        [what] if is(what, "getname") => Reply::maybe(Some(&session.name).filter(|name| !name.is_empty())),
-        [what, name] if is(what, "setname") => {
+        [subcommand] if is(subcommand, "id") => Reply::Whole(session.id as i64),
+        [subcommand] if is(subcommand, "getname") => Reply::maybe(Some(&session.name).filter(|name| !name.is_empty())),
+        [subcommand, name] if is(subcommand, "setname") => {
             session.name = name.to_vec();
             Reply::OK
         }
-        [what, _, _] if is(what, "setinfo") => Reply::OK,
-        [what, _] if is(what, "no-evict") || is(what, "no-touch") => Reply::OK,
+        [subcommand, _, _] if is(subcommand, "setinfo") => Reply::OK,
+        [subcommand, _] if is(subcommand, "no-evict") || is(subcommand, "no-touch") => Reply::OK,
         _ => return None,
     })
 }
 
 fn cluster(session: &Session, args: Args<'_, '_>) -> Option<Reply> {
     Some(match args {
-        [what, key] if is(what, "keyslot") => Reply::Whole(slot_of(key).into()),
-        [what] if is(what, "myid") => Reply::text(&node_id(session.cluster.handle.node())),
-        [what] if is(what, "info") => {
+        [subcommand, key] if is(subcommand, "keyslot") => Reply::Whole(slot_of(key).into()),
+        [subcommand] if is(subcommand, "myid") => Reply::text(&node_id(session.cluster.handle.node())),
+        [subcommand] if is(subcommand, "info") => {
             let led: usize = session.cluster.topology.nodes().iter().map(|node| node.leads.len()).sum();
             session.view().info(session.cluster.is_open() && led as u64 >= session.cluster.groups())
         }
-        [what] if is(what, "slots") => session.view().slots(),
-        [what] if is(what, "shards") => session.view().shards(),
-        [what] if is(what, "nodes") => session.view().nodes(),
+        [subcommand] if is(subcommand, "slots") => session.view().slots(),
+        [subcommand] if is(subcommand, "shards") => session.view().shards(),
+        [subcommand] if is(subcommand, "nodes") => session.view().nodes(),
         _ => return None,
     })
 }
 
-async fn script(session: &Session, args: Args<'_, '_>) -> Answer {
+async fn script(session: &Session, args: Args<'_, '_>) -> CommandResult {
     let scripts = &session.service.scripts;
     match args {
-        [what, text] if is(what, "load") => {
+        [subcommand, text] if is(subcommand, "load") => {
             runner::check_syntax(&session.cluster, text.to_vec()).await?;
             Ok(Reply::text(&scripts.add(text)))
         }
-        [what, names @ ..] if is(what, "exists") && !names.is_empty() => {
+        [subcommand, names @ ..] if is(subcommand, "exists") && !names.is_empty() => {
             Ok(Reply::List(names.iter().map(|name| Reply::is(scripts.has(name))).collect()))
         }
-        [what] if is(what, "kill") => {
+        [subcommand] if is(subcommand, "kill") => {
             session.authorize("script|kill", Access::Admin)?;
             session.cluster.running.kill().map(|()| Reply::OK)
         }
-        [what, ..] if is(what, "flush") && args.len() <= 2 => {
+        [subcommand, ..] if is(subcommand, "flush") && args.len() <= 2 => {
             session.authorize("script|flush", Access::Admin)?;
             scripts.clear();
             Ok(Reply::OK)
         }
-        _ => Err(unknown_part("script", args)),
+        _ => Err(unknown_subcommand("script", args)),
     }
 }
 
-async fn backup(session: &mut Session, what: &[u8]) -> Answer {
-    if is(what, "begin") {
+async fn backup(session: &mut Session, subcommand: &[u8]) -> CommandResult {
+    if is(subcommand, "begin") {
         let backup = session.backup.insert(Backup::begin(&session.cluster).await?);
         return Ok(Reply::List(
             [session.cluster.clock.now_ms(), backup.keys].map(|number| Reply::Whole(number as i64)).into(),
         ));
     }
     // The session keeps the backup only while more chunks can follow.
-    let mut backup = session.backup.take().filter(|_| is(what, "next")).ok_or(Error::new("ERR no backup has begun"))?;
+    let mut backup =
+        session.backup.take().filter(|_| is(subcommand, "next")).ok_or(Error::new("ERR no backup has begun"))?;
     let Some(chunk) = backup.next_chunk().await? else { return Ok(Reply::Nothing) };
     session.backup = Some(backup);
     Ok(Reply::Bytes(chunk))

@@ -13,7 +13,7 @@ use synod::GroupId;
 use synod::tls::Access;
 use tokio::task::yield_now;
 
-use super::service::Counted;
+use super::service::GaugeGuard;
 use super::session::Session;
 use super::socket::Socket;
 use super::wire::{OUT_BYTES, UNSENT_BYTES_MAX, Wire};
@@ -22,7 +22,7 @@ use crate::cluster::blocking::Blocked;
 use crate::cluster::channels::INBOX_BYTES_MAX;
 use crate::cluster::coordinator::{self, Plan};
 use crate::cluster::runtime::until;
-use crate::cluster::transaction::Chores;
+use crate::cluster::transaction::Cleanup;
 use crate::cluster::write::{self, Pipeline};
 use crate::cluster::{read, runner};
 use crate::command::Command;
@@ -31,7 +31,7 @@ use crate::machine::Machine;
 use crate::machine::reads::Reads;
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::{Words, slices};
+use crate::resp::strings::{Strings, slices};
 use crate::store::slots::slot_of;
 
 /// The maximum number of commands in flight per client.
@@ -79,7 +79,7 @@ pub(super) struct Connection<S> {
     session: Session,
     wire: Wire<S>,
     /// Set while commands are in progress, so that a shutdown waits for them.
-    busy: Option<Counted>,
+    busy: Option<GaugeGuard>,
     /// When the current pipeline began to wait for the store to open or for the cluster clock. Its commands share one
     /// timeout.
     waits_since: Option<Instant>,
@@ -107,7 +107,7 @@ impl<S: Socket> Connection<S> {
             self.busy = self.session.service.busy();
             self.session.renew_login();
             self.session.ends |= self.busy.is_none();
-            self.take_all().await;
+            self.handle_all().await;
             if !self.session.ends && self.session.subscriber.is_some() {
                 self.deliver();
             }
@@ -129,7 +129,7 @@ impl<S: Socket> Connection<S> {
                     login_deadline = Instant::now() + LOGIN_TIMEOUT;
                 }
             } else {
-                let late = Box::pin(cluster.waits.sleep(login_deadline.saturating_duration_since(Instant::now())));
+                let late = Box::pin(cluster.runtime.sleep(login_deadline.saturating_duration_since(Instant::now())));
                 until(late, self.wire.progress())
                     .await
                     .filter(|_| Instant::now() < login_deadline)
@@ -139,25 +139,25 @@ impl<S: Socket> Connection<S> {
     }
 
     /// Executes the commands that have arrived.
-    async fn take_all(&mut self) {
+    async fn handle_all(&mut self) {
         let (mut slice, mut count) = (TimeSlice::default(), 0);
         self.waits_since = None;
         while !self.session.ends {
             self.wire.requests.set_unauthenticated(!self.session.is_authenticated());
             match self.wire.requests.next() {
-                Ok(Some(words)) if words.is_empty() => {}
-                Ok(Some(mut words)) => {
-                    if let Err(error) = self.take(&mut words).await {
+                Ok(Some(argv)) if argv.is_empty() => {}
+                Ok(Some(mut argv)) => {
+                    if let Err(error) = self.handle(&mut argv).await {
                         self.session.transaction.iter_mut().for_each(|transaction| transaction.is_broken = true);
-                        self.settle().await;
+                        self.flush_pending().await;
                         self.reply(&error.into());
                     }
-                    self.wire.requests.recycle(words);
+                    self.wire.requests.recycle(argv);
                     count += 1;
                 }
                 Ok(None) => break,
                 Err(text) => {
-                    self.settle().await;
+                    self.flush_pending().await;
                     self.reply(&Reply::Error(format!("ERR Protocol error: {text}")));
                     self.session.ends = true;
                 }
@@ -169,7 +169,7 @@ impl<S: Socket> Connection<S> {
                 yield_now().await;
             }
         }
-        self.settle().await;
+        self.flush_pending().await;
         self.session.service.stats.commands.fetch_add(count, Ordering::Relaxed);
     }
 
@@ -209,7 +209,7 @@ impl<S: Socket> Connection<S> {
     }
 
     /// Executes the pending writes and reads, and buffers their replies.
-    async fn settle(&mut self) {
+    async fn flush_pending(&mut self) {
         let Session { cluster, protocol, .. } = &self.session;
         if self.writes.len() > 0 {
             let out = &mut self.wire.out;
@@ -221,8 +221,16 @@ impl<S: Socket> Connection<S> {
         }
         // Replies may be large, so produce them in bounded batches.
         while !self.reads.is_empty() && !self.wire.is_cut_off() {
-            let (Session { cluster, protocol, takes_stale, .. }, count) = (&self.session, self.reads.len());
-            match read::some(cluster, self.reads_from, std::mem::take(&mut self.reads), *protocol, *takes_stale).await {
+            let (Session { cluster, protocol, allows_stale, .. }, count) = (&self.session, self.reads.len());
+            match read::at_least_one(
+                cluster,
+                self.reads_from,
+                std::mem::take(&mut self.reads),
+                *protocol,
+                *allows_stale,
+            )
+            .await
+            {
                 Ok((replies, rest)) => {
                     self.wire.out.extend_from_slice(&replies);
                     self.reads = rest;
@@ -254,23 +262,23 @@ impl<S: Socket> Connection<S> {
         Err(Error::coded("ERR", format_args!("Can't execute '{name}': {allowed}")))
     }
 
-    async fn take(&mut self, words: &mut Words) -> Result<(), Error> {
-        if let Some(own) = builtin::find(&words[0]) {
-            own.check(words.len())?;
-            own.access.map_or(Ok(()), |access| self.session.authorize(own.name, access))?;
-            self.check_subscribed(own.name)?;
-            if self.session.transaction.is_none() || own.is_at_once() {
-                return Box::pin(self.take_own(&own, &slices(words)[1..])).await;
+    async fn handle(&mut self, argv: &mut Strings) -> Result<(), Error> {
+        if let Some(builtin) = builtin::find(&argv[0]) {
+            builtin.check(argv.len())?;
+            builtin.access.map_or(Ok(()), |access| self.session.authorize(builtin.name, access))?;
+            self.check_subscribed(builtin.name)?;
+            if self.session.transaction.is_none() || builtin.bypasses_multi() {
+                return Box::pin(self.handle_builtin(&builtin, &slices(argv)[1..])).await;
             }
-            if crate::command::find(own.name.as_bytes()).is_none() {
+            if crate::command::find(builtin.name.as_bytes()).is_none() {
                 return Err(Error::new("ERR Command not allowed inside a transaction"));
             }
         }
-        if self.session.service.has_users() && crate::script::cache::is_script(words) {
+        if self.session.service.has_users() && crate::script::cache::is_script(argv) {
             self.session.authorize("eval", Access::Write)?;
         }
-        self.session.service.scripts.resolve(words)?;
-        let sliced = slices(words);
+        self.session.service.scripts.resolve(argv)?;
+        let sliced = slices(argv);
         let command = Command::for_client(&sliced)?;
         if self.session.service.has_users() {
             self.session.authorize(command.name, access_for(command))?;
@@ -280,15 +288,15 @@ impl<S: Socket> Connection<S> {
             self.wait_open().await?;
         }
         if self.session.transaction.is_some() {
-            return Box::pin(self.queue(command, words)).await;
+            return Box::pin(self.queue(command, argv)).await;
         }
-        let mut keys = command.places_of(&sliced).map(|at| sliced[at]);
-        let Some(slot) = keys.next().map(slot_of) else { return Box::pin(self.take_keyless(command, words)).await };
+        let mut keys = command.key_indexes(&sliced).map(|at| sliced[at]);
+        let Some(slot) = keys.next().map(slot_of) else { return Box::pin(self.handle_keyless(command, argv)).await };
         if command.writes() && command.is_unlogged() {
-            return Box::pin(self.take_unlogged(command, words)).await;
+            return Box::pin(self.handle_unlogged(command, argv)).await;
         }
         let group = match self.session.common_group(slot, keys) {
-            Err(_) if self.session.forwards => return Box::pin(self.take_across(words)).await,
+            Err(_) if self.session.forwards => return Box::pin(self.handle_cross_group(argv)).await,
             group => group?,
         };
         let (cluster, forwards) = (&self.session.cluster, self.session.forwards);
@@ -305,7 +313,7 @@ impl<S: Socket> Connection<S> {
             || !self.reads.is_empty() && self.reads_from != group
             || self.reads.len() >= PENDING_MAX
         {
-            self.settle().await;
+            self.flush_pending().await;
         }
         self.reads_from = group;
         self.reads.push(&sliced);
@@ -319,56 +327,56 @@ impl<S: Socket> Connection<S> {
             || self.writes.len() >= PENDING_MAX
             || !self.writes.has_room(group, &entry)
         {
-            self.settle().await;
+            self.flush_pending().await;
         }
         if must_wait {
             let since = self.waits_since();
-            Box::pin(write::wait_turn(&self.session.cluster, &entry, since)).await?;
+            Box::pin(write::wait_writable(&self.session.cluster, &entry, since)).await?;
         }
         // Skip the write if the client was disconnected meanwhile: it would never see the reply.
         if self.session.ends { Ok(()) } else { self.writes.push(&self.session.cluster, group, entry) }
     }
 
-    async fn take_own(&mut self, own: &builtin::Own, args: &[&[u8]]) -> Result<(), Error> {
-        self.settle().await;
-        if own.needs_groups(args) {
+    async fn handle_builtin(&mut self, builtin: &builtin::Builtin, args: &[&[u8]]) -> Result<(), Error> {
+        self.flush_pending().await;
+        if builtin.needs_groups(args) {
             self.wait_open().await?;
         }
-        if own.name == "exec" {
+        if builtin.name == "exec" {
             return self.execute_transaction().await;
         }
-        if own.changes_subscriptions() {
-            subscriptions::change(&mut self.session, own.name, args, &mut self.wire.out);
+        if builtin.changes_subscriptions() {
+            subscriptions::change(&mut self.session, builtin.name, args, &mut self.wire.out);
         } else {
-            let reply = builtin::run(&mut self.session, own.name, args).await?;
+            let reply = builtin::run(&mut self.session, builtin.name, args).await?;
             self.reply(&reply);
         }
         Ok(())
     }
 
-    async fn take_keyless(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
-        self.settle().await;
+    async fn handle_keyless(&mut self, command: &Command, argv: &Strings) -> Result<(), Error> {
+        self.flush_pending().await;
         if command.may_lack_keys() {
-            let replied = runner::submit(&self.session.cluster, 1, words.clone(), self.session.protocol);
+            let replied = runner::submit(&self.session.cluster, 1, argv.clone(), self.session.protocol);
             self.wire.out.extend(replied.await);
             return Ok(());
         }
         let reply = match command.is_publish() {
-            true => builtin::publish(&self.session, &slices(words)[1..]),
-            false => all_keys::execute(&self.session, command, &slices(words)).await?,
+            true => builtin::publish(&self.session, &slices(argv)[1..]),
+            false => all_keys::execute(&self.session, command, &slices(argv)).await?,
         };
         self.reply(&reply);
         Ok(())
     }
 
-    async fn take_unlogged(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
-        let sliced = slices(words);
+    async fn handle_unlogged(&mut self, command: &Command, argv: &Strings) -> Result<(), Error> {
+        let sliced = slices(argv);
         let keys = command.keys_of(&sliced);
         self.session.check_leader(&keys).await?;
-        self.settle().await;
+        self.flush_pending().await;
         let group = self.session.common_group(slot_of(keys[0]), keys.iter().copied());
         if !is_blocking(command) {
-            let replied = runner::submit(&self.session.cluster, group?, words.clone(), self.session.protocol);
+            let replied = runner::submit(&self.session.cluster, group?, argv.clone(), self.session.protocol);
             self.wire.out.extend(replied.await);
             return Ok(());
         }
@@ -389,18 +397,18 @@ impl<S: Socket> Connection<S> {
             self.busy = None;
             let timeout = async {
                 match pop.timeout {
-                    Some(timeout) => service.cluster.waits.sleep(timeout.saturating_sub(begin.elapsed())).await,
+                    Some(timeout) => service.cluster.runtime.sleep(timeout.saturating_sub(begin.elapsed())).await,
                     None => pending().await,
                 }
             };
-            let turn = until(self.wire.gone(), until(timeout, blocked.turn())).await;
+            let grant = until(self.wire.disconnected(), until(timeout, blocked.wait_for_grant())).await;
             self.busy = service.busy();
             self.session.renew_login();
-            let Some(turn) = turn.filter(|_| self.busy.is_some() && !self.session.ends) else { break };
-            let is_last = turn.is_none();
-            let key = if let Some(key) = turn { Some(key?) } else { blocked.last_chance().await? };
+            let Some(grant) = grant.filter(|_| self.busy.is_some() && !self.session.ends) else { break };
+            let is_last = grant.is_none();
+            let key = if let Some(key) = grant { Some(key?) } else { blocked.first_existing_key().await? };
             let watch = async {
-                self.wire.gone().await;
+                self.wire.disconnected().await;
                 pending().await
             };
             let popped = async { if let Some(key) = key { blocked.pop(&key).await } else { Ok(None) } };
@@ -423,16 +431,16 @@ impl<S: Socket> Connection<S> {
 
     // ---- transactions ----
 
-    async fn queue(&mut self, command: &Command, words: &Words) -> Result<(), Error> {
+    async fn queue(&mut self, command: &Command, argv: &Strings) -> Result<(), Error> {
         Plan::check(&self.session.cluster, command)?;
-        self.session.check_leader(&command.keys_of(&slices(words))).await?;
+        self.session.check_leader(&command.keys_of(&slices(argv))).await?;
         let transaction = self.session.transaction.as_mut().expect("it has begun");
-        transaction.bytes += words.iter().map(|word| word.len() + 8).sum::<usize>();
+        transaction.bytes += argv.iter().map(|arg| arg.len() + 8).sum::<usize>();
         if transaction.bytes > TRANSACTION_BYTES_MAX {
             transaction.commands.clear();
             return Err(Error::new("ERR the transaction is too long"));
         }
-        transaction.commands.push(words.clone());
+        transaction.commands.push(argv.clone());
         self.reply(&Reply::Word("QUEUED"));
         Ok(())
     }
@@ -449,7 +457,7 @@ impl<S: Socket> Connection<S> {
             return Err(Error::CROSS_SLOT);
         }
         if plan.needs_sandbox() {
-            let done = runner::execute_together(cluster, commands, &watched, *protocol).await?;
+            let done = runner::execute_transaction(cluster, commands, &watched, *protocol).await?;
             self.finish(done, &Reply::NoList).await;
         } else if let [group] = plan.groups()[..]
             && !plan.has_messages()
@@ -464,20 +472,20 @@ impl<S: Socket> Connection<S> {
     }
 
     /// Executes a command whose keys are in several groups.
-    async fn take_across(&mut self, words: &Words) -> Result<(), Error> {
+    async fn handle_cross_group(&mut self, argv: &Strings) -> Result<(), Error> {
         let mut plan = Plan::default();
-        plan.add(&self.session.cluster, words, true)?;
-        self.settle().await;
+        plan.add(&self.session.cluster, argv, true)?;
+        self.flush_pending().await;
         let done = coordinator::execute(&self.session.cluster, &plan, false, self.session.protocol).await;
         self.finish(done, &Reply::Whole(0)).await;
         Ok(())
     }
 
-    async fn finish(&mut self, (reply, chores): (Option<Vec<u8>>, Chores), if_changed: &Reply) {
+    async fn finish(&mut self, (reply, cleanup): (Option<Vec<u8>>, Cleanup), if_changed: &Reply) {
         self.wire.out.extend(reply.unwrap_or_else(|| if_changed.encoded(self.session.protocol)));
         // Reply first: the client need not wait for the cleanup.
         self.session.ends |= self.wire.flush().is_err();
-        coordinator::do_chores(&self.session.cluster, chores).await;
+        coordinator::run_cleanup(&self.session.cluster, cleanup).await;
     }
 }
 

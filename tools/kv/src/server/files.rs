@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// An `InvalidData` error prefixed with the file's path.
-pub(crate) fn wrong(file: &Path, why: impl std::fmt::Display) -> io::Error {
+pub(crate) fn invalid_file(file: &Path, why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", file.display()))
 }
 
@@ -16,10 +16,11 @@ pub(crate) fn read_text(file: &Path) -> io::Result<String> {
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
     let found = file.metadata().map_err(named)?;
     if !found.is_file() || found.len() > FILE_BYTES_MAX {
-        return Err(wrong(file, "this is no regular file of at most 1 MiB"));
+        return Err(invalid_file(file, "this is no regular file of at most 1 MiB"));
     }
     let text = String::from_utf8(std::fs::read(file).map_err(named)?).ok().filter(|text| !text.contains('\0'));
-    let text = text.ok_or_else(|| wrong(file, "this is binary or in another encoding: save it as UTF-8 text"))?;
+    let text =
+        text.ok_or_else(|| invalid_file(file, "this is binary or in another encoding: save it as UTF-8 text"))?;
     Ok(text
         .replace('\u{feff}', "")
         .replace("\r\n", "\n")

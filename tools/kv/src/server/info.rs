@@ -104,7 +104,7 @@ pub(super) fn config(session: &Session, args: Args<'_, '_>) -> Result<Reply, Err
         ("maxmemory-policy", "noeviction"),
     ];
     let is_wanted =
-        |name: &str| patterns.iter().any(|wanted| pattern::fits(&wanted.to_ascii_lowercase(), name.as_bytes()));
+        |name: &str| patterns.iter().any(|wanted| pattern::is_match(&wanted.to_ascii_lowercase(), name.as_bytes()));
     let wanted = settings.iter().filter(|(name, _)| is_wanted(name));
     Ok(Reply::Map(wanted.flat_map(|(name, value)| [Reply::text(name), Reply::text(value)]).collect()))
 }
@@ -123,14 +123,14 @@ fn describe(name: &str, arity: isize, keys: Keys, flags: &[&'static str]) -> Rep
 
 fn description(name: &[u8]) -> Option<Reply> {
     const NO_KEYS: Keys = Keys { first: 0, last: 0, step: 0 };
-    if let Some(own) = builtin::find(name) {
-        let keys = if own.name == "watch" { Keys { first: 1, last: -1, step: 1 } } else { NO_KEYS };
-        let flag = match own.access {
+    if let Some(builtin) = builtin::find(name) {
+        let keys = if builtin.name == "watch" { Keys { first: 1, last: -1, step: 1 } } else { NO_KEYS };
+        let flag = match builtin.access {
             None => "no_auth",
             Some(Access::Admin) => "admin",
             Some(_) => "fast",
         };
-        return Some(describe(own.name, own.arity, keys, &[flag]));
+        return Some(describe(builtin.name, builtin.arity, keys, &[flag]));
     }
     let is_by_name = is(name, "evalsha");
     let command = command::find_for_client(if is_by_name { b"eval" } else { name })?;
@@ -166,16 +166,16 @@ pub(super) fn commands(args: Args<'_, '_>) -> Option<Result<Reply, Error>> {
 }
 
 fn keys_of(name: &[u8], args: Args<'_, '_>) -> Result<Reply, Error> {
-    let words = [&[if is(name, "evalsha") { b"eval" } else { name }], args].concat();
+    let argv = [&[if is(name, "evalsha") { b"eval" } else { name }], args].concat();
     let keys = match builtin::find(name) {
-        Some(own) => {
-            if own.name == "watch" {
+        Some(builtin) => {
+            if builtin.name == "watch" {
                 args.to_vec()
             } else {
                 Vec::new()
             }
         }
-        None => Command::for_client(&words).or(Err(Error::new("ERR Invalid command specified")))?.keys_of(&words),
+        None => Command::for_client(&argv).or(Err(Error::new("ERR Invalid command specified")))?.keys_of(&argv),
     };
     if keys.is_empty() {
         return Err(Error::new("ERR The command has no key arguments"));

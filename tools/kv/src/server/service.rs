@@ -23,12 +23,12 @@ const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Gauge(Arc<AtomicUsize>);
 
 /// Decrements its gauge on drop.
-pub(super) struct Counted(Arc<AtomicUsize>);
+pub(super) struct GaugeGuard(Arc<AtomicUsize>);
 
 impl Gauge {
-    pub(super) fn count(&self) -> Counted {
+    pub(super) fn count(&self) -> GaugeGuard {
         self.0.fetch_add(1, Ordering::SeqCst);
-        Counted(Arc::clone(&self.0))
+        GaugeGuard(Arc::clone(&self.0))
     }
 
     pub(super) fn get(&self) -> usize {
@@ -36,7 +36,7 @@ impl Gauge {
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -94,7 +94,7 @@ impl Service {
     }
 
     /// Marks a connection as busy. `None` during shutdown, when no new command may start.
-    pub(super) fn busy(&self) -> Option<Counted> {
+    pub(super) fn busy(&self) -> Option<GaugeGuard> {
         Some(self.stats.busy.count()).filter(|_| !self.cluster.is_stopping())
     }
 
@@ -118,7 +118,7 @@ impl Service {
             let _turn = if login.is_slow() { Some(self.hashing.lock().await) } else { None };
             let is_right = if login.is_slow() {
                 let (login, password) = (Arc::clone(&login), password.to_vec());
-                self.cluster.waits.blocking(move || login.accepts(&password)).await
+                self.cluster.runtime.blocking(move || login.accepts(&password)).await
             } else {
                 login.accepts(password)
             };
@@ -127,7 +127,7 @@ impl Service {
             }
         }
         self.stats.refused_logins.fetch_add(1, Ordering::Relaxed);
-        self.cluster.waits.sleep(WRONG_PASSWORD_DELAY).await;
+        self.cluster.runtime.sleep(WRONG_PASSWORD_DELAY).await;
         None
     }
 

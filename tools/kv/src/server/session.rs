@@ -5,7 +5,7 @@ use std::sync::Arc;
 use synod::GroupId;
 use synod::tls::Access;
 
-use super::service::{Counted, Service};
+use super::service::{GaugeGuard, Service};
 use super::users::Login;
 use super::view::View;
 use crate::cluster::Cluster;
@@ -13,7 +13,7 @@ use crate::cluster::backup::Backup;
 use crate::cluster::channels::Subscriber;
 use crate::resp::Error;
 use crate::resp::reply::Protocol;
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 use crate::store::slots::slot_of;
 
 /// The user for `AUTH` without a user name.
@@ -22,7 +22,7 @@ pub(super) const DEFAULT_USER: &[u8] = b"default";
 /// Commands between `MULTI` and `EXEC`.
 #[derive(Default)]
 pub(super) struct Transaction {
-    pub(super) commands: Vec<Words>,
+    pub(super) commands: Vec<Strings>,
     pub(super) bytes: usize,
     /// A command was rejected while being queued, so `EXEC` fails.
     pub(super) is_broken: bool,
@@ -35,7 +35,7 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) name: Vec<u8>,
     /// The client has sent `READONLY`, and accepts stale reads.
-    pub(super) takes_stale: bool,
+    pub(super) allows_stale: bool,
     /// Commands are forwarded; the client is never redirected.
     pub(super) forwards: bool,
     pub(super) ends: bool,
@@ -43,7 +43,7 @@ pub(super) struct Session {
     /// The watched keys, with their versions at the time of `WATCH`.
     pub(super) watched: Vec<(Vec<u8>, u64)>,
     /// Set only while the client has subscriptions.
-    pub(super) subscriber: Option<(Subscriber, Counted)>,
+    pub(super) subscriber: Option<(Subscriber, GaugeGuard)>,
     pub(super) backup: Option<Backup>,
     /// The login, and the version of the users file that it came from.
     login: Option<(Arc<Login>, u64)>,
@@ -56,7 +56,7 @@ impl Session {
             id,
             protocol: Protocol::Two,
             name: Vec::new(),
-            takes_stale: false,
+            allows_stale: false,
             forwards: service.settings.forwards,
             ends: false,
             transaction: None,

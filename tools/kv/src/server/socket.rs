@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The number of bytes transferred.
-pub(super) enum Moved {
+pub(super) enum Transferred {
     /// 0 at the end of the stream.
     Received(usize),
     Sent(usize),
@@ -21,20 +21,20 @@ pub(super) trait Socket {
     fn try_send(&mut self, output: &[u8]) -> io::Result<usize>;
 
     /// Waits until bytes are received or sent. An empty buffer disables its direction. Cancel-safe.
-    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved>;
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Transferred>;
 }
 
 async fn either(
     receive: Option<impl Future<Output = io::Result<usize>>>,
     send: Option<impl Future<Output = io::Result<usize>>>,
-) -> io::Result<Moved> {
+) -> io::Result<Transferred> {
     match (receive, send) {
-        (Some(receive), None) => receive.await.map(Moved::Received),
-        (None, Some(send)) => send.await.map(Moved::Sent),
+        (Some(receive), None) => receive.await.map(Transferred::Received),
+        (None, Some(send)) => send.await.map(Transferred::Sent),
         (None, None) => pending().await,
         (Some(receive), Some(send)) => match select(pin!(send), pin!(receive)).await {
-            Either::Left((sent, _)) => sent.map(Moved::Sent),
-            Either::Right((received, _)) => received.map(Moved::Received),
+            Either::Left((sent, _)) => sent.map(Transferred::Sent),
+            Either::Right((received, _)) => received.map(Transferred::Received),
         },
     }
 }
@@ -47,7 +47,7 @@ impl Socket for TcpStream {
         }
     }
 
-    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved> {
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Transferred> {
         let (mut reader, mut writer) = self.split();
         let receive = if input.is_empty() { None } else { Some(reader.read(input)) };
         either(receive, if output.is_empty() { None } else { Some(writer.write(output)) }).await
@@ -59,7 +59,7 @@ impl Socket for ShardStream {
         self.try_write(output)
     }
 
-    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Moved> {
+    async fn exchange(&mut self, input: &mut [u8], output: &[u8]) -> io::Result<Transferred> {
         let (mut reader, mut writer) = self.split();
         let receive = if input.is_empty() { None } else { Some(reader.read(input)) };
         either(receive, if output.is_empty() { None } else { Some(writer.write(output)) }).await

@@ -2,7 +2,7 @@
 
 use super::session::Session;
 use crate::cluster::channels::{By, Subscriber};
-use crate::command::pattern::fits;
+use crate::command::pattern::is_match;
 use crate::command::{Args, is};
 use crate::resp::reply::{Protocol, Reply};
 
@@ -63,8 +63,10 @@ pub(super) fn inspect(session: &Session, args: Args<'_, '_>) -> Option<Reply> {
     let channels = &session.cluster.channels;
     Some(match args {
         [what, pattern @ ..] if is(what, "channels") && pattern.len() <= 1 => {
-            let names =
-                channels.names(By::Name).into_iter().filter(|name| pattern.iter().all(|pattern| fits(pattern, name)));
+            let names = channels
+                .names(By::Name)
+                .into_iter()
+                .filter(|name| pattern.iter().all(|pattern| is_match(pattern, name)));
             Reply::List(names.map(|name| Reply::bytes(&name)).collect())
         }
         [what, names @ ..] if is(what, "numsub") => Reply::List(

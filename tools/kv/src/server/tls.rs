@@ -11,7 +11,7 @@ use rustls::{RootCertStore, ServerConfig, ServerConnection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::files::{Watched, wrong};
+use super::files::{Watched, invalid_file};
 
 /// The first byte of a TLS handshake record.
 const HANDSHAKE: u8 = 22;
@@ -44,9 +44,9 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
     let certificates =
         |at: usize| match CertificateDer::pem_slice_iter(texts[at].as_bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(found) if found.is_empty() => {
-                Err(wrong(&files[at], "there is no certificate in it: no line says BEGIN CERTIFICATE"))
+                Err(invalid_file(&files[at], "there is no certificate in it: no line says BEGIN CERTIFICATE"))
             }
-            found => found.map_err(|_| wrong(&files[at], "a certificate in it is cut short or damaged")),
+            found => found.map_err(|_| invalid_file(&files[at], "a certificate in it is cut short or damaged")),
         };
     #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -55,17 +55,19 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(file) => {
             let mut roots = RootCertStore::empty();
-            certificates(2)?.into_iter().try_for_each(|ca| roots.add(ca)).map_err(|error| wrong(file, error))?;
+            certificates(2)?.into_iter().try_for_each(|ca| roots.add(ca)).map_err(|error| invalid_file(file, error))?;
             WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
                 .build()
-                .map_err(|error| wrong(file, error))?
+                .map_err(|error| invalid_file(file, error))?
         }
     };
     let (chain, key) = (certificates(0)?, PrivateKeyDer::from_pem_slice(texts[1].as_bytes()));
-    let key = key.map_err(|_| wrong(&files[1], "there is no private key in it: it must be PEM, without a password"))?;
+    let key =
+        key.map_err(|_| invalid_file(&files[1], "there is no private key in it: it must be PEM, without a password"))?;
     let config = builder.map_err(io::Error::other)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
-    config
-        .map_err(|error| wrong(&files[1], format_args!("this key does not work with {}: {error}", files[0].display())))
+    config.map_err(|error| {
+        invalid_file(&files[1], format_args!("this key does not work with {}: {error}", files[0].display()))
+    })
 }
 
 /// Performs the TLS handshake. A plaintext client gets a plaintext error.

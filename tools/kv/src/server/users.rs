@@ -14,7 +14,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::{hmac, pbkdf2};
 use synod::tls::Access;
 
-use super::files::{Watched, wrong};
+use super::files::{Watched, invalid_file};
 
 const SCHEME: &str = "pbkdf2-sha256";
 /// PBKDF2 rounds for a user-chosen password. A generated one has 256 random bits, and needs only one round.
@@ -130,12 +130,13 @@ impl Users {
         let mut users = HashMap::<_, Vec<_>>::new();
         for (number, line) in (1..).zip(texts[0].lines()).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
         {
-            let login = Login::parse(line).map_err(|why| wrong(&files[0], format_args!("line {number}: {why}")))?;
+            let login =
+                Login::parse(line).map_err(|why| invalid_file(&files[0], format_args!("line {number}: {why}")))?;
             users.entry(login.name.clone().into_bytes()).or_default().push(Arc::new(login));
         }
         // An editor may have just truncated the file.
         if users.is_empty() {
-            return Err(wrong(&files[0], "there is no user in it: add one with `synod kv user add`"));
+            return Err(invalid_file(&files[0], "there is no user in it: add one with `synod kv user add`"));
         }
         Ok(Self(users))
     }
@@ -178,7 +179,7 @@ mod tests {
 
     #[test]
     fn a_wrong_line_is_named() {
-        for (text, words) in [
+        for (text, expected) in [
             ("\nann admin", "line 2: a line has"),
             ("ann root x", "line 1: the role"),
             ("ann read secret", "no hash"),
@@ -186,7 +187,7 @@ mod tests {
             ("# nobody", "no user"),
         ] {
             let error = parse(text).err().unwrap().to_string();
-            assert!(error.starts_with("users: ") && error.contains(words), "{error}");
+            assert!(error.starts_with("users: ") && error.contains(expected), "{error}");
         }
         ["", "#a", "a b", "a\nb admin x"]
             .iter()

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustls::ServerConnection;
 
 use super::service::Service;
-use super::socket::{Moved, Socket};
+use super::socket::{Socket, Transferred};
 use crate::cluster::runtime::until;
 use crate::resp::request::Requests;
 
@@ -146,9 +146,9 @@ impl<S: Socket> Wire<S> {
     async fn exchange(&mut self, reads: bool) -> io::Result<()> {
         let input = &mut self.buffer[..if reads && !self.has_ended { BUFFER_BYTES } else { 0 }];
         match self.socket.exchange(input, self.unsent.front().map_or(&[], |first| &first[self.offset..])).await? {
-            Moved::Received(0) => self.has_ended = true,
-            Moved::Received(len) => self.take_input(len)?,
-            Moved::Sent(len) => {
+            Transferred::Received(0) => self.has_ended = true,
+            Transferred::Received(len) => self.take_input(len)?,
+            Transferred::Sent(len) => {
                 (self.offset, self.unsent_bytes) = (self.offset + len, self.unsent_bytes - len);
                 self.service.unsent_bytes.fetch_sub(len, Ordering::Relaxed);
                 if self.offset == self.unsent[0].len() {
@@ -163,7 +163,10 @@ impl<S: Socket> Wire<S> {
     /// Like [`exchange`](Self::exchange). Returns false on timeout.
     async fn exchange_within(&mut self, reads: bool, timeout: Duration) -> io::Result<bool> {
         let service = Arc::clone(&self.service);
-        until(service.cluster.waits.sleep(timeout), self.exchange(reads)).await.transpose().map(|moved| moved.is_some())
+        until(service.cluster.runtime.sleep(timeout), self.exchange(reads))
+            .await
+            .transpose()
+            .map(|moved| moved.is_some())
     }
 
     /// Waits until bytes are received or sent. Cancel-safe.
@@ -188,7 +191,7 @@ impl<S: Socket> Wire<S> {
     }
 
     /// Resolves when the client disconnects. Commands that arrive meanwhile are buffered.
-    pub(super) async fn gone(&mut self) {
+    pub(super) async fn disconnected(&mut self) {
         while !self.has_ended {
             self.has_ended |= self.exchange(self.requests.unread() < UNREAD_BYTES_MAX).await.is_err();
         }
@@ -207,6 +210,6 @@ impl<S: Socket> Wire<S> {
             }
             Ok(())
         };
-        until(service.cluster.waits.sleep(SEND_TIMEOUT), drain).await.unwrap_or(Ok(()))
+        until(service.cluster.runtime.sleep(SEND_TIMEOUT), drain).await.unwrap_or(Ok(()))
     }
 }

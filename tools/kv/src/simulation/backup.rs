@@ -36,7 +36,7 @@ impl World {
                 dump.undo(if self.flaw == Flaw::NothingUndone { &[] } else { &undo });
                 let chunk = dump.next_chunk();
                 let accounts = Piece::all_in(&chunk).unwrap().into_iter().filter(|piece| piece.key == b"account");
-                sum += accounts.map(|piece| number::whole(piece.words[0]).unwrap()).sum::<i64>();
+                sum += accounts.map(|piece| number::integer(piece.args[0]).unwrap()).sum::<i64>();
             }
             self.check("backup", sum == 0);
             sleep(self.below(50)).await;

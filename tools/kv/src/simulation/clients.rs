@@ -7,18 +7,18 @@ use synod::{Consistency, GroupId};
 use synod_sim::check::porcupine::{Event, Kind, Operation};
 
 use super::{Flaw, GROUPS, NOW_MS, World, hear, sleep};
-use crate::cluster::transaction::{Chores, Outcome, Part, Step, Transaction};
+use crate::cluster::transaction::{Cleanup, Outcome, Part, Step, Transaction};
 use crate::lua::Script;
 use crate::machine::Machine;
-use crate::machine::dedup::Numbers;
-use crate::machine::two_phase::Told;
+use crate::machine::dedup::RequestIds;
+use crate::machine::two_phase::TwoPhaseResult;
 use crate::resp::reply::{Protocol, Reply};
-use crate::resp::strings::Words;
+use crate::resp::strings::Strings;
 use crate::resp::strings::slices;
 use crate::script::interpreter;
 use crate::script::running::Limit;
 use crate::script::sandbox::{Sandbox, is_committed};
-use crate::store::locks::{Watch, usable_ms};
+use crate::store::locks::{LeaseTimers, usable_ms};
 
 const LEASE_MS: u64 = 400;
 
@@ -36,19 +36,19 @@ pub(super) struct Seen {
     counted: BTreeSet<i64>,
 }
 
-fn words(line: &str) -> Words {
+fn argv(line: &str) -> Strings {
     line.split(' ').map(Vec::from).collect()
 }
 
 pub(super) fn entry(line: &str) -> Vec<u8> {
-    Machine::entry(&slices(&words(line)), Protocol::Two)
+    Machine::entry(&slices(&argv(line)), Protocol::Two)
 }
 
 /// The first number in a reply.
 fn number(reply: &Reply) -> Option<i64> {
     match reply {
         Reply::Whole(number) => Some(*number),
-        Reply::Bytes(text) => crate::resp::number::whole(text),
+        Reply::Bytes(text) => crate::resp::number::integer(text),
         Reply::List(list) => number(list.first()?),
         _ => None,
     }
@@ -62,26 +62,26 @@ impl World {
     }
 
     /// Retries a command until it gets a reply.
-    pub(super) async fn commit(&self, numbers: &Numbers, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
-        let receipt = numbers.next();
-        if self.flaw != Flaw::NoReceipts {
-            Machine::number(&mut entry, receipt);
+    pub(super) async fn commit(&self, request_ids: &RequestIds, group: GroupId, mut entry: Vec<u8>) -> Vec<u8> {
+        let request_id = request_ids.next();
+        if self.flaw != Flaw::NoRequestIds {
+            Machine::add_request_id(&mut entry, request_id);
         }
         loop {
             if let Some(answer) = hear(self.send(group, &entry)).await {
-                numbers.settle([receipt.number]);
+                request_ids.acknowledge([request_id.number]);
                 return answer;
             }
         }
     }
 
-    pub(super) async fn execute(&self, numbers: &Numbers, group: GroupId, line: &str) -> Option<i64> {
-        number(&Reply::read(&self.commit(numbers, group, entry(line)).await)?.0)
+    pub(super) async fn execute(&self, request_ids: &RequestIds, group: GroupId, line: &str) -> Option<i64> {
+        number(&Reply::read(&self.commit(request_ids, group, entry(line)).await)?.0)
     }
 
     /// One of two clients that increment a counter with a script, on any node. Each value must occur exactly once.
     pub(super) async fn script(&self, client: u32) {
-        let numbers = Numbers::new(300 + u64::from(client));
+        let request_ids = RequestIds::new(300 + u64::from(client));
         let text = b"local n = (redis.call('get', KEYS[1]) or 0) + 1 redis.call('set', KEYS[1], n) return n";
         loop {
             sleep(self.below(150)).await;
@@ -93,7 +93,7 @@ impl World {
             let mut effects = sandbox.finish();
             effects.watched.retain(|_| self.flaw != Flaw::BlindScripts);
             sleep(self.below(20)).await;
-            if is_committed(&self.commit(&numbers, 1, effects.entry()).await).unwrap() {
+            if is_committed(&self.commit(&request_ids, 1, effects.entry()).await).unwrap() {
                 let is_new = self.seen.borrow_mut().counted.insert(count);
                 // The other client may still wait for its answer.
                 let most = self.seen.borrow().counted.len() as i64 + 1;
@@ -103,21 +103,21 @@ impl World {
     }
 
     pub(super) async fn count(&self) {
-        let numbers = Numbers::new(100);
+        let request_ids = RequestIds::new(100);
         for count in 1.. {
-            self.check("counter", self.execute(&numbers, 2, "incr n").await == Some(count));
+            self.check("counter", self.execute(&request_ids, 2, "incr n").await == Some(count));
             sleep(self.below(30)).await;
         }
     }
 
     pub(super) async fn register(&self, client: u32) {
-        let numbers = Numbers::new(client.into());
+        let request_ids = RequestIds::new(client.into());
         let consistency = if self.flaw == Flaw::StaleReads { Consistency::Stale } else { Consistency::Linearizable };
         let event = |kind, operation| Event { process: client.into(), kind, operation };
         let record = |kind, operation| self.seen.borrow_mut().register.push(event(kind, operation));
         for value in (client..).step_by(2) {
             record(Kind::Invoke, Operation::Write(value));
-            self.execute(&numbers, 1, &format!("set r {value}")).await;
+            self.execute(&request_ids, 1, &format!("set r {value}")).await;
             record(Kind::Ok, Operation::Write(value));
             sleep(self.below(150)).await;
             record(Kind::Invoke, Operation::Read(None));
@@ -140,7 +140,7 @@ impl World {
             let from = 1 + self.below(GROUPS);
             let part = |group| {
                 let amount = if group == from { 1 - GROUPS as i64 } else { 1 };
-                (group, Part { commands: vec![words(&format!("incrby account {amount}"))], watched: Vec::new() })
+                (group, Part { commands: vec![argv(&format!("incrby account {amount}"))], watched: Vec::new() })
             };
             let (parts, mut replies): (Vec<_>, _) = ((1..=GROUPS).map(part).collect(), Vec::new());
             for parts in parts.chunks(if self.flaw == Flaw::PartsAlone { 1 } else { parts.len() }) {
@@ -163,36 +163,38 @@ impl World {
         }
         let outcome = loop {
             let sent: Vec<_> = transaction.proposals().iter().map(|(group, entry)| self.send(*group, entry)).collect();
-            let mut told = Vec::new();
+            let mut results = Vec::new();
             for sent in sent {
-                told.push(hear(sent).await.and_then(|answer| Told::decode(&answer)));
+                results.push(hear(sent).await.and_then(|answer| TwoPhaseResult::decode(&answer)));
             }
-            match transaction.told(told) {
+            match transaction.on_results(results) {
                 Step::End(outcome) => break outcome,
                 Step::Wait => sleep(20).await,
-                Step::Go => {}
+                Step::Continue => {}
             }
         };
         // Now and then its server is lost here.
         if self.below(10) > 0 {
-            self.do_chores(transaction.chores(&outcome)).await;
+            self.run_cleanup(transaction.cleanup(&outcome)).await;
         }
         outcome
     }
 
-    async fn do_chores(&self, mut chores: Chores) {
-        while let Some((group, entry)) = chores.proposal() {
-            chores.told(hear(self.send(group, &entry)).await.and_then(|answer| Told::decode(&answer)).as_ref());
+    async fn run_cleanup(&self, mut cleanup: Cleanup) {
+        while let Some((group, entry)) = cleanup.proposal() {
+            cleanup.on_result(
+                hear(self.send(group, &entry)).await.and_then(|answer| TwoPhaseResult::decode(&answer)).as_ref(),
+            );
         }
     }
 
     /// Acquires a lock repeatedly, and never releases it.
     pub(super) async fn lock(&self, client: u32) {
-        let numbers = Numbers::new(client.into());
+        let request_ids = RequestIds::new(client.into());
         for turn in 0.. {
             let until_ms = NOW_MS.get() + usable_ms(LEASE_MS);
             let token =
-                self.execute(&numbers, 3, &format!("lock.take l {client}-{turn} {LEASE_MS} nowait")).await.unwrap();
+                self.execute(&request_ids, 3, &format!("lock.take l {client}-{turn} {LEASE_MS} nowait")).await.unwrap();
             if token > 0 && NOW_MS.get() < until_ms {
                 let before = std::mem::replace(&mut self.seen.borrow_mut().holder, (token, until_ms));
                 self.check("lock", before.0 < token && before.1 <= NOW_MS.get());
@@ -203,7 +205,7 @@ impl World {
 
     /// A leader's maintenance of a group, but without a grace period for transactions in progress.
     pub(super) async fn look_after(&self, at: usize, group: GroupId) {
-        let mut watch = Watch::default();
+        let mut timers = LeaseTimers::default();
         let speed = if self.flaw == Flaw::ShortLeases { 4 } else { 1 };
         loop {
             sleep(100).await;
@@ -212,19 +214,20 @@ impl World {
                 self.look(at, group, Consistency::Stale, move |machine| machine.sweep(now_ms));
             }
             if !self.shards.borrow().leads_in(group, at) {
-                watch = Watch::default();
+                timers = LeaseTimers::default();
                 continue;
             }
-            let look = move |machine: &Machine| (Chores::of(group, &machine.ledger), machine.leases(), machine.times());
-            let Some((chores, leases, times)) = hear(self.look(at, group, Consistency::Stale, look)).await else {
+            let look =
+                move |machine: &Machine| (Cleanup::of(group, &machine.two_phase), machine.leases(), machine.times());
+            let Some((cleanup, leases, times)) = hear(self.look(at, group, Consistency::Stale, look)).await else {
                 continue;
             };
             self.look_after_time(at, group, times);
-            for (_, turn) in watch.look(leases, speed * NOW_MS.get()) {
-                self.send(group, &entry(&format!("lock.end l {} {}", turn.owner.escape_ascii(), turn.renewed)));
+            for (_, claim) in timers.expired(leases, speed * NOW_MS.get()) {
+                self.send(group, &entry(&format!("lock.end l {} {}", claim.owner.escape_ascii(), claim.renewed)));
             }
-            for chores in chores {
-                self.do_chores(chores).await;
+            for cleanup in cleanup {
+                self.run_cleanup(cleanup).await;
             }
         }
     }

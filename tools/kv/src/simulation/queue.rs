@@ -9,7 +9,7 @@ use super::clients::entry;
 use super::{CALM_MS, Flaw, NOW_MS, STORM_MS, World, hear, sleep};
 use crate::command::blocking::Pop;
 use crate::machine::Machine;
-use crate::machine::dedup::Numbers;
+use crate::machine::dedup::RequestIds;
 use crate::machine::waiters::{RENEW_MS, Ticket, Waiter};
 use crate::resp::number;
 use crate::resp::reply::{Protocol, Reply};
@@ -33,19 +33,19 @@ impl Jobs {
 
 impl World {
     pub(super) async fn produce(&self) {
-        let numbers = Numbers::new(400);
+        let request_ids = RequestIds::new(400);
         for job in (0..).take_while(|_| NOW_MS.get() < STORM_MS + CALM_MS / 8) {
-            self.commit(&numbers, GROUP, entry(&format!("rpush q {job}"))).await;
+            self.commit(&request_ids, GROUP, entry(&format!("rpush q {job}"))).await;
             self.seen.borrow_mut().queue.pushed_ms.push(NOW_MS.get());
             sleep(self.below(120)).await;
         }
         // Workers must still be served at the end.
         sleep(CALM_MS / 2).await;
-        self.commit(&numbers, GROUP, entry("rpush q -1")).await;
+        self.commit(&request_ids, GROUP, entry("rpush q -1")).await;
     }
 
     /// Registers at a leader until the waiter gets a grant. Returns that node.
-    async fn turn(&self, waiter: &Waiter) -> usize {
+    async fn wait_for_grant(&self, waiter: &Waiter) -> usize {
         loop {
             let (at, (notify, mut granted), waiter, now_ms) =
                 (self.leader(GROUP), channel(), waiter.clone(), NOW_MS.get());
@@ -60,24 +60,26 @@ impl World {
     }
 
     pub(super) async fn work(&self, worker: u32) {
-        let (numbers, pop) = (Numbers::new(500 + u64::from(worker)), Pop::parse("blpop", &[b"q", b"0"]).unwrap());
+        let (request_ids, pop) =
+            (RequestIds::new(500 + u64::from(worker)), Pop::parse("blpop", &[b"q", b"0"]).unwrap());
         loop {
             let ticket = Ticket { since_us: NOW_MS.get(), random: worker.into() };
-            let at = self.turn(&Waiter { ticket, keys: vec![b"q".into()], kind: pop.kind(), is_new: false }).await;
+            let at =
+                self.wait_for_grant(&Waiter { ticket, keys: vec![b"q".into()], kind: pop.kind(), is_new: false }).await;
             // Its server is lost before it pops.
             if self.below(30) == 0 && NOW_MS.get() < STORM_MS {
                 continue;
             }
-            let entry = Machine::entry(&pop.words_for(b"q"), Protocol::Two);
+            let entry = Machine::entry(&pop.argv_for(b"q"), Protocol::Two);
             let answer = match self.flaw {
                 Flaw::PopsAgain => hear(self.send(GROUP, &entry)).await.unwrap_or_default(),
-                _ => self.commit(&numbers, GROUP, entry).await,
+                _ => self.commit(&request_ids, GROUP, entry).await,
             };
             self.look(at, GROUP, Consistency::Stale, move |machine| machine.stop_waiting(ticket));
             if let Some(Reply::List(popped)) = Reply::read(&answer).and_then(|(popped, _)| pop.reply(b"q", popped))
                 && let Reply::Bytes(job) = &popped[1]
             {
-                let is_new = self.seen.borrow_mut().queue.taken.insert(number::whole(job).unwrap());
+                let is_new = self.seen.borrow_mut().queue.taken.insert(number::integer(job).unwrap());
                 self.check("queue", is_new);
             }
         }

@@ -84,15 +84,15 @@ impl World {
 
     /// Checks that a key lives for its TTL, and no longer.
     pub(super) async fn expire(&self) {
-        let numbers = crate::machine::dedup::Numbers::new(200);
+        let request_ids = crate::machine::dedup::RequestIds::new(200);
         loop {
             let begin_ms = NOW_MS.get();
-            self.execute(&numbers, 2, &format!("set e 1 px {TTL_MS}")).await;
+            self.execute(&request_ids, 2, &format!("set e 1 px {TTL_MS}")).await;
             let set_ms = NOW_MS.get();
             loop {
                 let asked_ms = NOW_MS.get();
                 // Only entries make time pass.
-                self.execute(&numbers, 2, "dbsize").await;
+                self.execute(&request_ids, 2, "dbsize").await;
                 let exists = |machine: &Machine| machine.read(&[b"exists", b"e"]) == Reply::Whole(1);
                 let Some(is_there) = hear(self.look(self.any_replica(2), 2, Consistency::Linearizable, exists)).await
                 else {

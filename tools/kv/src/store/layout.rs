@@ -12,19 +12,19 @@ pub(crate) struct Layout {
     /// 0 until the number is decided.
     pub(crate) groups: u16,
     /// All groups have been created.
-    pub(crate) is_whole: bool,
+    pub(crate) is_complete: bool,
 }
 
 impl Layout {
     pub(crate) fn encode(self) -> [u8; 3] {
         let [low, high] = self.groups.to_le_bytes();
-        [low, high, self.is_whole.into()]
+        [low, high, self.is_complete.into()]
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let &[low, high, is_whole @ (0 | 1)] = bytes else { return None };
+        let &[low, high, is_complete @ (0 | 1)] = bytes else { return None };
         let groups = u16::from_le_bytes([low, high]);
-        (groups <= SLOTS).then_some(Self { groups, is_whole: is_whole == 1 })
+        (groups <= SLOTS).then_some(Self { groups, is_complete: is_complete == 1 })
     }
 
     /// Applies a layout entry. The first number of groups in the log wins.
@@ -36,7 +36,7 @@ impl Layout {
             }
             store.layout.groups = self.groups;
         }
-        store.layout.is_whole |= self.is_whole && self.groups > 0 && self.groups == store.layout.groups;
+        store.layout.is_complete |= self.is_complete && self.groups > 0 && self.groups == store.layout.groups;
         Reply::OK
     }
 }

@@ -11,7 +11,7 @@ const WAITING_MAX: usize = 10_000;
 
 /// The lease of a lock's holder or waiter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct Claim {
     pub(crate) owner: Vec<u8>,
     pub(crate) lease_ms: u64,
     /// The index of the entry that last renewed the lease.
@@ -23,7 +23,7 @@ pub(crate) struct Lock {
     /// The fencing token: the index of the entry that granted the lock to its holder.
     pub(crate) token: u64,
     /// The holder, followed by the waiters in arrival order.
-    pub(crate) turns: VecDeque<Turn>,
+    pub(crate) claims: VecDeque<Claim>,
 }
 
 /// All locks of a group, by name.
@@ -34,19 +34,19 @@ impl Locks {
     /// Acquires the lock, joins its queue, or renews the owner's lease. Returns the queue position, 0 for the holder.
     /// `None` if another owner has the lock, and `waits` is false or the queue is full.
     pub(crate) fn take(&mut self, name: &[u8], owner: &[u8], lease_ms: u64, waits: bool, index: u64) -> Option<usize> {
-        let turn = Turn { owner: owner.into(), lease_ms, renewed: index };
+        let claim = Claim { owner: owner.into(), lease_ms, renewed: index };
         let lock = self.0.entry(name.into()).or_default();
-        if let Some(at) = lock.turns.iter().position(|turn| turn.owner == owner) {
-            lock.turns[at] = turn;
+        if let Some(at) = lock.claims.iter().position(|claim| claim.owner == owner) {
+            lock.claims[at] = claim;
             return Some(at);
         }
-        let before = lock.turns.len();
+        let before = lock.claims.len();
         if before == 0 {
             lock.token = index;
         } else if !waits || before > WAITING_MAX {
             return None;
         }
-        lock.turns.push_back(turn);
+        lock.claims.push_back(claim);
         Some(before)
     }
 
@@ -54,10 +54,10 @@ impl Locks {
     /// the lease has been renewed since that entry.
     pub(crate) fn leave(&mut self, name: &[u8], owner: &[u8], renewed: Option<u64>, index: u64) -> bool {
         let Some(lock) = self.0.get_mut(name) else { return false };
-        let is_meant = |turn: &Turn| turn.owner == owner && renewed.is_none_or(|renewed| renewed == turn.renewed);
-        let Some(at) = lock.turns.iter().position(is_meant) else { return false };
-        lock.turns.remove(at);
-        match lock.turns.front_mut() {
+        let is_meant = |claim: &Claim| claim.owner == owner && renewed.is_none_or(|renewed| renewed == claim.renewed);
+        let Some(at) = lock.claims.iter().position(is_meant) else { return false };
+        lock.claims.remove(at);
+        match lock.claims.front_mut() {
             Some(next) if at == 0 => (lock.token, next.renewed) = (index, index),
             Some(_) => {}
             None => drop(self.0.remove(name)),
@@ -66,32 +66,32 @@ impl Locks {
     }
 
     /// The owner's queue position, 0 for the holder.
-    pub(crate) fn place(&self, name: &[u8], owner: &[u8]) -> Option<usize> {
-        self.0.get(name)?.turns.iter().position(|turn| turn.owner == owner)
+    pub(crate) fn position(&self, name: &[u8], owner: &[u8]) -> Option<usize> {
+        self.0.get(name)?.claims.iter().position(|claim| claim.owner == owner)
     }
 
-    pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Turn)> {
-        self.0.iter().flat_map(|(name, lock)| lock.turns.iter().map(|turn| (name.clone(), turn.clone()))).collect()
+    pub(crate) fn leases(&self) -> Vec<(Vec<u8>, Claim)> {
+        self.0.iter().flat_map(|(name, lock)| lock.claims.iter().map(|claim| (name.clone(), claim.clone()))).collect()
     }
 }
 
 /// The leader's timers for a group's lock leases.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct LeaseTimers {
     /// By lock and owner: the index of the last renewal, and when the leader first saw that renewal.
     seen: BTreeMap<(Vec<u8>, Vec<u8>), (u64, u64)>,
 }
 
-impl Watch {
+impl LeaseTimers {
     /// Updates the timers from the current leases, and returns the expired leases.
-    pub(crate) fn look(&mut self, leases: Vec<(Vec<u8>, Turn)>, now_ms: u64) -> Vec<(Vec<u8>, Turn)> {
+    pub(crate) fn expired(&mut self, leases: Vec<(Vec<u8>, Claim)>, now_ms: u64) -> Vec<(Vec<u8>, Claim)> {
         let mut seen = BTreeMap::new();
-        let is_over = |(name, turn): &(Vec<u8>, Turn)| {
-            let key = (name.clone(), turn.owner.clone());
-            let before = self.seen.get(&key).filter(|(renewed, _)| *renewed == turn.renewed);
+        let is_over = |(name, claim): &(Vec<u8>, Claim)| {
+            let key = (name.clone(), claim.owner.clone());
+            let before = self.seen.get(&key).filter(|(renewed, _)| *renewed == claim.renewed);
             let since_ms = before.map_or(now_ms, |(_, since_ms)| *since_ms);
-            seen.insert(key, (turn.renewed, since_ms));
-            now_ms - since_ms >= turn.lease_ms
+            seen.insert(key, (claim.renewed, since_ms));
+            now_ms - since_ms >= claim.lease_ms
         };
         let over = leases.into_iter().filter(is_over).collect();
         self.seen = seen;
@@ -114,9 +114,9 @@ mod tests {
         token: u64,
         until_ms: u64,
         /// A request in flight: when it was sent, and when it arrives.
-        asks: Option<(u64, u64)>,
+        request: Option<(u64, u64)>,
         /// A response in flight: the token, when the request was sent, and when the response arrives.
-        told: Option<(u64, u64, u64)>,
+        response: Option<(u64, u64, u64)>,
     }
 
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -141,48 +141,49 @@ mod tests {
             random ^= random << 17;
             random % end
         };
-        let (mut locks, mut watch, mut clients) = (Locks::default(), Watch::default(), vec![Client::default(); 4]);
+        let (mut locks, mut timers, mut clients) =
+            (Locks::default(), LeaseTimers::default(), vec![Client::default(); 4]);
         let (mut index, mut newest, mut taken, mut ending) = (0, 0, 0, Vec::new());
         for now_ms in (0..60_000_u64).step_by(10) {
             if below(300) == 0 {
-                watch = Watch::default();
+                timers = LeaseTimers::default();
                 if flaw == Flaw::LeaseIsCutShort {
-                    watch.look(locks.leases(), now_ms.saturating_sub(900));
+                    timers.expired(locks.leases(), now_ms.saturating_sub(900));
                 }
             }
             if below(10) == 0 {
-                let over = watch.look(locks.leases(), now_ms);
-                ending.extend(over.into_iter().map(|(name, turn)| (now_ms + below(500), name, turn)));
+                let over = timers.expired(locks.leases(), now_ms);
+                ending.extend(over.into_iter().map(|(name, claim)| (now_ms + below(500), name, claim)));
             }
-            for (_, name, turn) in ending.extract_if(.., |(arrives_ms, ..)| *arrives_ms <= now_ms) {
+            for (_, name, claim) in ending.extract_if(.., |(arrives_ms, ..)| *arrives_ms <= now_ms) {
                 index += 1;
-                let renewed = Some(turn.renewed).filter(|_| flaw != Flaw::RenewalIsMissed);
-                locks.leave(&name, &turn.owner, renewed, index);
+                let renewed = Some(claim.renewed).filter(|_| flaw != Flaw::RenewalIsMissed);
+                locks.leave(&name, &claim.owner, renewed, index);
             }
             for (number, client) in clients.iter_mut().enumerate() {
                 let owner = [number as u8];
                 // Some delays exceed the lease.
                 let delay = if below(10) == 0 { below(3000) } else { below(50) };
-                match (client.asks, client.told) {
+                match (client.request, client.response) {
                     (Some((sent_ms, arrives_ms)), _) if arrives_ms <= now_ms => {
                         index += 1;
-                        client.asks = None;
+                        client.request = None;
                         if locks.take(b"lock", &owner, LEASE_MS, true, index) == Some(0) {
                             let token = locks.0[&b"lock"[..]].token;
                             if token < newest {
                                 return Err(format!("token {token} after {newest}"));
                             }
                             newest = token;
-                            client.told = Some((token, sent_ms, now_ms + delay));
+                            client.response = Some((token, sent_ms, now_ms + delay));
                         }
                     }
                     (_, Some((token, sent_ms, arrives_ms))) if arrives_ms <= now_ms => {
                         taken += u64::from(token != client.token);
                         let from_ms = if flaw == Flaw::CountsFromAnswer { now_ms } else { sent_ms };
                         (client.token, client.until_ms) = (token, from_ms + usable_ms(LEASE_MS));
-                        client.told = None;
+                        client.response = None;
                     }
-                    (None, None) if below(40) == 0 => client.asks = Some((now_ms, now_ms + delay)),
+                    (None, None) if below(40) == 0 => client.request = Some((now_ms, now_ms + delay)),
                     (None, None) if below(200) == 0 => {
                         client.until_ms = 0;
                         index += 1;
@@ -221,7 +222,7 @@ mod tests {
         assert_eq!(locks.take(b"l", b"d", 10, false, 5), None);
         assert!(!locks.leave(b"l", b"b", Some(2), 6), "its lease has begun again");
         assert!(locks.leave(b"l", b"a", None, 7));
-        assert_eq!((locks.place(b"l", b"b"), locks.0[&b"l"[..]].token), (Some(0), 7));
+        assert_eq!((locks.position(b"l", b"b"), locks.0[&b"l"[..]].token), (Some(0), 7));
         assert!(locks.leave(b"l", b"b", None, 8) && locks.leave(b"l", b"c", None, 9));
         assert_eq!(locks, Locks::default());
     }

@@ -372,30 +372,33 @@ mod tests {
         }
     }
 
-    fn some_bytes(dice: &Store) -> Vec<u8> {
-        let len = [0, 3, 30, 130, 130, 1000, 1030, 70_000][dice.below(8) % (1 + dice.below(8))];
-        vec![dice.below(256) as u8; len]
+    fn some_bytes(rng: &Store) -> Vec<u8> {
+        let len = [0, 3, 30, 130, 130, 1000, 1030, 70_000][rng.random_below(8) % (1 + rng.random_below(8))];
+        vec![rng.random_below(256) as u8; len]
     }
 
     #[test]
     fn by_key_it_is_an_ordered_map_and_its_copies_never_change() {
-        let (dice, mut tree, mut model, mut copies) = (Store::default(), Tree::<4>::default(), BTreeMap::new(), vec![]);
+        let (rng, mut tree, mut model, mut copies) = (Store::default(), Tree::<4>::default(), BTreeMap::new(), vec![]);
         for step in 0..20_000 {
             // Few distinct orders, so that names break ties.
-            let (order, name) = (dice.below(40) as u64, dice.below(100).to_string().repeat(dice.below(3)).into_bytes());
+            let (order, name) = (
+                rng.random_below(40) as u64,
+                rng.random_below(100).to_string().repeat(rng.random_below(3)).into_bytes(),
+            );
             let (key, grows) = ((order, name.clone()), step % 10_000 < 6_000);
             let rank = model.range(..&key).count();
             assert_eq!(tree.rank(order, &name), if model.contains_key(&key) { Ok(rank) } else { Err(rank) });
-            match dice.below(400) {
+            match rng.random_below(400) {
                 0 => copies.push((tree.clone(), model.clone())),
                 1..10 if !grows => {
-                    let ranks = rank..model.len().min(rank + dice.below(200));
+                    let ranks = rank..model.len().min(rank + rng.random_below(200));
                     let gone: Vec<_> = model.keys().skip(rank).take(ranks.len()).cloned().collect();
                     gone.iter().for_each(|key| drop(model.remove(key)));
                     tree.remove_range(ranks);
                 }
                 roll if (roll < 320) == grows => {
-                    let value = some_bytes(&dice);
+                    let value = some_bytes(&rng);
                     let old = tree.insert(Record { order, name: &name, value: &value }, <[u8]>::to_vec);
                     assert_eq!(old, model.insert(key, value));
                 }
@@ -413,13 +416,14 @@ mod tests {
 
     #[test]
     fn by_rank_it_is_a_list() {
-        let (dice, mut tree, mut model) = (Store::default(), Tree::<0>::default(), Vec::<Vec<u8>>::new());
+        let (rng, mut tree, mut model) = (Store::default(), Tree::<0>::default(), Vec::<Vec<u8>>::new());
         for _ in 0..10_000 {
-            let (value, rank) = (some_bytes(&dice), [0, model.len(), dice.below(model.len() + 1)][dice.below(3)]);
+            let (value, rank) =
+                (some_bytes(&rng), [0, model.len(), rng.random_below(model.len() + 1)][rng.random_below(3)]);
             let record = Record { order: 0, name: &[], value: &value };
-            match dice.below(100) {
+            match rng.random_below(100) {
                 0..2 => {
-                    let ranks = rank..model.len().min(rank + dice.below(100));
+                    let ranks = rank..model.len().min(rank + rng.random_below(100));
                     tree.remove_range(ranks.clone());
                     model.drain(ranks);
                 }
@@ -442,10 +446,10 @@ mod tests {
         fn leaves(node: &Node<0>) -> usize {
             if let Body::Branch(children) = &node.body { children.iter().map(leaves).sum() } else { 1 }
         }
-        let (dice, mut tree) = (Store::default(), Tree::<0>::default());
+        let (rng, mut tree) = (Store::default(), Tree::<0>::default());
         (0..20_000).for_each(|rank| tree.insert_at(rank, Record { order: 0, name: &[], value: &[7; 30] }));
         while tree.len() > 1000 {
-            let rank = dice.below(tree.len());
+            let rank = rng.random_below(tree.len());
             tree.remove_range(rank..rank + 1);
         }
         assert!(tree.bytes() / leaves(tree.0.as_ref().unwrap()) > LEAF_BYTES / 4);

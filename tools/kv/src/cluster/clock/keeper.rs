@@ -37,7 +37,7 @@ struct State {
     /// Since when there has been a leader, but no majority of agreeing clocks.
     unconfirmed_since: Option<Instant>,
     /// The group with the highest time, and that time.
-    foremost: (GroupId, u64),
+    latest: (GroupId, u64),
     /// The kinds of problem that were last logged.
     logged: [bool; 3],
 }
@@ -56,8 +56,8 @@ impl Keeper {
         self.state().readings.get(&node).is_some_and(|reading| reading.format >= FORMAT_VERSION)
     }
 
-    pub(crate) fn set_foremost(&self, group: GroupId, now_ms: u64) {
-        self.state().foremost = (group, now_ms);
+    pub(crate) fn set_latest(&self, group: GroupId, now_ms: u64) {
+        self.state().latest = (group, now_ms);
     }
 
     /// `None` if the node did not respond. Its reading is dropped: it may restart with another clock or release.
@@ -78,7 +78,7 @@ impl Keeper {
         state.readings.retain(|_, reading| reading.taken.elapsed() < READING_AGE_MAX);
         let offsets: Vec<i64> = state.readings.values().map(|reading| reading.offset_us).collect();
         let (own, nodes) = (own_offset_us(), 1 + cluster.topology.servers().len());
-        let floor = i64::try_from(state.foremost.1).unwrap_or(i64::MAX).saturating_mul(1000) - monotonic_us();
+        let floor = i64::try_from(state.latest.1).unwrap_or(i64::MAX).saturating_mul(1000) - monotonic_us();
         let verdict = state.vote.take(own, &offsets, nodes, floor);
         clock.offset_us.store(verdict.offset_us, Ordering::Relaxed);
         state.is_agreed = verdict.is_agreed;
@@ -88,7 +88,7 @@ impl Keeper {
         clock.is_ready.fetch_or(verdict.is_agreed || lacks_majority, Ordering::Release);
 
         let error_us = own - verdict.offset_us;
-        let ahead_ms = state.foremost.1.saturating_sub(clock.now_ms());
+        let ahead_ms = state.latest.1.saturating_sub(clock.now_ms());
         let problems = [
             (verdict.is_agreed && error_us.abs() > TOLERANCE_US).then(|| {
                 format!("its clock is {} that of most nodes, so the store ignores it: set it right", distance(error_us))
@@ -134,7 +134,7 @@ fn group_ahead(cluster: &Cluster, state: &State, ahead_ms: u64) -> String {
     format!(
         "a wrong clock has left the time of group {} {} ahead, so its keys do not expire; its leader sets the time back once \
          most clocks agree and all nodes are up and run this release{missing}",
-        state.foremost.0,
+        state.latest.0,
         time_text(Duration::from_secs((ahead_ms + 500) / 1000)),
     )
 }

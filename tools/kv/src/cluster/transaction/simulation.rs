@@ -64,12 +64,12 @@ struct World {
 enum Work {
     Nothing,
     /// A transaction, its operation, and the responses so far to its entries in flight.
-    Transaction(Transaction, Asked, BTreeMap<usize, Option<Told>>),
-    Chores(Chores),
+    Transaction(Transaction, Operation, BTreeMap<usize, Option<TwoPhaseResult>>),
+    Cleanup(Cleanup),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Asked {
+enum Operation {
     /// Reads all balances.
     Sum,
     Transfer,
@@ -77,12 +77,12 @@ enum Asked {
     Withdrawal,
 }
 
-fn words(line: &str) -> Words {
+fn argv(line: &str) -> Strings {
     line.split(' ').map(|word| word.as_bytes().to_vec()).collect()
 }
 
 /// Parses a balance from a reply.
-fn whole(reply: &[u8]) -> i64 {
+fn parse_balance(reply: &[u8]) -> i64 {
     std::str::from_utf8(reply).unwrap().lines().nth(1).unwrap().parse().unwrap()
 }
 
@@ -98,15 +98,17 @@ impl World {
     }
 
     fn command(&mut self, group: GroupId, line: &str) {
-        let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-        self.apply(group, Machine::entry(&words, Protocol::Two));
+        let argv: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
+        self.apply(group, Machine::entry(&argv, Protocol::Two));
     }
 
     /// Applies the next entry of a group's log.
-    fn apply(&mut self, group: GroupId, entry: Vec<u8>) -> Option<Told> {
+    fn apply(&mut self, group: GroupId, entry: Vec<u8>) -> Option<TwoPhaseResult> {
         self.index += 1;
         let entry = Machine::at(entry, self.now_ms);
-        Told::decode(&self.groups.get_mut(&group).unwrap().execute(self.index, &entry).expect("it is an entry"))
+        TwoPhaseResult::decode(
+            &self.groups.get_mut(&group).unwrap().execute(self.index, &entry).expect("it is an entry"),
+        )
     }
 
     /// An account's balance, unless it is locked. The last digit of its name is its group.
@@ -118,12 +120,12 @@ impl World {
     }
 
     fn read(&self, group: GroupId, line: &str) -> Reply {
-        let words = words(line);
-        self.groups[&group].read(&words.iter().map(Vec::as_slice).collect::<Vec<_>>())
+        let argv = argv(line);
+        self.groups[&group].read(&argv.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
     /// Proposes an entry. The response may be lost, and the entry may be lost or delayed.
-    fn propose(&mut self, (group, entry): Proposal) -> Option<Told> {
+    fn propose(&mut self, (group, entry): Proposal) -> Option<TwoPhaseResult> {
         match self.random.below(40) {
             0 => None,
             1 => {
@@ -155,22 +157,22 @@ impl World {
         }
     }
 
-    fn begin(&mut self, id: TransactionId) -> (Transaction, Asked) {
+    fn begin(&mut self, id: TransactionId) -> (Transaction, Operation) {
         let mut parts = BTreeMap::<GroupId, Part>::new();
         let (from, to) = (1 + self.random.below(GROUPS), 1 + self.random.below(GROUPS));
-        let asked = match self.random.below(3) {
+        let operation = match self.random.below(3) {
             0 => {
                 for group in 1..=GROUPS {
-                    parts.entry(group).or_default().commands.push(words(&format!("get a{group}")));
+                    parts.entry(group).or_default().commands.push(argv(&format!("get a{group}")));
                 }
-                Asked::Sum
+                Operation::Sum
             }
             1 => {
                 for line in [format!("{from} decrby a{from} 7"), format!("{to} incrby a{to} 7")] {
                     let (group, line) = line.split_once(' ').unwrap();
-                    parts.entry(group.parse().unwrap()).or_default().commands.push(words(line));
+                    parts.entry(group.parse().unwrap()).or_default().commands.push(argv(line));
                 }
-                Asked::Transfer
+                Operation::Transfer
             }
             _ => {
                 let mut sum = 0;
@@ -183,89 +185,90 @@ impl World {
                 }
                 let from = 1 + from % 2;
                 if sum >= 1 {
-                    parts.entry(from).or_default().commands.push(words(&format!("decr w{from}")));
+                    parts.entry(from).or_default().commands.push(argv(&format!("decr w{from}")));
                 }
-                Asked::Withdrawal
+                Operation::Withdrawal
             }
         };
         for (group, part) in &mut parts {
-            part.commands.push(words(&format!("rpush seen{group} {id}")));
+            part.commands.push(argv(&format!("rpush seen{group} {id}")));
         }
         let mut transaction = Transaction::new(id, self.now_ms, parts.into_iter().collect(), true, Protocol::Two);
         // Under this contention most tries are second ones, which take the groups in order.
         if self.random.is(25) {
             transaction.stage();
         }
-        (transaction, asked)
+        (transaction, operation)
     }
 
     /// Picks recovery work for an unfinished transaction in a group.
-    fn look_after(&mut self, group: GroupId) -> Option<Chores> {
-        let mut all = Chores::of(group, &self.groups[&group].ledger);
+    fn look_after(&mut self, group: GroupId) -> Option<Cleanup> {
+        let mut all = Cleanup::of(group, &self.groups[&group].two_phase);
         let at = self.random.below(all.len().max(1) as u64) as usize;
-        let mut chores = (at < all.len()).then(|| all.swap_remove(at))?;
-        if self.flaw == Flaw::HomeIsNotAsked && chores.left[0].1 == Act::Ask {
-            chores.left = [(group, Act::Finish { is_committed: false })].into();
+        let mut cleanup = (at < all.len()).then(|| all.swap_remove(at))?;
+        if self.flaw == Flaw::HomeIsNotAsked && cleanup.remaining[0].1 == Action::Resolve {
+            cleanup.remaining = [(group, Action::Finish { is_committed: false })].into();
         }
-        if matches!(self.flaw, Flaw::NobodyIsProbed | Flaw::StagedIsAborted) && chores.left[0].1 == Act::Probe {
-            chores.left = [(group, Act::Decide { is_committed: self.flaw == Flaw::NobodyIsProbed })].into();
+        if matches!(self.flaw, Flaw::NobodyIsProbed | Flaw::StagedIsAborted) && cleanup.remaining[0].1 == Action::Probe
+        {
+            cleanup.remaining = [(group, Action::Decide { is_committed: self.flaw == Flaw::NobodyIsProbed })].into();
         }
-        Some(chores)
+        Some(cleanup)
     }
 
     fn step(&mut self, work: Work, ends: &mut BTreeMap<TransactionId, Outcome>) -> Result<Work, String> {
         match work {
             Work::Nothing => Ok(Work::Nothing),
-            Work::Chores(mut chores) => {
-                if let count @ 2.. = chores.finishes().len() {
-                    chores.left.swap(0, self.random.below(count as u64) as usize);
+            Work::Cleanup(mut cleanup) => {
+                if let count @ 2.. = cleanup.finishes().len() {
+                    cleanup.remaining.swap(0, self.random.below(count as u64) as usize);
                 }
-                let Some(next) = chores.proposal() else { return Ok(Work::Nothing) };
-                let told = self.propose(next);
-                chores.told(told.as_ref());
-                Ok(Work::Chores(chores))
+                let Some(next) = cleanup.proposal() else { return Ok(Work::Nothing) };
+                let result = self.propose(next);
+                cleanup.on_result(result.as_ref());
+                Ok(Work::Cleanup(cleanup))
             }
-            Work::Transaction(mut transaction, asked, mut answers) => {
+            Work::Transaction(mut transaction, operation, mut results) => {
                 if self.random.is(3) {
                     // The entry is refused.
-                    return Ok(Work::Transaction(transaction, asked, answers));
+                    return Ok(Work::Transaction(transaction, operation, results));
                 }
                 // Entries that are proposed together arrive in any order, with anything in between.
                 let mut open: Vec<_> = transaction
                     .proposals()
                     .into_iter()
                     .enumerate()
-                    .filter(|(at, _)| !answers.contains_key(at))
+                    .filter(|(at, _)| !results.contains_key(at))
                     .collect();
                 let (at, proposal) = open.swap_remove(self.random.below(open.len() as u64) as usize);
-                let mut told = self.propose(proposal.clone());
-                if told.is_none() && self.flaw == Flaw::PreparedTwice {
-                    told = self.propose(proposal);
+                let mut result = self.propose(proposal.clone());
+                if result.is_none() && self.flaw == Flaw::PreparedTwice {
+                    result = self.propose(proposal);
                 }
-                answers.insert(at, told);
+                results.insert(at, result);
                 if !open.is_empty() {
-                    return Ok(Work::Transaction(transaction, asked, answers));
+                    return Ok(Work::Transaction(transaction, operation, results));
                 }
-                let outcome = match transaction.told(answers.into_values().collect()) {
+                let outcome = match transaction.on_results(results.into_values().collect()) {
                     Step::End(outcome) => outcome,
                     Step::Wait if self.random.is(5) => transaction.give_up(),
-                    _ => return Ok(Work::Transaction(transaction, asked, BTreeMap::new())),
+                    _ => return Ok(Work::Transaction(transaction, operation, BTreeMap::new())),
                 };
-                if let (Outcome::Done(replies), Asked::Sum) = (&outcome, asked) {
-                    let sum: i64 = replies.iter().map(|of_group| whole(&of_group[0])).sum();
+                if let (Outcome::Done(replies), Operation::Sum) = (&outcome, operation) {
+                    let sum: i64 = replies.iter().map(|of_group| parse_balance(&of_group[0])).sum();
                     if sum != TOTAL {
                         return Err(format!("{sum} are in all accounts together"));
                     }
                 }
-                let mut chores = transaction.chores(&outcome);
+                let mut cleanup = transaction.cleanup(&outcome);
                 if self.flaw == Flaw::HomeForgetsEarly {
-                    chores.left.make_contiguous().reverse();
+                    cleanup.remaining.make_contiguous().reverse();
                 }
-                if self.flaw == Flaw::DecidedLate && transaction.is_staged && chores.left.len() > 1 {
-                    chores.left.swap(0, 1);
+                if self.flaw == Flaw::DecidedLate && transaction.is_staged && cleanup.remaining.len() > 1 {
+                    cleanup.remaining.swap(0, 1);
                 }
                 ends.insert(transaction.id, outcome);
-                Ok(Work::Chores(chores))
+                Ok(Work::Cleanup(cleanup))
             }
         }
     }
@@ -316,19 +319,19 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
         if matches!(work, Work::Nothing) {
             let group = 1 + world.random.below(GROUPS);
             work = match world.look_after(group).filter(|_| world.random.is(30)) {
-                Some(chores) => Work::Chores(chores),
+                Some(cleanup) => Work::Cleanup(cleanup),
                 None if next <= TransactionId::from(TRANSACTIONS) => {
-                    let (transaction, asked) = world.begin(next);
+                    let (transaction, operation) = world.begin(next);
                     groups_of.insert(next, transaction.parts.iter().map(|(group, _)| *group).collect::<BTreeSet<_>>());
                     next += 1;
-                    Work::Transaction(transaction, asked, BTreeMap::new())
+                    Work::Transaction(transaction, operation, BTreeMap::new())
                 }
                 None => Work::Nothing,
             };
         }
         if flaw == Flaw::AbortsAreForgotten {
             world.groups.values_mut().for_each(|machine| {
-                machine.ledger.decided.retain(|_, of| !matches!(of, Decision::Aborted { .. }));
+                machine.two_phase.decided.retain(|_, of| !matches!(of, Decision::Aborted { .. }));
             });
         }
         clients[at] = world.step(work, &mut ends)?;
@@ -339,14 +342,14 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
     }
     for _ in 0..100 {
         for group in 1..=GROUPS {
-            if let Some(mut chores) = world.look_after(group) {
-                while let Some((group, entry)) = chores.proposal() {
-                    chores.told(world.apply(group, entry).as_ref());
+            if let Some(mut cleanup) = world.look_after(group) {
+                while let Some((group, entry)) = cleanup.proposal() {
+                    cleanup.on_result(world.apply(group, entry).as_ref());
                 }
             }
         }
     }
-    if world.groups.values().any(|machine| machine.ledger.has_locks()) {
+    if world.groups.values().any(|machine| machine.two_phase.has_locks()) {
         return Err("keys stay locked".into());
     }
     let seen = world.seen();

@@ -6,9 +6,9 @@ use crate::resp::reply::Reply;
 use crate::store::Store;
 
 /// The cost of the work that the reply's size does not reflect.
-pub(super) fn of_command(store: &Store, command: &Command, words: &[&[u8]]) -> u64 {
+pub(super) fn of_command(store: &Store, command: &Command, argv: &[&[u8]]) -> u64 {
     let len = |key: &&[u8]| store.item(key).map_or(0, |item| item.len());
-    let keys = command.keys_of(words);
+    let keys = command.keys_of(argv);
     let sources = || keys.iter().skip(command.name.ends_with("store").into()).map(len);
     let first = sources().next().unwrap_or(0);
     let cost = match command.name {
@@ -18,7 +18,7 @@ pub(super) fn of_command(store: &Store, command: &Command, words: &[&[u8]]) -> u
         "sinter" | "sinterstore" => 100 * keys.len() * sources().min().unwrap_or(0),
         "sdiff" | "sdiffstore" => 100 * keys.len() * first,
         "hscan" | "sscan" | "zscan" => {
-            let count = words.iter().skip(3).filter_map(|word| usize::try_from(number::whole(word)?).ok()).max();
+            let count = argv.iter().skip(3).filter_map(|arg| usize::try_from(number::integer(arg)?).ok()).max();
             20 * first.min(count.unwrap_or(0))
         }
         "incr" | "decr" | "incrby" | "decrby" | "incrbyfloat" => first,
@@ -29,8 +29,8 @@ pub(super) fn of_command(store: &Store, command: &Command, words: &[&[u8]]) -> u
 }
 
 /// The cost for the size of a command's keys. A command is charged for the increase.
-pub(super) fn of_size(store: &Store, command: &Command, words: &[&[u8]]) -> u64 {
-    let items = command.keys_of(words).into_iter().filter_map(|key| store.item(key));
+pub(super) fn of_size(store: &Store, command: &Command, argv: &[&[u8]]) -> u64 {
+    let items = command.keys_of(argv).into_iter().filter_map(|key| store.item(key));
     items.map(|item| 2 * item.content_bytes() as u64).sum()
 }
 

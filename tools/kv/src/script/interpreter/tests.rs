@@ -13,13 +13,13 @@ fn sandbox(machine: &Machine, now_ms: u64, seed: u64) -> Sandbox {
     Sandbox::new(vec![machine.snapshot(KEYS.map(Vec::from).into()).unwrap()], now_ms * 1000, seed)
 }
 
-fn run_for(time: Duration, text: &str) -> Answer {
+fn run_for(time: Duration, text: &str) -> CommandResult {
     let mut sandbox = sandbox(&Machine::new(usize::MAX), NOW_MS, 1);
     let script = Script { text: text.as_bytes(), keys: &KEYS, args: &[] };
     on_deep_stack(|| run(&mut sandbox, script, &Limit::new(time))).unwrap().unwrap()
 }
 
-fn run_to_end(text: &str) -> Answer {
+fn run_to_end(text: &str) -> CommandResult {
     run_for(Duration::from_secs(600), text)
 }
 
@@ -44,7 +44,7 @@ fn the_time_limit_ends_every_loop() {
 
 #[test]
 fn what_crashed_or_stalled_the_interpreter_is_an_error() {
-    for (text, words) in [
+    for (text, argv) in [
         ("return {unpack({1,2,3}, 0, 2147483647)}", "too many results"),
         ("return {unpack({1,2,3}, -2^31, 2^32 + 5)}", "too many results"),
         ("table.insert({}, -2000000000, 1)", "out of bounds"),
@@ -73,7 +73,7 @@ fn what_crashed_or_stalled_the_interpreter_is_an_error() {
         ("return redis.call('get', 'other')", "only keys that EVAL has named"),
     ] {
         let reply = run_to_end(text).unwrap_or_else(Reply::from);
-        assert!(matches!(&reply, Reply::Error(error) if error.contains(words)), "{text}: {reply:?}");
+        assert!(matches!(&reply, Reply::Error(error) if error.contains(argv)), "{text}: {reply:?}");
     }
 }
 
@@ -135,30 +135,30 @@ fn the_recorded_writes_leave_the_keys_as_the_script_saw_them() {
     const LINES: &str = "set K 1|set K 2 px 5|set K 3 ex 9 nx get|set K 4 keepttl|setex K 7 5|psetex K 8 6|set K 7 pxat 1|incr K|\
         append K 1|getex K px 6|getex K persist|pexpire K 4|expire K 50 gt|expire K -1|persist K|del K|rename K K|getdel K|mset K 1 K 2|\
         sadd K a b c d e f|spop K|spop K 2|smove K K a|sunionstore K K K|rpush K x y|lpop K|lmove K K left right|zadd K 1 m|zpopmin K";
-    let (lines, dice): (Vec<&str>, _) = (LINES.split('|').collect(), Store::default());
-    let below = |end: usize| (dice.draw() >> 33) as usize % end;
+    let (lines, rng): (Vec<&str>, _) = (LINES.split('|').collect(), Store::default());
+    let random_below = |end: usize| (rng.next_random() >> 33) as usize % end;
     let (mut machine, mut commits) = (Machine::new(usize::MAX), 0);
     for index in 1..3000 {
         let now_ms = NOW_MS + 20 * index;
-        let mut sandbox = sandbox(&machine, now_ms, dice.draw());
+        let mut sandbox = sandbox(&machine, now_ms, rng.next_random());
         let mut ran = Vec::new();
-        for _ in 0..below(8) {
-            let mut words = split(lines[below(lines.len())]);
-            words.iter_mut().filter(|word| **word == b"K").for_each(|word| *word = KEYS[below(3)]);
-            let _ = sandbox.execute(Command::of(&words).unwrap(), &words);
-            ran.push(words.join(&b' ').escape_ascii().to_string());
+        for _ in 0..random_below(8) {
+            let mut argv = split(lines[random_below(lines.len())]);
+            argv.iter_mut().filter(|word| **word == b"K").for_each(|word| *word = KEYS[random_below(3)]);
+            let _ = sandbox.execute(Command::of(&argv).unwrap(), &argv);
+            ran.push(argv.join(&b' ').escape_ascii().to_string());
         }
         let reads = KEYS.map(|key| ["pexpiretime", "get", "smembers"].map(|name| vec![name.as_bytes(), key])).concat();
         let seen: Vec<Reply> = reads
             .iter()
-            .map(|words| sandbox.execute(Command::of(words).unwrap(), words).unwrap_or_else(Reply::from))
+            .map(|argv| sandbox.execute(Command::of(argv).unwrap(), argv).unwrap_or_else(Reply::from))
             .collect();
         if !is_committed(&apply(&mut machine, index, now_ms + 10, sandbox.finish().entry())).unwrap() {
             continue;
         }
         commits += 1;
         for (reads, seen) in reads.chunks(3).zip(seen.chunks(3)) {
-            let found: Vec<Reply> = reads.iter().map(|words| machine.read(words)).collect();
+            let found: Vec<Reply> = reads.iter().map(|argv| machine.read(argv)).collect();
             match seen[0] {
                 Reply::Whole(ms @ 0..) if ms as u64 <= now_ms + 10 => assert_eq!(found[0], Reply::Whole(-2), "{ran:?}"),
                 _ => assert_eq!(found, seen, "{ran:?}"),
