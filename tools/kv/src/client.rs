@@ -94,7 +94,8 @@ pub fn backup(store: &Endpoint, file: &Path, on_progress: &mut dyn FnMut(Progres
     let mut progress = Progress { keys_total, time_ms, ..Progress::default() };
     writer.begin(crate::cluster::random(), time_ms)?;
     while let Some(chunk) = link.query::<Option<Vec<u8>>>(redis::cmd(BACKUP).arg("next"))? {
-        progress.keys += complete_keys(&Piece::all_in(&chunk).ok_or_else(|| link.error("it sends malformed keys"))?);
+        progress.keys +=
+            complete_keys(&Piece::all_in(&chunk).ok_or_else(|| link.error("received a malformed backup chunk"))?);
         writer.chunk(&chunk)?;
         on_progress(progress);
     }

@@ -107,13 +107,13 @@ async fn accept(service: Arc<Service>, listening: Listening, is_on_shards: bool)
                 let id = 1 + service.stats.connections.fetch_add(1, Ordering::Relaxed);
                 tokio::spawn(async move {
                     if let Err(error) = admit(service, id, stream, has_room, is_on_shards).await {
-                        tracing::debug!(client = id, %error, "a client is not served");
+                        tracing::debug!(client = id, %error, "client connection setup failed");
                     }
                     drop(counted);
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a client is not served");
+                tracing::warn!(%error, "cannot accept a client connection");
                 // Back off: if file descriptors are exhausted, the next `accept` would fail at once too.
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -152,7 +152,7 @@ async fn admit(
 async fn serve(service: Arc<Service>, id: u64, socket: impl Socket, tls: Option<Box<ServerConnection>>) {
     let session = Session::new(Arc::clone(&service), id);
     let served = async { Connection::new(session, Wire::new(socket, tls, service)?).serve().await };
-    served.await.unwrap_or_else(|error| tracing::debug!(client = id, %error, "a client's connection broke"));
+    served.await.unwrap_or_else(|error| tracing::debug!(client = id, %error, "client connection failed"));
 }
 
 /// See [`Settings::threads`]. A thread that competes with shards and clients for the last core slows them down.
@@ -203,7 +203,7 @@ impl Server {
     /// As for `start`, and if the announced address, the users file or a TLS file is invalid.
     pub fn start_with(handle: Handle, settings: Settings, options: Options) -> io::Result<Self> {
         if !(1..=u64::from(SLOTS)).contains(&settings.groups) {
-            return Err(invalid(format!("a store has 1 to {SLOTS} groups, not {}", settings.groups)));
+            return Err(invalid(format!("a store must have 1 to {SLOTS} groups, not {}", settings.groups)));
         }
         let is_address = |text: &str| {
             text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())

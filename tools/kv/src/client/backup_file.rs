@@ -56,7 +56,7 @@ impl Writer {
     pub(super) fn create(file: &Path) -> Result<Self, Error> {
         let refused = |why| Error::Refused(format!("{}: {why}", file.display()));
         if file.metadata().is_ok_and(|found| !found.is_file()) {
-            return Err(refused("this is no regular file: name the backup's file"));
+            return Err(refused("not a regular file: give the path of the backup file"));
         }
         let mut partial = file.to_owned();
         partial.as_mut_os_string().push(".partial");
@@ -125,9 +125,9 @@ impl Reader {
         };
         reader.read(12)?;
         match reader.block.strip_prefix(MAGIC) {
-            None => return Err(reader.damaged("this is no backup of a key-value store")),
+            None => return Err(reader.damaged("not a backup of a key-value store")),
             Some(version) if version != VERSION.to_le_bytes() => {
-                return Err(reader.damaged("the backup is from a newer release, or its version is damaged"));
+                return Err(reader.damaged("the backup is from a newer release, or its version is corrupt"));
             }
             Some(_) => {}
         }
@@ -159,7 +159,7 @@ impl Reader {
     }
 
     fn read_block(&mut self) -> Result<(), Error> {
-        const CUT: &str = "the file is cut short, or the length of this block is damaged";
+        const CUT: &str = "the file is truncated, or this block's length is corrupt";
         self.offset = self.next_offset;
         self.read(8)?;
         let (&[len, checksum], _) = self.block.as_chunks() else { return Err(self.damaged(CUT)) };

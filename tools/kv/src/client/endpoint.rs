@@ -33,7 +33,7 @@ impl std::str::FromStr for Endpoint {
         let url = if text.contains("://") { text.to_owned() } else { format!("redis://{text}") };
         let info = url.into_connection_info().map_err(|_| {
             Error::Refused(
-                "an address has the form HOST:PORT, redis://USER@HOST:PORT or rediss://USER@HOST:PORT".into(),
+                "an address must have the form HOST:PORT, redis://USER@HOST:PORT or rediss://USER@HOST:PORT".into(),
             )
         })?;
         Ok(Self { info, ca: None, certificate_and_key: None })
@@ -140,7 +140,7 @@ impl Endpoint {
     pub(super) fn connect_to_store(&self) -> Result<Link, Error> {
         let mut link = self.connect()?;
         if !link.knows(FORWARD)? {
-            return Err(link.error("this is a Redis, or a store of an earlier release: upgrade it first"));
+            return Err(link.error("this is a Redis server, or a store of an earlier release: upgrade it first"));
         }
         link.query::<()>(&redis::cmd(FORWARD)).map(|()| link)
     }
@@ -149,7 +149,7 @@ impl Endpoint {
 /// Formats an error, preserving the server's error code and text.
 fn explain(error: &RedisError) -> String {
     match error.code() {
-        Some("NOAUTH") => "it needs a user and a password".into(),
+        Some("NOAUTH") => "authentication required: give a user and a password".into(),
         Some(code) => format!("{code} {}", error.detail().unwrap_or_default()),
         None => error.to_string(),
     }
@@ -185,6 +185,6 @@ impl Link {
     }
 
     pub(super) fn parse<T: FromRedisValue>(&self, reply: Value) -> Result<T, Error> {
-        T::from_redis_value(reply).map_err(|_| self.error("it has given an unexpected reply"))
+        T::from_redis_value(reply).map_err(|_| self.error("unexpected reply"))
     }
 }

@@ -25,14 +25,12 @@ impl Loader {
             Some((done, earlier)) if earlier == source => done.parse().ok(),
             Some((_, earlier)) => {
                 let why = format!(
-                    "{store}: the store is partly filled from {earlier}: finish that, or empty it with FLUSHALL"
+                    "{store}: the store is partly filled from {earlier}: resume that load, or empty it with FLUSHALL"
                 );
                 return Err(Error::Refused(why));
             }
             None if keys > 0 => {
-                return Err(Error::Refused(format!(
-                    "{store}: the store has keys, {keys} in all: only an empty store is filled"
-                )));
+                return Err(Error::Refused(format!("{store}: the store must be empty, but has {keys} keys")));
             }
             None => None,
         };
@@ -75,7 +73,7 @@ impl Loader {
         // Only `RPUSH` is not idempotent, and one from an interrupted run may have been in flight: check the lengths.
         match lengths.into_iter().all(|(at, len)| replies[at] == redis::Value::Int(len as i64)) {
             true => Ok(()),
-            false => Err(self.link.error("somebody else has changed a list meanwhile; run this again to continue")),
+            false => Err(self.link.error("a list was modified concurrently; run this again to continue")),
         }
     }
 

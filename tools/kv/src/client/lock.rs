@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a lock could not be acquired.
 #[derive(Debug, thiserror::Error)]
-#[error("the store does not give the lock: {0}")]
+#[error("cannot acquire the lock: {0}")]
 pub struct LockError(String);
 
 impl From<RedisError> for LockError {
@@ -57,7 +57,7 @@ impl LockClient {
     /// If `nodes` is empty.
     pub fn with_endpoints(nodes: &[Endpoint]) -> Result<Self, LockError> {
         if nodes.is_empty() {
-            return Err(LockError("no node of it is named".into()));
+            return Err(LockError("no node address was given".into()));
         }
         Ok(Self { nodes: nodes.to_vec() })
     }
@@ -181,7 +181,7 @@ struct State {
 type Shared = Arc<(Mutex<State>, Condvar)>;
 
 fn state(shared: &Shared) -> MutexGuard<'_, State> {
-    shared.0.lock().expect("nobody panics with it")
+    shared.0.lock().expect("no holder panics")
 }
 
 /// A guard for a held lock, whose lease a background thread renews. Dropping it releases the lock.
@@ -203,7 +203,7 @@ impl HeldLock {
                 let (state_now, _) = for_thread
                     .1
                     .wait_timeout_while(state(&for_thread), pause, |state| !state.is_released)
-                    .expect("nobody panics with it");
+                    .expect("no holder panics");
                 if state_now.is_released || state_now.is_lost {
                     drop(state_now);
                     return claimant.leave();
@@ -253,7 +253,7 @@ impl HeldLock {
                 return false;
             }
             let pause = end.min(state.until) - now;
-            state = self.shared.1.wait_timeout(state, pause).expect("nobody panics with it").0;
+            state = self.shared.1.wait_timeout(state, pause).expect("no holder panics").0;
         }
     }
 }

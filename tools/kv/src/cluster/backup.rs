@@ -32,7 +32,7 @@ pub(super) struct Dumps(Mutex<HashMap<u64, DumpsOfBackup>>);
 
 impl Dumps {
     fn all(&self) -> MutexGuard<'_, HashMap<u64, DumpsOfBackup>> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("no holder panics")
     }
 
     pub(super) fn add(&self, backup: u64, group: GroupId, dump: Dump) {

@@ -65,7 +65,7 @@ impl Batcher {
     }
 
     fn waiting(&self, group: GroupId) -> MutexGuard<'_, Waiting> {
-        self.0[group as usize].get_or_init(Box::default).lock().expect("nobody panics with it")
+        self.0[group as usize].get_or_init(Box::default).lock().expect("no holder panics")
     }
 
     /// Yields to other clients while they add commands, or more are expected. The thread does not sleep.
@@ -123,7 +123,7 @@ pub(super) async fn write(cluster: &Arc<Cluster>, group: GroupId, entries: &Entr
         let fits =
             waiting.entries.len() + entries.len() <= BATCH_ENTRIES_MAX && waiting.bytes + bytes <= BATCH_BYTES_MAX;
         fits.then(|| {
-            entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the log takes longer batches"));
+            entries.iter().for_each(|entry| waiting.entries.push(entry).expect("the batch is within the limit"));
             waiting.bytes += bytes;
             waiting.writers.push((respond, entries.len()));
             waiting.writers.len()

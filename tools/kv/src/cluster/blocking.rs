@@ -98,7 +98,7 @@ impl<'a> Blocked<'a> {
             (self.cluster.group_of_key(&argv[1]), Machine::admitted_transaction(&[slices(&argv).to_vec()], &[]));
         if let Err(failure) = write::execute_until_reply(self.cluster, group, entry).await {
             let (key, why) = (argv[1].escape_ascii().to_string(), Error::from(failure).0);
-            tracing::error!(key, %why, "an element was popped for a client that has gone, and may not be back");
+            tracing::error!(key, %why, "cannot push back an element popped for a disconnected client; it may be lost");
         }
     }
 }

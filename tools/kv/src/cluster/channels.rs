@@ -49,7 +49,7 @@ struct Inbox {
 
 impl Inbox {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().expect("nobody panics with it")
+        self.queue.lock().expect("no holder panics")
     }
 
     fn push(&self, delivery: Delivery) {
@@ -73,11 +73,11 @@ pub(crate) struct Channels(RwLock<[Subscriptions; 2]>);
 
 impl Channels {
     fn all(&self) -> RwLockReadGuard<'_, [Subscriptions; 2]> {
-        self.0.read().expect("nobody panics with it")
+        self.0.read().expect("no holder panics")
     }
 
     fn all_mut(&self) -> RwLockWriteGuard<'_, [Subscriptions; 2]> {
-        self.0.write().expect("nobody panics with it")
+        self.0.write().expect("no holder panics")
     }
 
     /// Calls `on_each` for each subscription that matches `channel`, and returns their number.

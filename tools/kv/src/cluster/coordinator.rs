@@ -182,10 +182,10 @@ impl Plan {
                 ReplyRecipe::Single(position) => out.extend_from_slice(reply(position)),
                 ReplyRecipe::Sum(positions) => {
                     write!(out, ":{}\r\n", positions.iter().map(integer).sum::<i64>())
-                        .expect("memory takes everything");
+                        .expect("writes to memory succeed");
                 }
                 ReplyRecipe::List(positions) => {
-                    write!(out, "*{}\r\n", positions.len()).expect("memory takes everything");
+                    write!(out, "*{}\r\n", positions.len()).expect("writes to memory succeed");
                     for position in positions {
                         let list = reply(position);
                         out.extend_from_slice(list.strip_prefix(b"*1\r\n").unwrap_or(list));
@@ -300,7 +300,9 @@ pub(crate) async fn run_cleanup(cluster: &Arc<Cluster>, mut cleanup: Cleanup) {
     while let Some(next) = cleanup.proposal() {
         let proposals = Some(cleanup.finishes()).filter(|finishes| finishes.len() > 1).unwrap_or_else(|| vec![next]);
         for result in propose_all(cluster, proposals).await {
-            let result = result.inspect_err(|failure| tracing::debug!(?failure, "a transaction is left to others"));
+            let result = result.inspect_err(|failure| {
+                tracing::debug!(?failure, "transaction cleanup failed; the leaders will recover it")
+            });
             cleanup.on_result(result.ok().and_then(|result| TwoPhaseResult::decode(&result)).as_ref());
         }
     }

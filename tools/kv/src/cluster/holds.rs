@@ -55,7 +55,7 @@ impl State {
 
 impl Holds {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics with it")
+        self.state.lock().expect("no holder panics")
     }
 
     pub(super) fn is_any(&self) -> bool {

@@ -56,7 +56,7 @@ impl Legacy {
     }
 
     fn idle(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<TcpStream>>> {
-        self.idle.lock().expect("nobody panics with it")
+        self.idle.lock().expect("no holder panics")
     }
 
     /// Sends a command. The future must run in the Tokio runtime, and returns the connection with the reply.

@@ -140,7 +140,7 @@ impl Maintenance<'_> {
         } else if due > 0 {
             let (entry, mut entries) = (self.entry(&[b"dbsize"]), Entries::new());
             (0..due.div_ceil(EXPIRED_MAX).min(EXPIRY_ENTRIES_MAX))
-                .for_each(|_| entries.push(&entry).expect("they are few"));
+                .for_each(|_| entries.push(&entry).expect("the batch is small"));
             self.expiring.insert(group, self.cluster.handle.execute_batch(group, entries));
         }
         due > EXPIRY_ENTRIES_MAX * EXPIRED_MAX
@@ -167,7 +167,7 @@ impl Maintenance<'_> {
             members.voters.iter().chain(&members.learners).filter(|node| !members.witnesses.contains(node));
         if replicas.all(|node| *node == handle.node() || keeper.is_current(*node)) {
             let ahead = time_text(Duration::from_secs((ahead_ms + 500) / 1000));
-            tracing::warn!(group, ahead, "a wrong clock has left the group's time ahead: it is set back");
+            tracing::warn!(group, ahead, "setting the group's time back: a wrong clock left it ahead");
             drop(handle.execute(group, &Machine::set_back(clock.now_ms())));
         }
     }

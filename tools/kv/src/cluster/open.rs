@@ -37,7 +37,7 @@ pub(super) fn run(cluster: &Arc<Cluster>, wanted: u64) {
             Ok(None) => thread::park_timeout(RETRY_PAUSE),
             Err(why) => {
                 if logged.replace(why.clone()).is_none_or(|before| before != why) {
-                    tracing::error!(why, "the store cannot begin with this number of groups");
+                    tracing::error!(why, "cannot open the store with this number of groups");
                 }
                 thread::park_timeout(STEP_TIMEOUT);
             }
@@ -73,17 +73,14 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
         return create_groups(&cluster.handle, &missing).map(|()| None);
     }
     if missing.len() > GROUPS_MADE_MAX {
-        return Err(format!(
-            "it would have to make {} groups, and at most {GROUPS_MADE_MAX} can be made",
-            missing.len()
-        ));
+        return Err(format!("{} dynamic groups are needed, but the limit is {GROUPS_MADE_MAX}", missing.len()));
     }
     // Keys and locks may predate the layout entry. Adding groups would map them to other groups.
     peers::refresh(cluster, groups, true);
     for group in (FIRST..=groups).filter(|group| !missing.is_empty() && missing.binary_search(group).is_err()) {
         match query(cluster, group, Query::IsEmpty) {
             Some(true) => {}
-            Some(false) => return Err(format!("group {group} has keys or locks already: no groups can be added")),
+            Some(false) => return Err(format!("cannot add groups: group {group} already has keys or locks")),
             None => return Ok(None),
         }
     }
@@ -100,7 +97,7 @@ fn step(cluster: &Arc<Cluster>, wanted: u64) -> Result<Option<u64>, String> {
 fn create_groups(handle: &Handle, groups: &[GroupId]) -> Result<(), String> {
     let creations: Vec<_> = groups.iter().map(|group| (group, handle.create_group(*group, STEP_TIMEOUT))).collect();
     creations.into_iter().try_for_each(|(group, creation)| match creation.wait() {
-        Err(error @ (GroupError::TooMany | GroupError::UsedUp)) => Err(format!("group {group} is not made: {error}")),
+        Err(error @ (GroupError::TooMany | GroupError::UsedUp)) => Err(format!("cannot create group {group}: {error}")),
         _ => Ok(()),
     })
 }

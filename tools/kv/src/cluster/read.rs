@@ -30,8 +30,7 @@ pub(super) async fn batch(
         // The engine drops the closure if the replica has just left this node, so the closure must not own the reads.
         let consistency = if is_stale { Consistency::Stale } else { Consistency::Linearizable };
         let (shared, now_ms) = (Arc::new(std::sync::Mutex::new(clients)), cluster.clock.now_ms());
-        let take =
-            |shared: &std::sync::Mutex<Vec<_>>| std::mem::take(&mut *shared.lock().expect("nobody panics with it"));
+        let take = |shared: &std::sync::Mutex<Vec<_>>| std::mem::take(&mut *shared.lock().expect("no holder panics"));
         let for_query = Arc::clone(&shared);
         let read = move |machine: &Machine| reads::execute(machine, now_ms, take(&for_query));
         match cluster.handle.query(group, consistency, TIMEOUT, read).await {

@@ -60,7 +60,7 @@ pub(crate) async fn until<T>(end: impl Future<Output = ()>, work: impl Future<Ou
 
 /// Blocks this thread on a future. Unlike Tokio's `block_on`, this also works inside another runtime.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
-    block_on_while(future, || true).expect("it never gives up")
+    block_on_while(future, || true).expect("the wait has no limit")
 }
 
 /// Like [`block_on`], but gives up once `keep_waiting` returns false.

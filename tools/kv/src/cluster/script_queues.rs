@@ -32,7 +32,7 @@ struct State {
 
 impl ScriptQueues {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("no holder panics")
     }
 
     /// Enqueues a job. Returns the queue's id if it is new: the caller must then drain it with [`take`](Self::take).
@@ -53,7 +53,7 @@ impl ScriptQueues {
     /// Appends the queue's jobs to `jobs`. If both are empty, deletes the queue and returns false.
     pub(super) fn take(&self, queue: QueueId, jobs: &mut VecDeque<Job>) -> bool {
         let mut state = self.state();
-        jobs.append(state.waiting.get_mut(&queue).expect("only this ends a lane"));
+        jobs.append(state.waiting.get_mut(&queue).expect("only `take` deletes a queue"));
         if jobs.is_empty() {
             state.waiting.remove(&queue);
         }
@@ -63,7 +63,7 @@ impl ScriptQueues {
     pub(super) fn complete(&self, job: Job, reply: Vec<u8>) {
         let mut state = self.state();
         for key in &job.keys {
-            let (_, count) = state.keys.get_mut(key).expect("the job has counted it");
+            let (_, count) = state.keys.get_mut(key).expect("`add` has counted the key");
             *count -= 1;
             if *count == 0 {
                 state.keys.remove(key);

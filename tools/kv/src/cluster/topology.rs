@@ -124,11 +124,11 @@ impl Topology {
     }
 
     fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().expect("nobody panics with it")
+        self.state.read().expect("no holder panics")
     }
 
     fn state_mut(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().expect("nobody panics with it")
+        self.state.write().expect("no holder panics")
     }
 
     fn has(&self, group: GroupId, flag: u8) -> bool {

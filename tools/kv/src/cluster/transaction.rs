@@ -76,7 +76,7 @@ impl Transaction {
         is_strict: bool,
         protocol: Protocol,
     ) -> Self {
-        assert!(parts.is_sorted_by(|(one, _), (next, _)| one < next), "else two could wait for each other");
+        assert!(parts.is_sorted_by(|(one, _), (next, _)| one < next), "unsorted parts could deadlock");
         Self {
             id,
             until_ms: now_ms + TIME_MS,
@@ -94,7 +94,7 @@ impl Transaction {
     }
 
     fn home(&self) -> GroupId {
-        self.parts.last().expect("it has parts").0
+        self.parts.last().expect("a transaction has parts").0
     }
 
     /// The participants other than the home.

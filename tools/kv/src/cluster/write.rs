@@ -188,8 +188,8 @@ pub(super) async fn once(cluster: &Arc<Cluster>, group: GroupId, entry: Vec<u8>)
     if entry.len() > ENTRY_BYTES_MAX {
         return Err(Failure::Rejected(TOO_LONG));
     }
-    let entries = Entries::one(&stamp(cluster, group, entry)).expect("the log takes longer entries");
-    submit(cluster, group, &entries).await.pop().expect("there is one for each")
+    let entries = Entries::one(&stamp(cluster, group, entry)).expect("the entry's size was checked");
+    submit(cluster, group, &entries).await.pop().expect("each entry has a result")
 }
 
 /// Like [`once`], but retries while a transaction has locked a key.
@@ -256,7 +256,7 @@ impl Pipeline {
             self.batches.len() - 1
         });
         self.batches[at].bytes += entry.len();
-        self.batches[at].entries.push(&stamp(cluster, group, entry)).expect("one alone may be as long as that");
+        self.batches[at].entries.push(&stamp(cluster, group, entry)).expect("the entry's size was checked");
         self.order.push(at as u8);
         Ok(())
     }

@@ -50,7 +50,7 @@ fn timeout(text: &[u8]) -> Result<Option<Duration>, Error> {
 impl<'a, 'b> Pop<'a, 'b> {
     /// The number of arguments must have been checked.
     pub(crate) fn parse(name: &'static str, args: Args<'a, 'b>) -> Result<Self, Error> {
-        let (last, args) = args.split_last().expect("it has a timeout");
+        let (last, args) = args.split_last().expect("the arity was checked");
         let name = &name[1..];
         let (sources, destination) = args.split_at(if matches!(name, "lmove" | "rpoplpush") { 1 } else { args.len() });
         destination.iter().skip(1).try_for_each(|end| lists::at_front(end).map(drop))?;

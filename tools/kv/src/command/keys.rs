@@ -66,7 +66,7 @@ fn deadline(store: &Store, key: &[u8], convert: impl Fn(u64) -> u64) -> Reply {
 }
 
 fn expire(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
-    let unit = Unit::named(unit.as_bytes()).expect("it is one");
+    let unit = Unit::named(unit.as_bytes()).expect("the unit is a valid constant");
     let until = unit.deadline(store, args[1], command)?;
     let [mut if_none, mut if_any, mut if_later, mut if_sooner] = [false; 4];
     for option in &args[2..] {

@@ -79,7 +79,7 @@ pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> CommandResult {
         execute(store, script, &Rc::default()).map_err(|error| cause(&error).to_string())
     };
     // A replica that went on without the script would differ from the others.
-    let ended = on_deep_stack(both).expect("a thread for a script can be started");
+    let ended = on_deep_stack(both).expect("the script thread can be spawned");
     let ended = ended.unwrap_or_else(|| Err("it has too many keys, arguments or values".into()));
     ended.map_err(|text| Error(format!("ERR Error running script: {}", text.lines().next().unwrap_or_default()).into()))
 }

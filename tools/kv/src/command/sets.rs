@@ -148,7 +148,7 @@ fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
         }
         let mut bytes = 0;
         let mut one = |_| {
-            let member = any(store, &set, choice).expect("it has members");
+            let member = any(store, &set, choice).expect("the set is not empty");
             bytes += member.len();
             if bytes > REPLY_BYTES_MAX { Err(Error::LONG_REPLY) } else { Ok(Reply::bytes(member)) }
         };
@@ -173,7 +173,7 @@ fn unite(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
 
 fn intersect(store: &Store, keys: Args<'_, '_>) -> Result<Set, Error> {
     let sets = sets(store, keys)?;
-    let smallest = sets.iter().min_by_key(|set| set.0.len()).expect("there is a key");
+    let smallest = sets.iter().min_by_key(|set| set.0.len()).expect("the arity requires a key");
     Ok(collect(members(smallest).filter(|member| sets.iter().all(|set| has(set, member)))))
 }
 

@@ -91,7 +91,7 @@ fn put(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
 }
 
 fn put_with_ttl(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
-    let unit = Unit::named(unit.as_bytes()).expect("it is one");
+    let unit = Unit::named(unit.as_bytes()).expect("the unit is a valid constant");
     let deadline_ms = unit.positive_deadline(store, args[1], command)?;
     put(store, args[0], args[2], Some(deadline_ms));
     Ok(Reply::OK)

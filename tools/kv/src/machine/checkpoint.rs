@@ -81,7 +81,7 @@ fn put_item(out: &mut dyn Write, key: &[u8], item: &Item) -> io::Result<()> {
 impl Serialize for Item {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut bytes = Vec::new();
-        put_item(&mut bytes, b"", self).expect("memory takes everything");
+        put_item(&mut bytes, b"", self).expect("writes to memory succeed");
         serializer.serialize_bytes(&bytes)
     }
 }
@@ -260,7 +260,7 @@ fn take_item(input: &mut dyn Read) -> io::Result<(Vec<u8>, Item)> {
             Value::Sorted(sorted)
         }
         _ => {
-            return Err(invalid("a key holds something unknown: the checkpoint is from a newer version, or damaged"));
+            return Err(invalid("unknown value type: the checkpoint is from a newer version, or corrupt"));
         }
     };
     Ok((key, Item { value: Arc::new(value), deadline_ms, version }))
@@ -336,7 +336,8 @@ pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, TwoPhaseState,
     store.advance(if version >= 5 { long(input)? } else { now_ms });
     store.set_back(now_ms);
     if version >= 4 {
-        store.layout = Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is wrong"))?;
+        store.layout =
+            Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is invalid"))?;
     }
     let two_phase = if version == 1 { TwoPhaseState::default() } else { take_two_phase(input)? };
     store.locks = if version == 1 { Locks::default() } else { take_locks(input)? };

@@ -115,7 +115,7 @@ impl RequestIds {
     }
 
     fn state(&self) -> MutexGuard<'_, (u64, BTreeSet<u64>)> {
-        self.state.lock().expect("nobody panics with it")
+        self.state.lock().expect("no holder panics")
     }
 
     /// Adds a new request id to `entry`.
@@ -131,7 +131,7 @@ impl RequestIds {
         let number = *next;
         *next += 1;
         waiting.insert(number);
-        let watermark = *waiting.first().expect("it is there");
+        let watermark = *waiting.first().expect("a number was just inserted");
         RequestId { server: self.server, number, watermark }
     }
 

@@ -115,7 +115,7 @@ impl Machine {
             .registered
             .insert(ticket, Registration { waiter, expires_ms: now_ms + LEASE_MS, granted: None, notify });
         for key in keys.iter().chain(&previous) {
-            let registration = waiters.registered.get_mut(&ticket).expect("it was just inserted");
+            let registration = waiters.registered.get_mut(&ticket).expect("the ticket was just registered");
             if is_new && registration.granted.is_none() && self.store.item(key).is_some_and(|item| item.kind != kind) {
                 registration.grant(key);
             }

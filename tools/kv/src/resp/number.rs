@@ -20,8 +20,8 @@ pub(crate) fn text(number: f64) -> String {
         return if number > 0.0 { "inf".into() } else { "-inf".into() };
     }
     let short = format!("{number:e}");
-    let (digits, exponent) = short.split_once('e').expect("it has an exponent");
-    let exponent: i32 = exponent.parse().expect("it is a number");
+    let (digits, exponent) = short.split_once('e').expect("`{:e}` prints an exponent");
+    let exponent: i32 = exponent.parse().expect("the exponent is an integer");
     let count = digits.bytes().filter(u8::is_ascii_digit).count() as i32;
     // The decimal exponent of the last digit.
     let last = exponent - (count - 1);

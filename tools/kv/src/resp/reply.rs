@@ -122,7 +122,7 @@ impl Reply {
     pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
         let is_new = protocol == Protocol::Three;
         let head = |out: &mut Vec<u8>, kind: char, number: usize| {
-            write!(out, "{kind}{number}\r\n").expect("memory takes everything");
+            write!(out, "{kind}{number}\r\n").expect("writes to memory succeed");
         };
         let all = |out: &mut Vec<u8>, replies: &[Self]| replies.iter().for_each(|reply| reply.write(protocol, out));
         match self {
@@ -135,7 +135,7 @@ impl Reply {
                 out.extend(text.bytes().map(|byte| if byte == b'\r' || byte == b'\n' { b' ' } else { byte }));
                 out.extend_from_slice(b"\r\n");
             }
-            Self::Whole(number) => write!(out, ":{number}\r\n").expect("memory takes everything"),
+            Self::Whole(number) => write!(out, ":{number}\r\n").expect("writes to memory succeed"),
             Self::Real(float) if is_new => out.extend_from_slice(format!(",{}\r\n", number::text(*float)).as_bytes()),
             Self::Real(float) => Self::Bytes(number::text(*float).into_bytes()).write(protocol, out),
             Self::Bytes(bytes) => {

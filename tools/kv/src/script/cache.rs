@@ -28,7 +28,7 @@ pub(crate) fn is_script(argv: &Strings) -> bool {
 
 impl Scripts {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("no holder panics")
     }
 
     /// Caches a script, and returns its SHA-1.

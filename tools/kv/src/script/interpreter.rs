@@ -29,7 +29,7 @@ const NAME: &str = "@user_script";
 /// Precompiled, because compiling it takes longer than running most scripts.
 static RUNTIME: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let lua = Lua::new();
-    lua.load(include_str!("runtime.lua")).set_name("=redis").into_function().expect("it compiles").dump(false)
+    lua.load(include_str!("runtime.lua")).set_name("=redis").into_function().expect("runtime.lua compiles").dump(false)
 });
 
 /// Tracks whether a script must stop. The state is sticky, so a script cannot escape by catching the error.

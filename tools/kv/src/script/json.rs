@@ -53,7 +53,7 @@ impl Encoder<'_> {
             Value::Boolean(is) => self.push(if is { b"true" } else { b"false" }),
             Value::Number(number) if !number.is_finite() => Err(refused("number", "must not be NaN or Inf")),
             Value::Number(_) | Value::Integer(_) => {
-                self.push(&self.lua.coerce_string(value)?.expect("it is a number").as_bytes())
+                self.push(&self.lua.coerce_string(value)?.expect("numbers coerce to strings").as_bytes())
             }
             Value::String(text) => self.string(&text.as_bytes()),
             Value::Table(_) if depth == DEPTH_MAX => Err(refused("table", "excessive nesting")),

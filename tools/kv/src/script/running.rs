@@ -64,7 +64,7 @@ impl Default for Running {
 
 impl Running {
     fn kills(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicBool>>> {
-        self.kills.lock().expect("nobody panics with it")
+        self.kills.lock().expect("no holder panics")
     }
 
     pub(crate) fn set_time_limit(&self, limit: Duration) {
@@ -74,7 +74,7 @@ impl Running {
     /// Blocks until another script may run.
     pub(crate) fn begin(&self) -> Permit<'_> {
         let is_full = |kills: &mut BTreeMap<_, _>| kills.len() >= RUNNING_MAX;
-        let mut kills = self.ended.wait_while(self.kills(), is_full).expect("nobody panics with it");
+        let mut kills = self.ended.wait_while(self.kills(), is_full).expect("no holder panics");
         let limit = Limit::new(Duration::from_millis(self.time_limit_ms.load(Ordering::Relaxed)));
         let number = kills.last_key_value().map_or(0, |(last, _)| last + 1);
         kills.insert(number, Arc::clone(&limit.is_killed));

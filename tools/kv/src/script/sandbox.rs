@@ -168,7 +168,7 @@ impl Sandbox {
             }
             ("set" | "setex" | "psetex", Some(item)) => {
                 self.has_deadlines |= item.deadline_ms.is_some();
-                vec![b"set", argv[1], item.text().expect("it was just set")]
+                vec![b"set", argv[1], item.text().expect("the key was just set")]
             }
             ("getex" | "expire" | "pexpire" | "expireat" | "pexpireat", _) => {
                 self.has_deadlines = true;
@@ -181,7 +181,7 @@ impl Sandbox {
                 [b"srem", argv[1]].into_iter().chain(members).collect()
             }
             _ if is_blocking(command) => {
-                let pop = Pop::parse(command.name, &argv[1..]).expect("it has run");
+                let pop = Pop::parse(command.name, &argv[1..]).expect("the command has succeeded");
                 let named = if let Reply::List(parts) = reply { parts.first() } else { None };
                 pop.argv_for(if let Some(Reply::Bytes(key)) = named { key } else { argv[1] })
             }

@@ -189,7 +189,7 @@ impl<S: Socket> Connection<S> {
     /// Disconnects a slow client. It still gets the buffered replies, followed by the reason.
     fn overflow(&mut self, what: &str) {
         if !self.wire.is_cut_off() {
-            tracing::warn!(client = self.session.id, "a client is disconnected: its unread {what}");
+            tracing::warn!(client = self.session.id, "disconnecting a slow client: its unread {what}");
             self.session.service.stats.overflows.fetch_add(1, Ordering::Relaxed);
             self.reply(
                 &Error::coded("ERR", format_args!("the connection is closed: this client's unread {what}")).into(),
@@ -413,7 +413,7 @@ impl<S: Socket> Connection<S> {
             };
             let popped = async { if let Some(key) = key { blocked.pop(&key).await } else { Ok(None) } };
             let Some(reply) =
-                until(watch, popped).await.expect("only the pop ends")?.or(is_last.then_some(Reply::NoList))
+                until(watch, popped).await.expect("`watch` never resolves")?.or(is_last.then_some(Reply::NoList))
             else {
                 continue;
             };
@@ -434,7 +434,7 @@ impl<S: Socket> Connection<S> {
     async fn queue(&mut self, command: &Command, argv: &Strings) -> Result<(), Error> {
         Plan::check(&self.session.cluster, command)?;
         self.session.check_leader(&command.keys_of(&slices(argv))).await?;
-        let transaction = self.session.transaction.as_mut().expect("it has begun");
+        let transaction = self.session.transaction.as_mut().expect("MULTI is active");
         transaction.bytes += argv.iter().map(|arg| arg.len() + 8).sum::<usize>();
         if transaction.bytes > TRANSACTION_BYTES_MAX {
             transaction.commands.clear();

@@ -16,11 +16,11 @@ pub(crate) fn read_text(file: &Path) -> io::Result<String> {
     let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", file.display()));
     let found = file.metadata().map_err(named)?;
     if !found.is_file() || found.len() > FILE_BYTES_MAX {
-        return Err(invalid_file(file, "this is no regular file of at most 1 MiB"));
+        return Err(invalid_file(file, "not a regular file, or larger than 1 MiB"));
     }
     let text = String::from_utf8(std::fs::read(file).map_err(named)?).ok().filter(|text| !text.contains('\0'));
     let text =
-        text.ok_or_else(|| invalid_file(file, "this is binary or in another encoding: save it as UTF-8 text"))?;
+        text.ok_or_else(|| invalid_file(file, "the file is binary or in another encoding: save it as UTF-8 text"))?;
     Ok(text
         .replace('\u{feff}', "")
         .replace("\r\n", "\n")
@@ -47,7 +47,7 @@ impl<T> Watched<T> {
     }
 
     fn state(&self) -> MutexGuard<'_, (Vec<String>, Arc<T>)> {
-        self.state.lock().expect("nobody panics with it")
+        self.state.lock().expect("no holder panics")
     }
 
     pub(super) fn get(&self) -> Arc<T> {
@@ -62,7 +62,7 @@ impl<T> Watched<T> {
         }
         let value = Arc::new((self.parse)(&self.files, &texts)?);
         *self.state() = (texts, value);
-        tracing::info!(files = ?self.files, "changed files are in use");
+        tracing::info!(files = ?self.files, "reloaded changed files");
         Ok(true)
     }
 }

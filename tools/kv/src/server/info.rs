@@ -80,7 +80,7 @@ pub(super) async fn info(session: &Session, wanted: Args<'_, '_>) -> Reply {
     };
     let section = |(name, fields): (&str, Vec<(&str, String)>)| {
         fields.into_iter().fold(format!("# {name}\r\n"), |mut text, (name, value)| {
-            write!(text, "{name}:{value}\r\n").expect("memory takes everything");
+            write!(text, "{name}:{value}\r\n").expect("writes to memory succeed");
             text
         })
     };

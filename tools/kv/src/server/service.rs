@@ -159,23 +159,19 @@ impl Service {
         let (usage, stats) = (self.cluster.topology.usage(), &self.stats);
         let gauges = [
             ("synod_kv_keys", "Keys in this node's replicas.", usage.keys),
-            ("synod_kv_expiring_keys", "Those of them with a deadline.", usage.expiring),
-            ("synod_kv_memory_bytes", "The memory that they take.", usage.bytes),
-            ("synod_kv_memory_limit_bytes", "At this, commands that need more memory are refused.", usage.bytes_max),
+            ("synod_kv_expiring_keys", "Keys in this node's replicas that have a TTL.", usage.expiring),
+            ("synod_kv_memory_bytes", "Memory used by this node's keys.", usage.bytes),
+            ("synod_kv_memory_limit_bytes", "Memory limit, at which writes are rejected.", usage.bytes_max),
             ("synod_kv_clients", "Connected clients.", stats.clients.get()),
-            ("synod_kv_blocked_clients", "Clients that wait in a blocking pop.", stats.blocked.get()),
+            ("synod_kv_blocked_clients", "Clients waiting in a blocking pop.", stats.blocked.get()),
             ("synod_kv_subscribers", "Clients that have subscribed to channels.", stats.subscribers.get()),
-            ("synod_kv_unsent_bytes", "Replies that clients have not read.", self.unsent_bytes.load(Ordering::Relaxed)),
-            ("synod_kv_files_ok", "Whether the files of users and certificates can be used.", are_files_ok.into()),
+            ("synod_kv_unsent_bytes", "Size of unsent replies.", self.unsent_bytes.load(Ordering::Relaxed)),
+            ("synod_kv_files_ok", "Whether the users file and the TLS files are valid.", are_files_ok.into()),
         ];
         let counters = [
-            ("synod_kv_commands", "Commands of clients.", &stats.commands),
-            ("synod_kv_refused_logins", "Wrong names or passwords.", &stats.refused_logins),
-            (
-                "synod_kv_overflowed_clients",
-                "Clients that were disconnected because they did not read.",
-                &stats.overflows,
-            ),
+            ("synod_kv_commands", "Client commands processed.", &stats.commands),
+            ("synod_kv_refused_logins", "Logins rejected for a wrong user name or password.", &stats.refused_logins),
+            ("synod_kv_overflowed_clients", "Clients disconnected for not reading replies.", &stats.overflows),
         ];
         let report = gauges
             .into_iter()
@@ -185,7 +181,7 @@ impl Service {
             .fold(report, |report, (name, help, value)| report.counter(name, help, value.load(Ordering::Relaxed)));
         match usage.is_full {
             true => report
-                .problem("the store's memory is full, so it refuses new data: delete keys, or raise `--memory-mib`"),
+                .problem("the store's memory is full, so it rejects new data: delete keys, or raise `--memory-mib`"),
             false => report,
         }
     }

@@ -44,9 +44,9 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
     let certificates =
         |at: usize| match CertificateDer::pem_slice_iter(texts[at].as_bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(found) if found.is_empty() => {
-                Err(invalid_file(&files[at], "there is no certificate in it: no line says BEGIN CERTIFICATE"))
+                Err(invalid_file(&files[at], "no certificate found: no BEGIN CERTIFICATE line"))
             }
-            found => found.map_err(|_| invalid_file(&files[at], "a certificate in it is cut short or damaged")),
+            found => found.map_err(|_| invalid_file(&files[at], "a certificate is truncated or corrupt")),
         };
     #[allow(deprecated, reason = "for lack of post-quantum key exchange; AWS-LC has it, but is a far larger build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -62,8 +62,7 @@ fn parse(files: &[PathBuf], texts: &[String]) -> io::Result<ServerConfig> {
         }
     };
     let (chain, key) = (certificates(0)?, PrivateKeyDer::from_pem_slice(texts[1].as_bytes()));
-    let key =
-        key.map_err(|_| invalid_file(&files[1], "there is no private key in it: it must be PEM, without a password"))?;
+    let key = key.map_err(|_| invalid_file(&files[1], "no private key found: expected unencrypted PEM"))?;
     let config = builder.map_err(io::Error::other)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
     config.map_err(|error| {
         invalid_file(&files[1], format_args!("this key does not work with {}: {error}", files[0].display()))
@@ -83,7 +82,7 @@ pub(super) async fn accept(stream: &mut TcpStream, config: Arc<ServerConfig>) ->
         }
         if received == 0 && buffer[0] != HANDSHAKE {
             stream.write_all(b"-ERR this port takes only TLS: connect with rediss://, or redis-cli --tls\r\n").await?;
-            return Err(io::Error::other("it speaks plain text"));
+            return Err(io::Error::other("plaintext client on the TLS port"));
         }
         received += len;
         let (mut input, mut processed, mut output) = (&buffer[..len], Ok(()), Vec::new());

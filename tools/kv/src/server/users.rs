@@ -23,7 +23,7 @@ const ROUNDS_MAX: u32 = 10_000_000;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
-        write!(text, "{byte:02x}").expect("memory takes everything");
+        write!(text, "{byte:02x}").expect("writes to memory succeed");
         text
     })
 }
@@ -59,12 +59,12 @@ impl NewUser {
     pub fn new(name: &str, role: Access, password: Option<&str>) -> io::Result<Self> {
         let invalid = |text| Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         if name.is_empty() || name.starts_with('#') || name.contains(|of: char| of.is_whitespace() || of.is_control()) {
-            return invalid("a user's name is not empty, has no spaces, and does not begin with #");
+            return invalid("a user name must not be empty, contain spaces, or begin with #");
         }
         if password == Some("") {
             return invalid("the password is empty");
         }
-        let rounds = NonZeroU32::new(password.map_or(1, |_| ROUNDS)).expect("it is not 0");
+        let rounds = NonZeroU32::new(password.map_or(1, |_| ROUNDS)).expect("the rounds are not 0");
         let (password, salt, mut hash) =
             (password.map_or_else(|| hex(&random::<32>()), String::from), random::<16>(), [0; 32]);
         pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &salt, password.as_bytes(), &mut hash);
@@ -86,17 +86,16 @@ pub(super) struct Login {
 impl Login {
     fn parse(line: &str) -> Result<Self, &'static str> {
         let [name, role, hash] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            return Err("a line has a name, a role and the hash of a password");
+            return Err("expected a name, a role and a password hash");
         };
         let role = Access::ALL.iter().find(|known| role.eq_ignore_ascii_case(&known.to_string()));
-        let role = *role.ok_or("the role is none of read, write and admin")?;
+        let role = *role.ok_or("the role must be read, write or admin")?;
         let parts = || {
             let [SCHEME, rounds, salt, hash] = hash.split('$').collect::<Vec<_>>()[..] else { return None };
             let rounds = rounds.parse().ok().filter(|rounds: &NonZeroU32| rounds.get() <= ROUNDS_MAX)?;
             Some((rounds, unhex(salt)?, unhex(hash).filter(|hash| hash.len() == 32)?))
         };
-        let (rounds, salt, hash) =
-            parts().ok_or("this is no hash of a password: `synod kv user add` writes such lines")?;
+        let (rounds, salt, hash) = parts().ok_or("invalid password hash: create the line with `synod kv user add`")?;
         Ok(Self { name: name.into(), role, rounds, salt, hash, known: OnceLock::new() })
     }
 
@@ -136,7 +135,7 @@ impl Users {
         }
         // An editor may have just truncated the file.
         if users.is_empty() {
-            return Err(invalid_file(&files[0], "there is no user in it: add one with `synod kv user add`"));
+            return Err(invalid_file(&files[0], "no users found: add one with `synod kv user add`"));
         }
         Ok(Self(users))
     }
@@ -180,10 +179,10 @@ mod tests {
     #[test]
     fn a_wrong_line_is_named() {
         for (text, expected) in [
-            ("\nann admin", "line 2: a line has"),
+            ("\nann admin", "line 2: expected a name"),
             ("ann root x", "line 1: the role"),
-            ("ann read secret", "no hash"),
-            ("ann read pbkdf2-sha256$0$00$00", "no hash"),
+            ("ann read secret", "invalid password hash"),
+            ("ann read pbkdf2-sha256$0$00$00", "invalid password hash"),
             ("# nobody", "no user"),
         ] {
             let error = parse(text).err().unwrap().to_string();

@@ -150,9 +150,9 @@ impl View {
             let (role, primary) = if rank == 0 { ("master", "-".into()) } else { ("slave", node_id(epoch)) };
             let (failed, link) = if node.is_up { ("", "connected") } else { (",fail", "disconnected") };
             write!(text, "{id} {address}@0 {own}{role}{failed} {primary} 0 0 {epoch} {link}")
-                .expect("memory takes everything");
+                .expect("writes to memory succeed");
             for slots in self.slots_of(shard).into_iter().filter(|_| rank == 0) {
-                write!(text, " {}-{}", slots.start, slots.end - 1).expect("memory takes everything");
+                write!(text, " {}-{}", slots.start, slots.end - 1).expect("writes to memory succeed");
             }
             text.push('\n');
         }

@@ -132,7 +132,7 @@ fn large_bytes(value: &Value) -> usize {
 
 impl LargeValues {
     fn get(&self, handle: u32) -> &Arc<Value> {
-        self.chunks[handle as usize / CHUNK][handle as usize % CHUNK].as_ref().expect("a record has this handle")
+        self.chunks[handle as usize / CHUNK][handle as usize % CHUNK].as_ref().expect("a record's handle is valid")
     }
 
     fn slot(&mut self, handle: u32) -> &mut Option<Arc<Value>> {
@@ -145,7 +145,7 @@ impl LargeValues {
             self.free.extend((first..first + CHUNK).rev().map(|handle| handle as u32));
             self.chunks.push(Arc::new([const { None }; CHUNK]));
         }
-        let handle = self.free.pop().expect("there is a free one");
+        let handle = self.free.pop().expect("the free list was just refilled");
         self.bytes += large_bytes(&value);
         *self.slot(handle) = Some(value);
         handle
@@ -247,7 +247,7 @@ impl Keyspace {
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Item> {
         let (Head { kind, deadline_ms, version, handle }, inline) = Head::decode(self.keys.get(order(key), key)?);
         let value = match handle {
-            Some(handle) => self.large.take(handle).expect("a record has this handle"),
+            Some(handle) => self.large.take(handle).expect("a record's handle is valid"),
             None => Arc::new(Value::from_inline(kind, inline)),
         };
         Some(Item { value, deadline_ms, version })

@@ -158,7 +158,7 @@ impl<const W: usize> Leaf<W> {
         };
         let (len, bytes) = runs.iter().map(size).fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));
         let mut leaf = zeroed(HEAD_BYTES + len * (W + 2) + bytes);
-        let (head, out) = Arc::get_mut(&mut leaf).expect("it is new").split_at_mut(HEAD_BYTES);
+        let (head, out) = Arc::get_mut(&mut leaf).expect("a new leaf is not shared").split_at_mut(HEAD_BYTES);
         head.copy_from_slice(&(len as u16).to_le_bytes());
         let (orders, out) = out.split_at_mut(len * W);
         let (offsets, records) = out.split_at_mut(len * 2);
@@ -179,7 +179,7 @@ impl<const W: usize> Leaf<W> {
                 Run::One(record) => {
                     orders.copy_from_slice(&record.order.to_le_bytes()[..W]);
                     record.write(records);
-                    offsets[index] = u16::try_from(offset).expect("a long record is alone").to_le_bytes();
+                    offsets[index] = u16::try_from(offset).expect("a large record has its own leaf").to_le_bytes();
                 }
             }
             (index, offset) = (index + len, offset + bytes);

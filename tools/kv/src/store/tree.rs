@@ -99,7 +99,7 @@ impl<const W: usize> Node<W> {
                 }
                 let leaves = splice(leaf, replaced, record);
                 let later = leaves.windows(2).map(|pair| Self::leaf_after(&pair[0], pair[1].clone())).collect();
-                self.set_leaf(leaves.into_iter().next().expect("the record is in one"));
+                self.set_leaf(leaves.into_iter().next().expect("`splice` returns at least one leaf"));
                 return later;
             }
         };

@@ -80,7 +80,7 @@ fn users_may_do_what_their_roles_allow_while_they_are_in_the_file() {
     );
 
     write(&["ann admin"]);
-    wait_until("the problem", || has_problem(&cluster, "users: line 2: a line has"));
+    wait_until("the problem", || has_problem(&cluster, "users: line 2: expected a name"));
     assert_eq!(app.ask("set a 1"), "+OK");
     write(&[&reader.line.replace(" read ", " write ")]);
     wait_until("the new role", || ann.ask("set a 2") == "+OK");

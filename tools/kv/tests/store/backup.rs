@@ -69,7 +69,7 @@ fn a_restore_gives_the_same_keys_in_other_groups_also_after_interruptions() {
         client::restore(&endpoint(from), &file, &mut |_| ())
             .unwrap_err()
             .to_string()
-            .contains("the store has keys, 307 in all")
+            .contains("must be empty, but has 307 keys")
     );
 
     let (damaged, mut bytes) = (old.dir.path().join("damaged"), std::fs::read(&file).unwrap());

@@ -44,7 +44,7 @@ struct State {
 
 impl Keeper {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("no holder panics")
     }
 
     pub(crate) fn is_agreed(&self) -> bool {
@@ -91,7 +91,10 @@ impl Keeper {
         let ahead_ms = state.latest.1.saturating_sub(clock.now_ms());
         let problems = [
             (verdict.is_agreed && error_us.abs() > TOLERANCE_US).then(|| {
-                format!("its clock is {} that of most nodes, so the store ignores it: set it right", distance(error_us))
+                format!(
+                    "its clock is {} that of most nodes, so the store ignores it: fix the clock",
+                    distance(error_us)
+                )
             }),
             lacks_majority.then(|| no_majority(cluster, state, own)),
             (clock.is_ready() && ahead_ms > AHEAD_MS_MAX).then(|| group_ahead(cluster, state, ahead_ms)),
@@ -102,11 +105,11 @@ impl Keeper {
             problem.iter().for_each(|problem| tracing::warn!(node = cluster.handle.node(), "{problem}"));
         }
         if kinds != logged && !kinds.contains(&true) {
-            tracing::info!("the store's clocks are right again");
+            tracing::info!("the store's clocks agree again");
         }
         let (offset, is_ok) = (error_us as f64 / 1e6, f64::from(!kinds.contains(&true)));
         let report = Report::default()
-            .gauge("synod_kv_clock_offset_seconds", "This node's clock minus the time that the store goes by.", offset)
+            .gauge("synod_kv_clock_offset_seconds", "This node's system time minus the store's time.", offset)
             .gauge("synod_kv_clock_ok", "Whether this node's clock, most clocks and the groups' times agree.", is_ok);
         cluster.handle.report("synod-kv clock", problems.into_iter().flatten().fold(report, Report::problem));
     }
@@ -119,7 +122,7 @@ fn distance(error_us: i64) -> String {
 
 fn no_majority(cluster: &Cluster, state: &State, own: i64) -> String {
     let of_peer = |node| match state.readings.get(&node).map(|reading| reading.offset_us - own) {
-        None => Some(format!("node {node} does not answer")),
+        None => Some(format!("node {node} does not respond")),
         Some(error_us) if error_us.abs() <= TOLERANCE_US => None,
         Some(error_us) => Some(format!("the clock of node {node} is {} this one", distance(error_us))),
     };
