@@ -31,15 +31,15 @@ mod strings;
 /// The size limit of a reply that can repeat the same value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
-pub(crate) type CommandResult = Result<Reply, Error>;
+pub(crate) type Response = Result<Reply, Error>;
 pub(crate) type Args<'a, 'b> = &'a [&'b [u8]];
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Run {
-    Read(fn(&Store, Args<'_, '_>) -> CommandResult),
+    Read(fn(&Store, Args<'_, '_>) -> Response),
     /// A read that needs the current time in milliseconds, because the group's time stands still between writes.
-    ReadAt(fn(&Store, u64, Args<'_, '_>) -> CommandResult),
-    Write(fn(&mut Store, Args<'_, '_>) -> CommandResult),
+    ReadAt(fn(&Store, u64, Args<'_, '_>) -> Response),
+    Write(fn(&mut Store, Args<'_, '_>) -> Response),
 }
 
 /// The positions of a command's keys, as in the reply to `COMMAND`. The command's name is at position 0.
@@ -137,7 +137,7 @@ impl Command {
     }
 
     /// Executes the command. Fails with `OOM` if it needs memory and the store is full.
-    pub(crate) fn execute(&self, store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+    pub(crate) fn execute(&self, store: &mut Store, args: Args<'_, '_>) -> Response {
         match self.run {
             Run::Write(_) if self.needs_memory && store.is_full => Err(Error::OUT_OF_MEMORY),
             Run::Write(run) => run(store, args),
@@ -152,30 +152,20 @@ impl Command {
     }
 }
 
-const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> CommandResult) -> Command {
+const fn read(name: &'static str, arity: isize, keys: Keys, run: fn(&Store, Args<'_, '_>) -> Response) -> Command {
     Command { name, arity, keys, run: Run::Read(run), needs_memory: false, is_unlogged: false }
 }
 
-const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> CommandResult) -> Command {
+const fn read_at(name: &'static str, run: fn(&Store, u64, Args<'_, '_>) -> Response) -> Command {
     Command { name, arity: 2, keys: ONE, run: Run::ReadAt(run), needs_memory: false, is_unlogged: false }
 }
 
-const fn write(
-    name: &'static str,
-    arity: isize,
-    keys: Keys,
-    run: fn(&mut Store, Args<'_, '_>) -> CommandResult,
-) -> Command {
+const fn write(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Response) -> Command {
     Command { name, arity, keys, run: Run::Write(run), needs_memory: true, is_unlogged: false }
 }
 
 /// A write command that is allowed at the memory limit.
-const fn free(
-    name: &'static str,
-    arity: isize,
-    keys: Keys,
-    run: fn(&mut Store, Args<'_, '_>) -> CommandResult,
-) -> Command {
+const fn free(name: &'static str, arity: isize, keys: Keys, run: fn(&mut Store, Args<'_, '_>) -> Response) -> Command {
     Command { needs_memory: false, ..write(name, arity, keys, run) }
 }
 

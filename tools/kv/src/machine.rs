@@ -42,7 +42,7 @@ use entry::{
 pub use memory::MemoryLimit;
 use memory::Share;
 use parked::Parked;
-use two_phase::{Action, Decision, Prepared, TransactionId, TwoPhaseMessage, TwoPhaseResult, TwoPhaseState};
+use two_phase::{Action, Decision, Prepared, TransactionId, TxnMessage, TxnResult, TxnState};
 use waiters::Waiters;
 
 /// The error for a read of a key that a cross-group transaction has locked.
@@ -100,7 +100,7 @@ impl Usage {
 #[derive(Debug)]
 pub struct Machine {
     store: Store,
-    pub(crate) two_phase: TwoPhaseState,
+    pub(crate) txns: TxnState,
     dedup: DedupTable,
     memory: Share,
     /// In a `RefCell` because queries, which only get `&self`, modify this and `parked`.
@@ -123,7 +123,7 @@ impl Machine {
     pub fn with_limit(limit: &MemoryLimit) -> Self {
         Self {
             store: Store::default(),
-            two_phase: TwoPhaseState::default(),
+            txns: TxnState::default(),
             dedup: DedupTable::default(),
             memory: Share::new(limit),
             waiters: RefCell::default(),
@@ -158,9 +158,7 @@ impl Machine {
     /// Like [`read`](Self::read), but uses `now_ms` instead of the system clock.
     pub(crate) fn read_at(&self, argv: &[&[u8]], now_ms: u64) -> Reply {
         let read = |command: &Command| match command.run {
-            _ if self.two_phase.has_locks() && self.two_phase.locks_any(command.keys_of(argv)) => {
-                Err(Error::new(LOCKED))
-            }
+            _ if self.txns.has_locks() && self.txns.locks_any(command.keys_of(argv)) => Err(Error::new(LOCKED)),
             Run::Read(run) => run(&self.store, &argv[1..]),
             Run::ReadAt(run) => run(&self.store, now_ms.max(self.store.now_ms()), &argv[1..]),
             Run::Write(_) => Err(Error::new("ERR this command writes: it must go through the log")),
@@ -172,7 +170,7 @@ impl Machine {
     pub(crate) fn read_with_version(&self, argv: &[&[u8]], now_ms: u64) -> Option<(Reply, u64)> {
         let keys = Command::for_client(argv).map(|command| command.keys_of(argv)).unwrap_or_default();
         let version = keys.first().map_or(0, |key| self.version(key));
-        (!self.two_phase.locks_any(keys)).then(|| (self.read_at(argv, now_ms), version))
+        (!self.txns.locks_any(keys)).then(|| (self.read_at(argv, now_ms), version))
     }
 
     /// Copies `keys`. `None` while a cross-group transaction has locked one of them.
@@ -181,7 +179,7 @@ impl Machine {
             let item = self.store.item(&key).map(ItemRef::to_item);
             (key, item)
         };
-        (!self.two_phase.locks_any(keys.iter().map(Vec::as_slice))).then(|| Snapshot {
+        (!self.txns.locks_any(keys.iter().map(Vec::as_slice))).then(|| Snapshot {
             now_ms: self.store.now_ms(),
             is_full: self.is_full(),
             items: keys.into_iter().map(with_item).collect(),
@@ -272,7 +270,7 @@ impl Machine {
         let protocol = if flags & FLAG_RESP3 != 0 { Protocol::Three } else { Protocol::Two };
         if flags & FLAG_CROSS_GROUP != 0 {
             let (message, part) = argv.split_first()?;
-            return Some(self.execute_two_phase(&TwoPhaseMessage::decode(message)?, part, protocol)?.encode());
+            return Some(self.execute_txn(&TxnMessage::decode(message)?, part, protocol)?.encode());
         }
         let reply = if let [LAYOUT_NAME, layout] = argv {
             Layout::decode(layout)?.record(&mut self.store)
@@ -283,7 +281,7 @@ impl Machine {
             self.run(argv)
         } else {
             let part = Part::decode(argv)?;
-            if self.two_phase.locks_any(part.keys()) {
+            if self.txns.locks_any(part.keys()) {
                 return Some(LOCKED_MARKER.to_vec());
             }
             if part.is_changed(&self.store) {
@@ -307,88 +305,81 @@ impl Machine {
     // ---- cross-group transactions ----
 
     fn is_locked(&self, argv: &[&[u8]]) -> bool {
-        if !self.two_phase.has_locks() {
+        if !self.txns.has_locks() {
             return false;
         }
         // A write without key arguments, such as `FLUSHALL`, may change any key.
         Command::of(argv).is_ok_and(|command| {
             let concerns_all = command.writes() && command.keys.first == 0;
-            concerns_all || self.two_phase.locks_any(command.keys_of(argv))
+            concerns_all || self.txns.locks_any(command.keys_of(argv))
         })
     }
 
-    fn execute_two_phase(
-        &mut self,
-        message: &TwoPhaseMessage,
-        part: &[&[u8]],
-        protocol: Protocol,
-    ) -> Option<TwoPhaseResult> {
+    fn execute_txn(&mut self, message: &TxnMessage, part: &[&[u8]], protocol: Protocol) -> Option<TxnResult> {
         let (id, until_ms) = (message.id, message.until_ms);
         match &message.action {
             Action::Commit { .. } | Action::Stage { .. }
-                if self.store.latest_ms() > until_ms || self.two_phase.decided.contains_key(&id) =>
+                if self.store.latest_ms() > until_ms || self.txns.decided.contains_key(&id) =>
             {
-                return Some(TwoPhaseResult::Aborted);
+                return Some(TxnResult::Aborted);
             }
             Action::Prepare { home } | Action::Stage { home, .. } => {
                 let (result, undo_log) = self.attempt(&Part::decode(part)?, message.is_strict, protocol);
-                if let TwoPhaseResult::Done(_) = result {
-                    self.two_phase.prepare(id, Prepared { home: *home, until_ms, undo_log });
+                if let TxnResult::Done(_) = result {
+                    self.txns.prepare(id, Prepared { home: *home, until_ms, undo_log });
                     if let Action::Stage { participants, .. } = &message.action
                         && !participants.is_empty()
                     {
-                        self.two_phase
-                            .decided
-                            .insert(id, Decision::Staged { participants: participants.clone(), until_ms });
+                        self.txns.decided.insert(id, Decision::Staged { participants: participants.clone(), until_ms });
                     }
                 }
                 return Some(result);
             }
             Action::Commit { participants } => {
                 let (result, _) = self.attempt(&Part::decode(part)?, message.is_strict, protocol);
-                if let TwoPhaseResult::Done(_) = result {
+                if let TxnResult::Done(_) = result {
                     let decision =
                         Decision::Committed { participants: participants.clone(), response: result.encode(), until_ms };
-                    self.two_phase.decided.insert(id, decision);
+                    self.txns.decided.insert(id, decision);
                 }
                 return Some(result);
             }
             Action::Finish { is_committed } => self.finish(id, *is_committed),
-            Action::Probe if self.two_phase.prepared.contains_key(&id) => {}
+            Action::Probe if self.txns.prepared.contains_key(&id) => {}
             Action::Resolve | Action::Probe => return self.resolve(id, until_ms),
             Action::Decide { is_committed } => {
-                if self.two_phase.decide(id, *is_committed) {
+                if self.txns.decide(id, *is_committed) {
                     self.finish(id, *is_committed);
                 }
                 return self.resolve(id, until_ms);
             }
-            Action::Complete { is_forgotten } => self.two_phase.complete(id, *is_forgotten),
+            Action::Complete { is_forgotten } => self.txns.complete(id, *is_forgotten),
         }
-        Some(TwoPhaseResult::Done(Vec::new()))
+        Some(TxnResult::Done(Vec::new()))
     }
 
     fn finish(&mut self, id: TransactionId, is_committed: bool) {
-        let undone = self.two_phase.finish(id).filter(|_| !is_committed);
+        let undone = self.txns.finish(id).filter(|_| !is_committed);
         undone.into_iter().flat_map(|part| part.undo_log).for_each(|(key, item)| self.store.put(&key, item));
     }
 
-    fn resolve(&mut self, id: TransactionId, until_ms: u64) -> Option<TwoPhaseResult> {
-        match self.two_phase.resolve(id, until_ms, self.store.latest_ms()) {
-            Some(Decision::Staged { .. }) => Some(TwoPhaseResult::Undecided),
-            Some(Decision::Committed { response, .. }) => TwoPhaseResult::decode(response),
-            Some(Decision::Aborted { .. }) => Some(TwoPhaseResult::Aborted),
-            None => Some(TwoPhaseResult::Forgotten),
+    fn resolve(&mut self, id: TransactionId, until_ms: u64) -> Option<TxnResult> {
+        match self.txns.resolve(id, until_ms, self.store.latest_ms()) {
+            Some(Decision::Staged { .. }) => Some(TxnResult::Undecided),
+            Some(Decision::Committed { response, .. }) => TxnResult::decode(response),
+            Some(Decision::Aborted { .. }) => Some(TxnResult::Aborted),
+            None => Some(TxnResult::Forgotten),
         }
     }
 
     /// Executes this group's part of a transaction atomically. Also returns the undo log.
-    fn attempt(&mut self, part: &Part<'_>, is_strict: bool, protocol: Protocol) -> (TwoPhaseResult, UndoLog) {
+    fn attempt(&mut self, part: &Part<'_>, is_strict: bool, protocol: Protocol) -> (TxnResult, UndoLog) {
         let keys: BTreeSet<&[u8]> = part.keys().collect();
-        if self.two_phase.locks_any(keys.iter().copied()) {
-            return (TwoPhaseResult::Locked, Vec::new());
+        if self.txns.locks_any(keys.iter().copied()) {
+            return (TxnResult::Locked, Vec::new());
         }
         if part.is_changed(&self.store) {
-            return (TwoPhaseResult::Changed, Vec::new());
+            return (TxnResult::Changed, Vec::new());
         }
         let undo_log: UndoLog =
             keys.into_iter().map(|key| (key.to_vec(), self.store.item(key).map(ItemRef::to_item))).collect();
@@ -402,9 +393,9 @@ impl Machine {
         });
         if let Some(reply) = failed {
             undo_log.into_iter().for_each(|(key, item)| self.store.put(&key, item));
-            return (TwoPhaseResult::Failed(reply), Vec::new());
+            return (TxnResult::Failed(reply), Vec::new());
         }
-        (TwoPhaseResult::Done(replies), undo_log)
+        (TxnResult::Done(replies), undo_log)
     }
 }
 
@@ -474,7 +465,7 @@ impl StateMachine for Machine {
             now_ms,
             latest_ms: self.store.latest_ms(),
             layout: self.store.layout,
-            two_phase: self.two_phase.clone(),
+            txns: self.txns.clone(),
             locks: self.store.locks.clone(),
             dedup: self.dedup.clone(),
         }))
@@ -483,7 +474,7 @@ impl StateMachine for Machine {
     fn restore(&mut self, index: u64, input: &mut dyn Read) -> Result<(), MachineError> {
         // Free the old state first: both may not fit in memory.
         self.store = Store::default();
-        (self.store, self.two_phase, self.dedup) = checkpoint::read(&mut BufReader::new(input))?;
+        (self.store, self.txns, self.dedup) = checkpoint::read(&mut BufReader::new(input))?;
         self.store.begin(index);
         self.memory.set(self.store.bytes());
         Ok(())

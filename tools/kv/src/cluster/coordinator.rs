@@ -14,7 +14,7 @@ use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, TIMEOUT, channels, random};
 use crate::command::blocking::is_blocking;
 use crate::command::{Command, is};
-use crate::machine::two_phase::{TransactionId, TwoPhaseResult};
+use crate::machine::two_phase::{TransactionId, TxnResult};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::{Strings, slices};
@@ -225,8 +225,8 @@ async fn drive(
         let results = propose_all(cluster, proposals).await;
         *why = results.iter().find_map(|result| result.as_ref().err()).cloned().or(why.take());
         let read = |result: &write::WriteResult| match result {
-            Ok(result) => TwoPhaseResult::decode(result),
-            Err(failure) => matches!(failure, Failure::Rejected(_)).then_some(TwoPhaseResult::Aborted),
+            Ok(result) => TxnResult::decode(result),
+            Err(failure) => matches!(failure, Failure::Rejected(_)).then_some(TxnResult::Aborted),
         };
         let step = match &results[..] {
             [Err(Failure::Rejected(_))] => Step::Wait,
@@ -303,7 +303,7 @@ pub(crate) async fn run_cleanup(cluster: &Arc<Cluster>, mut cleanup: Cleanup) {
             let result = result.inspect_err(|failure| {
                 tracing::debug!(?failure, "transaction cleanup failed; the leaders will recover it")
             });
-            cleanup.on_result(result.ok().and_then(|result| TwoPhaseResult::decode(&result)).as_ref());
+            cleanup.on_result(result.ok().and_then(|result| TxnResult::decode(&result)).as_ref());
         }
     }
 }

@@ -74,7 +74,7 @@ impl Maintenance<'_> {
             let sample = move |machine: &Machine| {
                 machine.sweep(monotonic_ms());
                 let (due, cleanups, leases) = match leads {
-                    true => (machine.due(now_ms), Cleanup::of(group, &machine.two_phase), machine.leases()),
+                    true => (machine.due(now_ms), Cleanup::of(group, &machine.txns), machine.leases()),
                     false => Default::default(),
                 };
                 View { times: machine.times(), usage: machine.usage(), due, cleanups, leases }

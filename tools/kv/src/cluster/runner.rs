@@ -17,7 +17,7 @@ use super::script_queues::{Job, QueueId};
 use super::transaction::Cleanup;
 use super::write::{self, Failure};
 use super::{Cluster, LOCKED_PAUSE, LOCKED_TOO_LONG, TIMEOUT, channels, random};
-use crate::command::{Command, CommandResult};
+use crate::command::{Command, Response};
 use crate::lua::Script;
 use crate::machine::{REPLIES_BYTES_MAX, Snapshot};
 use crate::resp::Error;
@@ -68,7 +68,7 @@ pub(crate) async fn check_syntax(cluster: &Arc<Cluster>, text: Vec<u8>) -> Resul
 
 /// Runs one command. A script needs a [large stack](crate::lua::STACK_BYTES), which the server's Tokio threads have.
 /// After an error, the sandbox must be discarded.
-fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, argv: &Strings) -> CommandResult {
+fn run_command(cluster: &Cluster, sandbox: &mut Sandbox, argv: &Strings) -> Response {
     let argv = slices(argv);
     let command = Command::for_client(&argv)?;
     if !command.may_lack_keys() {

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use synod::GroupId;
 
 use crate::machine::Machine;
-use crate::machine::two_phase::{Action, Decision, TransactionId, TwoPhaseMessage, TwoPhaseResult, TwoPhaseState};
+use crate::machine::two_phase::{Action, Decision, TransactionId, TxnMessage, TxnResult, TxnState};
 use crate::resp::reply::Protocol;
 use crate::resp::strings::Strings;
 
@@ -62,7 +62,7 @@ pub(crate) struct Transaction {
     parts: Vec<(GroupId, Part)>,
     replies: Vec<Vec<Vec<u8>>>,
     /// A response was lost, so the home must resolve the outcome.
-    is_in_doubt: bool,
+    in_doubt: bool,
     /// All parts are proposed in parallel.
     is_staged: bool,
 }
@@ -84,13 +84,13 @@ impl Transaction {
             protocol,
             parts,
             replies: Vec::new(),
-            is_in_doubt: false,
+            in_doubt: false,
             is_staged: false,
         }
     }
 
-    fn message(&self, action: Action) -> TwoPhaseMessage {
-        TwoPhaseMessage { id: self.id, until_ms: self.until_ms, is_strict: self.is_strict, action }
+    fn message(&self, action: Action) -> TxnMessage {
+        TxnMessage { id: self.id, until_ms: self.until_ms, is_strict: self.is_strict, action }
     }
 
     fn home(&self) -> GroupId {
@@ -109,7 +109,7 @@ impl Transaction {
 
     /// The entries to propose now, concurrently.
     pub(crate) fn proposals(&self) -> Vec<Proposal> {
-        if self.is_in_doubt {
+        if self.in_doubt {
             let action = if self.is_staged { Action::Decide { is_committed: false } } else { Action::Resolve };
             return vec![(self.home(), entry(&self.message(action)))];
         }
@@ -132,57 +132,51 @@ impl Transaction {
     }
 
     /// Handles the responses to the last [`proposals`](Self::proposals). `None` is an unknown outcome.
-    pub(crate) fn on_results(&mut self, mut results: Vec<Option<TwoPhaseResult>>) -> Step {
+    pub(crate) fn on_results(&mut self, mut results: Vec<Option<TxnResult>>) -> Step {
         if !self.is_staged {
             return self.on_single_result(results.pop().flatten());
         }
-        if self.is_in_doubt {
+        if self.in_doubt {
             // If recovery has committed the transaction meanwhile, a part's replies are lost.
-            return Step::End(if results == [Some(TwoPhaseResult::Aborted)] {
-                Outcome::Aborted
-            } else {
-                Outcome::Unknown
-            });
+            return Step::End(if results == [Some(TxnResult::Aborted)] { Outcome::Aborted } else { Outcome::Unknown });
         }
         let mut replies = Vec::new();
         for result in results.into_iter().flatten() {
             // One part that will never be staged aborts the transaction.
             match result {
-                TwoPhaseResult::Done(part_replies) => replies.push(part_replies),
-                TwoPhaseResult::Changed => return Step::End(Outcome::Changed),
-                TwoPhaseResult::Failed(reply) => return Step::End(Outcome::Failed(reply)),
+                TxnResult::Done(part_replies) => replies.push(part_replies),
+                TxnResult::Changed => return Step::End(Outcome::Changed),
+                TxnResult::Failed(reply) => return Step::End(Outcome::Failed(reply)),
                 _ => return Step::End(Outcome::Aborted),
             }
         }
-        self.is_in_doubt = replies.len() < self.parts.len();
-        if self.is_in_doubt { Step::Continue } else { Step::End(Outcome::Done(replies)) }
+        self.in_doubt = replies.len() < self.parts.len();
+        if self.in_doubt { Step::Continue } else { Step::End(Outcome::Done(replies)) }
     }
 
-    fn on_single_result(&mut self, result: Option<TwoPhaseResult>) -> Step {
+    fn on_single_result(&mut self, result: Option<TxnResult>) -> Step {
         let commits = self.replies.len() + 1 == self.parts.len();
         match result {
-            Some(TwoPhaseResult::Done(replies)) => {
+            Some(TxnResult::Done(replies)) => {
                 self.replies.push(replies);
                 if commits { Step::End(Outcome::Done(self.replies.clone())) } else { Step::Continue }
             }
-            Some(TwoPhaseResult::Locked) => Step::Wait,
-            Some(TwoPhaseResult::Changed) => Step::End(Outcome::Changed),
-            Some(TwoPhaseResult::Failed(reply)) => Step::End(Outcome::Failed(reply)),
-            Some(TwoPhaseResult::Aborted) => Step::End(Outcome::Aborted),
-            None if commits && !self.is_in_doubt => {
-                self.is_in_doubt = true;
+            Some(TxnResult::Locked) => Step::Wait,
+            Some(TxnResult::Changed) => Step::End(Outcome::Changed),
+            Some(TxnResult::Failed(reply)) => Step::End(Outcome::Failed(reply)),
+            Some(TxnResult::Aborted) => Step::End(Outcome::Aborted),
+            None if commits && !self.in_doubt => {
+                self.in_doubt = true;
                 Step::Continue
             }
-            None | Some(TwoPhaseResult::Forgotten | TwoPhaseResult::Undecided) if commits => {
-                Step::End(Outcome::Unknown)
-            }
-            None | Some(TwoPhaseResult::Forgotten | TwoPhaseResult::Undecided) => Step::End(Outcome::Aborted),
+            None | Some(TxnResult::Forgotten | TxnResult::Undecided) if commits => Step::End(Outcome::Unknown),
+            None | Some(TxnResult::Forgotten | TxnResult::Undecided) => Step::End(Outcome::Aborted),
         }
     }
 
     /// The outcome if the caller stops retrying.
     pub(crate) fn give_up(&self) -> Outcome {
-        if self.is_in_doubt { Outcome::Unknown } else { Outcome::Aborted }
+        if self.in_doubt { Outcome::Unknown } else { Outcome::Aborted }
     }
 
     /// The cleanup after `outcome`. If the caller does not run it, the groups' leaders do so later.
@@ -196,14 +190,14 @@ impl Transaction {
         let begun = if self.is_staged { usize::MAX } else { self.replies.len() + 1 };
         let finishes = self.participants().take(begun).map(|group| (group, Action::Finish { is_committed }));
         // Once a part has refused to stage, no late entry can commit, so the abort record can be deleted too.
-        let is_over = is_committed || self.is_staged && !self.is_in_doubt;
+        let is_over = is_committed || self.is_staged && !self.in_doubt;
         let completes = is_over.then(|| (self.home(), Action::Complete { is_forgotten: true }));
-        let remaining = decides.into_iter().chain(finishes).chain(completes).collect();
-        Cleanup { id: self.id, until_ms: self.until_ms, found_in: 0, remaining }
+        let steps = decides.into_iter().chain(finishes).chain(completes).collect();
+        Cleanup { id: self.id, until_ms: self.until_ms, found_in: 0, steps }
     }
 }
 
-fn entry(message: &TwoPhaseMessage) -> Vec<u8> {
+fn entry(message: &TxnMessage) -> Vec<u8> {
     Machine::part(message, &[], &[], Protocol::Two)
 }
 
@@ -215,29 +209,29 @@ pub(crate) struct Cleanup {
     until_ms: u64,
     /// During recovery: the group in which the unfinished transaction was found.
     found_in: GroupId,
-    remaining: VecDeque<(GroupId, Action)>,
+    steps: VecDeque<(GroupId, Action)>,
 }
 
 impl Cleanup {
     /// The recovery work for each unfinished transaction in `group`, in case its coordinator has failed.
-    pub(crate) fn of(group: GroupId, two_phase: &TwoPhaseState) -> Vec<Self> {
-        let prepared = two_phase.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
+    pub(crate) fn of(group: GroupId, txns: &TxnState) -> Vec<Self> {
+        let prepared = txns.prepared.iter().filter(|(_, part)| part.home != group).map(|(id, part)| Self {
             id: *id,
             until_ms: part.until_ms,
             found_in: group,
-            remaining: [(part.home, Action::Resolve)].into(),
+            steps: [(part.home, Action::Resolve)].into(),
         });
-        let committed = two_phase.decided.iter().filter_map(|(id, decision)| {
+        let committed = txns.decided.iter().filter_map(|(id, decision)| {
             let Decision::Committed { participants, until_ms, .. } = decision else { return None };
             let finished = participants.iter().map(|group| (*group, Action::Finish { is_committed: true }));
-            let remaining = finished.chain([(group, Action::Complete { is_forgotten: false })]).collect();
-            (!participants.is_empty()).then_some(Self { id: *id, until_ms: *until_ms, found_in: group, remaining })
+            let steps = finished.chain([(group, Action::Complete { is_forgotten: false })]).collect();
+            (!participants.is_empty()).then_some(Self { id: *id, until_ms: *until_ms, found_in: group, steps })
         });
-        let staged = two_phase.decided.iter().filter_map(|(id, decision)| {
+        let staged = txns.decided.iter().filter_map(|(id, decision)| {
             let Decision::Staged { participants, until_ms } = decision else { return None };
             let probes = participants.iter().map(|group| (*group, Action::Probe));
-            let remaining = probes.chain([(group, Action::Decide { is_committed: true })]).collect();
-            Some(Self { id: *id, until_ms: *until_ms, found_in: group, remaining })
+            let steps = probes.chain([(group, Action::Decide { is_committed: true })]).collect();
+            Some(Self { id: *id, until_ms: *until_ms, found_in: group, steps })
         });
         prepared.chain(staged).chain(committed).collect()
     }
@@ -248,13 +242,13 @@ impl Cleanup {
 
     /// The next entry to propose.
     pub(crate) fn proposal(&self) -> Option<Proposal> {
-        self.remaining.front().map(|next| self.proposal_of(next))
+        self.steps.front().map(|next| self.proposal_of(next))
     }
 
     /// The leading `Finish` entries, which can run concurrently, so that an unavailable group blocks no other. Includes
     /// a decision to abort, which precedes them only when the abort is certain.
     pub(crate) fn finishes(&self) -> Vec<Proposal> {
-        self.remaining
+        self.steps
             .iter()
             .take_while(|(_, action)| matches!(action, Action::Finish { .. } | Action::Decide { is_committed: false }))
             .map(|next| self.proposal_of(next))
@@ -262,22 +256,19 @@ impl Cleanup {
     }
 
     fn proposal_of(&self, (group, action): &(GroupId, Action)) -> Proposal {
-        (
-            *group,
-            entry(&TwoPhaseMessage { id: self.id, until_ms: self.until_ms, is_strict: false, action: action.clone() }),
-        )
+        (*group, entry(&TxnMessage { id: self.id, until_ms: self.until_ms, is_strict: false, action: action.clone() }))
     }
 
     /// Handles the response to the next entry. `None` is an unknown outcome.
-    pub(crate) fn on_result(&mut self, result: Option<&TwoPhaseResult>) {
-        match (self.remaining.pop_front(), result) {
-            (_, None | Some(TwoPhaseResult::Undecided)) => self.remaining.clear(),
-            (Some((_, Action::Probe)), Some(TwoPhaseResult::Aborted | TwoPhaseResult::Forgotten)) => {
-                self.remaining = [(self.found_in, Action::Decide { is_committed: false })].into();
+    pub(crate) fn on_result(&mut self, result: Option<&TxnResult>) {
+        match (self.steps.pop_front(), result) {
+            (_, None | Some(TxnResult::Undecided)) => self.steps.clear(),
+            (Some((_, Action::Probe)), Some(TxnResult::Aborted | TxnResult::Forgotten)) => {
+                self.steps = [(self.found_in, Action::Decide { is_committed: false })].into();
             }
             (Some((_, Action::Resolve)), Some(result)) => {
-                let is_committed = matches!(result, TwoPhaseResult::Done(_));
-                self.remaining.push_back((self.found_in, Action::Finish { is_committed }));
+                let is_committed = matches!(result, TxnResult::Done(_));
+                self.steps.push_back((self.found_in, Action::Finish { is_committed }));
             }
             _ => {}
         }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Args, Command, CommandResult, Error, Keys, TWO, free, lists, unlogged, write};
+use super::{Args, Command, Error, Keys, Response, TWO, free, lists, unlogged, write};
 use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -99,7 +99,7 @@ impl<'a, 'b> Pop<'a, 'b> {
     }
 }
 
-fn at_once(store: &mut Store, name: &'static str, args: Args<'_, '_>) -> CommandResult {
+fn at_once(store: &mut Store, name: &'static str, args: Args<'_, '_>) -> Response {
     let pop = Pop::parse(name, args)?;
     let Some(key) = pop.sources.iter().find(|key| store.item(key).is_some()) else {
         return Ok(if pop.destination.is_empty() { Reply::NoList } else { Reply::Nothing });

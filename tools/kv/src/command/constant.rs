@@ -1,6 +1,6 @@
 //! Commands whose replies depend only on their arguments, so any group can execute them within a transaction.
 
-use super::{Args, Command, CommandResult, Error, NONE, read, unlogged};
+use super::{Args, Command, Error, NONE, Response, read, unlogged};
 use crate::resp::reply::Reply;
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -13,7 +13,7 @@ pub(super) const COMMANDS: &[Command] = &[
 /// `PUBLISH` in a sandbox. The message is sent after the commit, so the number of receivers is not known yet.
 pub(super) const UNLOGGED: &[Command] = &[unlogged(read("publish", 3, NONE, |_, _| Ok(Reply::Whole(0))))];
 
-pub(crate) fn ping(args: Args<'_, '_>) -> CommandResult {
+pub(crate) fn ping(args: Args<'_, '_>) -> Response {
     match args {
         [] => Ok(Reply::Word("PONG")),
         [arg] => Ok(Reply::bytes(arg)),

@@ -1,7 +1,7 @@
 //! Commands for keys of any type.
 
 use super::options::{Scan, Unit};
-use super::{ALL, Args, Command, CommandResult, Error, NONE, ONE, TWO, free, is, read, read_at};
+use super::{ALL, Args, Command, Error, NONE, ONE, Response, TWO, free, is, read, read_at};
 use crate::command::pattern::is_match;
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -51,11 +51,11 @@ pub(super) const COMMANDS: &[Command] = &[
     free("flushall", -1, NONE, flush),
 ];
 
-fn delete(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn delete(store: &mut Store, args: Args<'_, '_>) -> Response {
     Ok(Reply::count(args.iter().filter(|key| store.remove(key)).count()))
 }
 
-fn count(store: &Store, args: Args<'_, '_>) -> CommandResult {
+fn count(store: &Store, args: Args<'_, '_>) -> Response {
     Ok(Reply::count(args.iter().filter(|key| store.item(key).is_some()).count()))
 }
 
@@ -65,7 +65,7 @@ fn deadline(store: &Store, key: &[u8], convert: impl Fn(u64) -> u64) -> Reply {
     Reply::Whole(item.deadline_ms.map_or(-1, |ms| convert(ms) as i64))
 }
 
-fn expire(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
+fn expire(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Response {
     let unit = Unit::named(unit.as_bytes()).expect("the unit is a valid constant");
     let until = unit.deadline(store, args[1], command)?;
     let [mut if_none, mut if_any, mut if_later, mut if_sooner] = [false; 4];
@@ -113,14 +113,14 @@ fn rename(store: &mut Store, from: &[u8], to: &[u8]) -> Result<(), Error> {
     Ok(())
 }
 
-fn scan(store: &Store, args: Args<'_, '_>) -> CommandResult {
+fn scan(store: &Store, args: Args<'_, '_>) -> Response {
     let scan = Scan::read(args, true)?;
     let (next, found) = store.scan(scan.from, scan.count);
     let wanted = found.filter(|(key, item)| scan.wants(key) && scan.kind.is_none_or(|kind| is(kind, item.kind.name())));
     Ok(Scan::reply(next, wanted.map(|(key, _)| Reply::bytes(key)).collect()))
 }
 
-fn flush(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn flush(store: &mut Store, args: Args<'_, '_>) -> Response {
     if !matches!(args, []) && !matches!(args, [how] if is(how, "async") || is(how, "sync")) {
         return Err(Error::SYNTAX);
     }

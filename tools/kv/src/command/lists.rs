@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use super::{Args, Command, CommandResult, Error, ONE, TWO, count, free, integer, is, read, span, write};
+use super::{Args, Command, Error, ONE, Response, TWO, count, free, integer, is, read, span, write};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::list::List;
@@ -67,18 +67,18 @@ pub(super) fn at_front(side: &[u8]) -> Result<bool, Error> {
     }
 }
 
-fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> CommandResult {
+fn push(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Response {
     store.edit(args[0], |list: &mut List| {
         args[1..].iter().for_each(|item| list.push(item, at_front));
         Reply::count(list.len())
     })
 }
 
-fn push_if_there(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> CommandResult {
+fn push_if_there(store: &mut Store, args: Args<'_, '_>, at_front: bool) -> Response {
     if list(store, args[0])?.len() == 0 { Ok(Reply::Whole(0)) } else { push(store, args, at_front) }
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> CommandResult {
+fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> Response {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -94,7 +94,7 @@ fn pop(store: &mut Store, args: Args<'_, '_>, at_front: bool, command: &str) -> 
     store.edit_if(args[0], pop, |_| count != Some(0))
 }
 
-fn insert(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn insert(store: &mut Store, args: Args<'_, '_>) -> Response {
     let (is_after, pivot) = (is(args[1], "after"), args[2]);
     if !is_after && !is(args[1], "before") {
         return Err(Error::SYNTAX);
@@ -109,7 +109,7 @@ fn insert(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     })
 }
 
-fn remove(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn remove(store: &mut Store, args: Args<'_, '_>) -> Response {
     let count = integer(args[1])?;
     let most = if count == 0 { usize::MAX } else { count.unsigned_abs() as usize };
     let remove = |list: &mut List| {
@@ -123,7 +123,7 @@ fn remove(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     store.edit_some(args[0], remove).map(Reply::count)
 }
 
-fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> CommandResult {
+fn shift(store: &mut Store, from: &[u8], to: &[u8], from_front: bool, to_front: bool) -> Response {
     if list(store, from)?.len() == 0 {
         return Ok(Reply::Nothing);
     }

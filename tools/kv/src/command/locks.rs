@@ -1,6 +1,6 @@
 //! The `LOCK.*` commands, which are not part of Redis.
 
-use super::{Args, Command, CommandResult, Error, ONE, free, integer, is, read};
+use super::{Args, Command, Error, ONE, Response, free, integer, is, read};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
@@ -27,7 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
 ];
 
 /// Replies with the fencing token (0 unless the owner holds the lock), and the queue position (-1 if not queued).
-fn take(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn take(store: &mut Store, args: Args<'_, '_>) -> Response {
     let lease_ms = u64::try_from(integer(args[2])?).ok().filter(|ms| (100..=LEASE_MS_MAX).contains(ms));
     let lease_ms = lease_ms.ok_or(Error::new("ERR a lease takes from 100 ms to a day"))?;
     let waits = match &args[3..] {

@@ -14,7 +14,7 @@ use std::rc::Rc;
 
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Value, Variadic, VmState};
 
-use super::{Args, Command, CommandResult, Error};
+use super::{Args, Command, Error, Response};
 use crate::lua::values::{Budget, cause, from_lua};
 use crate::lua::{Script, on_deep_stack};
 use crate::resp::number;
@@ -65,7 +65,7 @@ impl Steps {
 }
 
 /// Runs a script with its keys and arguments.
-pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> CommandResult {
+pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> Response {
     let both = || {
         let trial = Rc::new(Steps { is_trial: true, ..Steps::default() });
         // Only these names lead to the two functions.
@@ -310,11 +310,11 @@ mod tests {
             run_in(&mut store, "return {type(x), type(string.y)}", &[]),
             Reply::List(vec![Reply::bytes(b"nil"), Reply::bytes(b"nil")])
         );
-        let rng_state = [7, 7, 8].map(|index| {
+        let drawn = [7, 7, 8].map(|index| {
             store.begin(index);
             run_in(&mut store, "return tostring(math.random()) .. math.random(10)", &[])
         });
-        assert!(rng_state[0] == rng_state[1] && rng_state[1] != rng_state[2], "{rng_state:?}");
+        assert!(drawn[0] == drawn[1] && drawn[1] != drawn[2], "{drawn:?}");
     }
 
     #[test]

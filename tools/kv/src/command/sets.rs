@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use super::options::Scan;
 use super::{
-    ALL, Args, Command, CommandResult, Error, ONE, REPLY_BYTES_MAX, TWO, count, free, integer, read, unlogged, write,
+    ALL, Args, Command, Error, ONE, REPLY_BYTES_MAX, Response, TWO, count, free, integer, read, unlogged, write,
 };
 use crate::resp::reply::Reply;
 use crate::store::Store;
@@ -109,7 +109,7 @@ fn any<'a>(store: &Store, Set(set): &'a Set, choice: Choice) -> Option<&'a [u8]>
     })
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
+fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> Response {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -131,7 +131,7 @@ fn pop(store: &mut Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
 /// The maximum number of members that `SRANDMEMBER` returns with repetition.
 const PICKED_MAX: usize = 1 << 20;
 
-fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> CommandResult {
+fn pick(store: &Store, args: Args<'_, '_>, choice: Choice) -> Response {
     let set = set(store, args[0])?;
     let count = match args[1..] {
         [] => return Ok(Reply::maybe(any(store, &set, choice))),
@@ -186,7 +186,7 @@ fn store_result(
     store: &mut Store,
     args: Args<'_, '_>,
     combine: fn(&Store, Args<'_, '_>) -> Result<Set, Error>,
-) -> CommandResult {
+) -> Response {
     let set = combine(store, &args[1..])?;
     let count = Reply::count(set.0.len());
     store.set(args[0], Value::Set(set), None);

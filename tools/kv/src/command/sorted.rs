@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::options::Scan;
 use super::ranges::{By, Members};
-use super::{Args, Command, CommandResult, Error, ONE, count, float, free, integer, is, read, write};
+use super::{Args, Command, Error, ONE, Response, count, float, free, integer, is, read, write};
 use crate::resp::reply::Reply;
 use crate::store::Store;
 use crate::store::sorted::Sorted;
@@ -36,20 +36,14 @@ pub(super) const COMMANDS: &[Command] = &[
     read("zrevrank", 3, ONE, |store, args| rank(store, args, true)),
     read("zcount", 4, ONE, |store, args| count_in(store, args, By::Score)),
     read("zlexcount", 4, ONE, |store, args| count_in(store, args, By::Name)),
-    read("zrange", -4, ONE, |store, args| range(store, args, Kind { by: None, is_reverse: None })),
-    read("zrevrange", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Rank), is_reverse: Some(true) })),
-    read("zrangebyscore", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Score), is_reverse: Some(false) })
-    }),
+    read("zrange", -4, ONE, |store, args| range(store, args, Kind { by: None, is_rev: None })),
+    read("zrevrange", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Rank), is_rev: Some(true) })),
+    read("zrangebyscore", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Score), is_rev: Some(false) })),
     read("zrevrangebyscore", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Score), is_reverse: Some(true) })
+        range(store, args, Kind { by: Some(By::Score), is_rev: Some(true) })
     }),
-    read("zrangebylex", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Name), is_reverse: Some(false) })
-    }),
-    read("zrevrangebylex", -4, ONE, |store, args| {
-        range(store, args, Kind { by: Some(By::Name), is_reverse: Some(true) })
-    }),
+    read("zrangebylex", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Name), is_rev: Some(false) })),
+    read("zrevrangebylex", -4, ONE, |store, args| range(store, args, Kind { by: Some(By::Name), is_rev: Some(true) })),
     free("zremrangebyrank", 4, ONE, |store, args| remove(store, args, By::Rank)),
     free("zremrangebyscore", 4, ONE, |store, args| remove(store, args, By::Score)),
     free("zremrangebylex", 4, ONE, |store, args| remove(store, args, By::Name)),
@@ -73,7 +67,7 @@ fn score(set: &Sorted, member: &[u8]) -> Reply {
     set.score(member).map_or(Reply::Nothing, Reply::Real)
 }
 
-fn add(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn add(store: &mut Store, args: Args<'_, '_>) -> Response {
     let [mut if_new, mut if_there, mut if_greater, mut if_less, mut counts_changed, mut is_incr] = [false; 6];
     let mut rest = &args[1..];
     while let [option, after @ ..] = rest {
@@ -124,14 +118,14 @@ fn add(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     store.edit_if(args[0], add, |done| matches!(done, Ok((_, 1..))))?.map(|(reply, _)| reply)
 }
 
-fn rank(store: &Store, args: Args<'_, '_>, is_reverse: bool) -> CommandResult {
+fn rank(store: &Store, args: Args<'_, '_>, is_rev: bool) -> Response {
     let set = set(store, args[0])?;
     let Some(score) = set.score(args[1]) else { return Ok(Reply::Nothing) };
     let rank = set.rank(args[1], score).expect("each member has a rank");
-    Ok(Reply::count(if is_reverse { set.len() - 1 - rank } else { rank }))
+    Ok(Reply::count(if is_rev { set.len() - 1 - rank } else { rank }))
 }
 
-fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> CommandResult {
+fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> Response {
     let members = Members::read(by, args[1], args[2])?;
     Ok(Reply::count(members.ranks(&*set(store, args[0])?).len()))
 }
@@ -139,11 +133,11 @@ fn count_in(store: &Store, args: Args<'_, '_>, by: By) -> CommandResult {
 /// The range options that a command's name implies. `None` leaves the choice to the arguments.
 struct Kind {
     by: Option<By>,
-    is_reverse: Option<bool>,
+    is_rev: Option<bool>,
 }
 
-fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> CommandResult {
-    let (mut by, mut is_reverse) = (kind.by.unwrap_or(By::Rank), kind.is_reverse.unwrap_or(false));
+fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> Response {
+    let (mut by, mut is_rev) = (kind.by.unwrap_or(By::Rank), kind.is_rev.unwrap_or(false));
     let (mut has_scores, mut limit) = (false, None);
     let mut options = args[3..].iter();
     while let Some(option) = options.next() {
@@ -155,7 +149,7 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> CommandResult {
             }
             () if is(option, "byscore") && kind.by.is_none() => by = By::Score,
             () if is(option, "bylex") && kind.by.is_none() => by = By::Name,
-            () if is(option, "rev") && kind.is_reverse.is_none() => is_reverse = true,
+            () if is(option, "rev") && kind.is_rev.is_none() => is_rev = true,
             () => return Err(Error::SYNTAX),
         }
     }
@@ -168,23 +162,23 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> CommandResult {
         return Err(Error::new("ERR syntax error, WITHSCORES not supported in combination with BYLEX"));
     }
     // In reverse, a score or name range gives the upper bound first, and ranks count from the end.
-    let is_swapped = is_reverse && by != By::Rank;
+    let is_swapped = is_rev && by != By::Rank;
     let (first, last) = if is_swapped { (args[2], args[1]) } else { (args[1], args[2]) };
     let members = Members::read(by, first, last)?;
     let set = set(store, args[0])?;
     let mut ranks = members.ranks(&set);
-    if is_reverse && !is_swapped {
+    if is_rev && !is_swapped {
         ranks = set.len() - ranks.end..set.len() - ranks.start;
     }
     if let Some((skipped, most)) = limit {
         let skipped = usize::try_from(skipped).unwrap_or(usize::MAX).min(ranks.len());
         // A negative count means no limit.
         let most = usize::try_from(most).unwrap_or(usize::MAX).min(ranks.len() - skipped);
-        let begin = if is_reverse { ranks.end - skipped - most } else { ranks.start + skipped };
+        let begin = if is_rev { ranks.end - skipped - most } else { ranks.start + skipped };
         ranks = begin..begin + most;
     }
     let found = set.range(ranks);
-    let found: Vec<_> = if is_reverse { found.rev().collect() } else { found.collect() };
+    let found: Vec<_> = if is_rev { found.rev().collect() } else { found.collect() };
     Ok(if has_scores {
         Reply::Scores(found.into_iter().map(|(member, score)| (member.to_vec(), score)).collect())
     } else {
@@ -192,7 +186,7 @@ fn range(store: &Store, args: Args<'_, '_>, kind: Kind) -> CommandResult {
     })
 }
 
-fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> CommandResult {
+fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> Response {
     let members = Members::read(by, args[1], args[2])?;
     let remove = |set: &mut Sorted| {
         let ranks = members.ranks(set);
@@ -202,7 +196,7 @@ fn remove(store: &mut Store, args: Args<'_, '_>, by: By) -> CommandResult {
     store.edit_some(args[0], remove).map(Reply::count)
 }
 
-fn pop(store: &mut Store, args: Args<'_, '_>, is_reverse: bool) -> CommandResult {
+fn pop(store: &mut Store, args: Args<'_, '_>, is_rev: bool) -> Response {
     let count = match args[1..] {
         [] => None,
         [most] => Some(count(most)?),
@@ -211,10 +205,10 @@ fn pop(store: &mut Store, args: Args<'_, '_>, is_reverse: bool) -> CommandResult
     let popped = store.edit(args[0], |set: &mut Sorted| {
         let len = set.len();
         let most = count.unwrap_or(1).min(len);
-        let ranks = if is_reverse { len - most..len } else { 0..most };
+        let ranks = if is_rev { len - most..len } else { 0..most };
         let found = set.range(ranks.clone());
         let mut found: Vec<_> = found.map(|(member, score)| (member.to_vec(), score)).collect();
-        if is_reverse {
+        if is_rev {
             found.reverse();
         }
         set.remove_range(ranks);

@@ -2,7 +2,7 @@
 
 use super::options::Unit;
 use super::{
-    ALL, Args, Command, CommandResult, Error, ONE, PAIRS, REPLY_BYTES_MAX, float, free, integer, is, read, span, write,
+    ALL, Args, Command, Error, ONE, PAIRS, REPLY_BYTES_MAX, Response, float, free, integer, is, read, span, write,
 };
 use crate::resp::number;
 use crate::resp::reply::Reply;
@@ -90,7 +90,7 @@ fn put(store: &mut Store, key: &[u8], value: &[u8], deadline_ms: Option<u64>) {
     store.set_text(key, value, deadline_ms);
 }
 
-fn put_with_ttl(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> CommandResult {
+fn put_with_ttl(store: &mut Store, args: Args<'_, '_>, unit: &str, command: &str) -> Response {
     let unit = Unit::named(unit.as_bytes()).expect("the unit is a valid constant");
     let deadline_ms = unit.positive_deadline(store, args[1], command)?;
     put(store, args[0], args[2], Some(deadline_ms));
@@ -105,7 +105,7 @@ fn put_all(store: &mut Store, args: Args<'_, '_>, command: &str) -> Result<(), E
     Ok(())
 }
 
-fn set(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn set(store: &mut Store, args: Args<'_, '_>) -> Response {
     let (key, value) = (args[0], args[1]);
     let (mut if_there, mut gets, mut keeps, mut until) = (None, false, false, None);
     let mut options = args[2..].iter();
@@ -131,7 +131,7 @@ fn set(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     Ok(old)
 }
 
-fn getex(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn getex(store: &mut Store, args: Args<'_, '_>) -> Response {
     let until = match args[1..] {
         [] => None,
         [option] if is(option, "persist") => Some(None),
@@ -148,7 +148,7 @@ fn getex(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     Ok(old)
 }
 
-fn range(store: &Store, args: Args<'_, '_>) -> CommandResult {
+fn range(store: &Store, args: Args<'_, '_>) -> Response {
     let (first, last) = (integer(args[1])?, integer(args[2])?);
     let text = text(store, args[0])?.unwrap_or_default();
     // As in Redis, an end index before the start of the string is clamped to the first byte.
@@ -156,7 +156,7 @@ fn range(store: &Store, args: Args<'_, '_>) -> CommandResult {
     Ok(Reply::bytes(&text[span(first, if is_before { 0 } else { last }, text.len())]))
 }
 
-fn set_range(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
+fn set_range(store: &mut Store, args: Args<'_, '_>) -> Response {
     let at = usize::try_from(integer(args[1])?).map_err(|_| Error::new("ERR offset is out of range"))?;
     let len = text(store, args[0])?.map_or(0, <[u8]>::len);
     if args[2].is_empty() {
@@ -170,7 +170,7 @@ fn set_range(store: &mut Store, args: Args<'_, '_>) -> CommandResult {
     })
 }
 
-fn add(store: &mut Store, key: &[u8], more: i64) -> CommandResult {
+fn add(store: &mut Store, key: &[u8], more: i64) -> Response {
     let old = text(store, key)?.map_or(Ok(0), integer)?;
     let sum = old.checked_add(more).ok_or(Error::OVERFLOW)?;
     put(store, key, sum.to_string().as_bytes(), store.item(key).and_then(|item| item.deadline_ms));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use synod::Checkpoint;
 
 use crate::machine::dedup::{CachedReplies, DedupTable};
-use crate::machine::two_phase::{Decision, Prepared, TwoPhaseState};
+use crate::machine::two_phase::{Decision, Prepared, TxnState};
 use crate::store::Store;
 use crate::store::keyspace::{Item, Keyspace};
 use crate::store::layout::Layout;
@@ -33,7 +33,7 @@ pub(crate) struct Frozen {
     pub(crate) now_ms: u64,
     pub(crate) latest_ms: u64,
     pub(crate) layout: Layout,
-    pub(crate) two_phase: TwoPhaseState,
+    pub(crate) txns: TxnState,
     pub(crate) locks: Locks,
     pub(crate) dedup: DedupTable,
 }
@@ -97,9 +97,9 @@ fn put_groups(out: &mut dyn Write, groups: &[u64]) -> io::Result<()> {
     groups.iter().try_for_each(|group| out.write_all(&group.to_le_bytes()))
 }
 
-fn put_two_phase(out: &mut dyn Write, two_phase: &TwoPhaseState) -> io::Result<()> {
-    put_count(out, two_phase.prepared.len())?;
-    for (id, Prepared { home, until_ms, undo_log }) in &two_phase.prepared {
+fn put_txns(out: &mut dyn Write, txns: &TxnState) -> io::Result<()> {
+    put_count(out, txns.prepared.len())?;
+    for (id, Prepared { home, until_ms, undo_log }) in &txns.prepared {
         out.write_all(&id.to_le_bytes())?;
         out.write_all(&home.to_le_bytes())?;
         out.write_all(&until_ms.to_le_bytes())?;
@@ -112,8 +112,8 @@ fn put_two_phase(out: &mut dyn Write, two_phase: &TwoPhaseState) -> io::Result<(
             }
         }
     }
-    put_count(out, two_phase.decided.len())?;
-    for (id, decision) in &two_phase.decided {
+    put_count(out, txns.decided.len())?;
+    for (id, decision) in &txns.decided {
         out.write_all(&id.to_le_bytes())?;
         match decision {
             Decision::Aborted { until_ms } => {
@@ -173,7 +173,7 @@ impl Checkpoint for Frozen {
             out.write_all(&self.latest_ms.to_le_bytes())?;
         }
         out.write_all(&self.layout.encode())?;
-        put_two_phase(out, &self.two_phase)?;
+        put_txns(out, &self.txns)?;
         put_locks(out, &self.locks)?;
         put_dedup(out, &self.dedup)?;
         while self.keys.len() > 0 {
@@ -270,8 +270,8 @@ fn take_groups(input: &mut dyn Read) -> io::Result<Vec<u64>> {
     (0..count(input)?).map(|_| long(input)).collect()
 }
 
-fn take_two_phase(input: &mut dyn Read) -> io::Result<TwoPhaseState> {
-    let mut two_phase = TwoPhaseState::default();
+fn take_txns(input: &mut dyn Read) -> io::Result<TxnState> {
+    let mut txns = TxnState::default();
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
         let (home, until_ms) = (long(input)?, long(input)?);
@@ -284,7 +284,7 @@ fn take_two_phase(input: &mut dyn Read) -> io::Result<TwoPhaseState> {
                 (take_one(input)?, None)
             });
         }
-        two_phase.prepare(id, Prepared { home, until_ms, undo_log });
+        txns.prepare(id, Prepared { home, until_ms, undo_log });
     }
     for _ in 0..count(input)? {
         let id = number(input).map(u128::from_le_bytes)?;
@@ -295,9 +295,9 @@ fn take_two_phase(input: &mut dyn Read) -> io::Result<TwoPhaseState> {
             2 => Decision::Staged { participants: take_groups(input)?, until_ms },
             _ => return Err(invalid("a transaction is in an unknown state")),
         };
-        two_phase.decided.insert(id, decision);
+        txns.decided.insert(id, decision);
     }
-    Ok(two_phase)
+    Ok(txns)
 }
 
 fn take_locks(input: &mut dyn Read) -> io::Result<Locks> {
@@ -326,7 +326,7 @@ fn take_dedup(input: &mut dyn Read) -> io::Result<DedupTable> {
     Ok(dedup)
 }
 
-pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, TwoPhaseState, DedupTable)> {
+pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, TxnState, DedupTable)> {
     let [version] = number(input)?;
     if !(1..=VERSION).contains(&version) {
         return Err(invalid("this checkpoint of a key-value store is from a newer version"));
@@ -339,12 +339,12 @@ pub(crate) fn read(input: &mut dyn BufRead) -> io::Result<(Store, TwoPhaseState,
         store.layout =
             Layout::decode(&number::<3>(input)?).ok_or_else(|| invalid("the number of groups is invalid"))?;
     }
-    let two_phase = if version == 1 { TwoPhaseState::default() } else { take_two_phase(input)? };
+    let txns = if version == 1 { TxnState::default() } else { take_txns(input)? };
     store.locks = if version == 1 { Locks::default() } else { take_locks(input)? };
     let dedup = if version == 1 { DedupTable::default() } else { take_dedup(input)? };
     while !input.fill_buf()?.is_empty() {
         let (key, item) = take_item(input)?;
         store.put(&key, Some(item));
     }
-    Ok((store, two_phase, dedup))
+    Ok((store, txns, dedup))
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use synod::GroupId;
 
 use super::Machine;
-use super::two_phase::{Decision, TransactionId, TwoPhaseState};
+use super::two_phase::{Decision, TransactionId, TxnState};
 use crate::resp::number;
 use crate::resp::strings::{Slices, join, split, unpack};
 use crate::store::keyspace::Keyspace;
@@ -96,7 +96,7 @@ pub(crate) fn cut(earlier: &[Summary], later: &[Summary]) -> Option<Vec<Vec<Tran
 pub(crate) struct Dump {
     /// The keys that have not been read yet.
     keys: Keyspace,
-    two_phase: TwoPhaseState,
+    txns: TxnState,
     now_ms: u64,
     /// The number of elements already read from the first key.
     offset: usize,
@@ -105,16 +105,16 @@ pub(crate) struct Dump {
 impl Machine {
     /// Takes a copy-on-write snapshot, which is cheap.
     pub(crate) fn dump(&self) -> (Summary, Dump) {
-        let (store, two_phase) = (&self.store, &self.two_phase);
-        let committed = two_phase.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
+        let (store, txns) = (&self.store, &self.txns);
+        let committed = txns.decided.iter().filter(|(_, decision)| matches!(decision, Decision::Committed { .. }));
         let summary = Summary {
             index: store.index(),
             keys: store.len() as u64,
-            has_staged: two_phase.decided.values().any(|decision| matches!(decision, Decision::Staged { .. })),
-            prepared: two_phase.prepared.iter().map(|(id, part)| (*id, part.home)).collect(),
+            has_staged: txns.decided.values().any(|decision| matches!(decision, Decision::Staged { .. })),
+            prepared: txns.prepared.iter().map(|(id, part)| (*id, part.home)).collect(),
             committed: committed.map(|(id, _)| *id).collect(),
         };
-        (summary, Dump { keys: store.freeze(), two_phase: two_phase.clone(), now_ms: store.now_ms(), offset: 0 })
+        (summary, Dump { keys: store.freeze(), txns: txns.clone(), now_ms: store.now_ms(), offset: 0 })
     }
 }
 
@@ -145,9 +145,7 @@ fn join_elements(value: &Value, offset: usize, out: &mut Vec<u8>) -> usize {
 impl Dump {
     /// Rolls back these prepared transactions. Must be called before the first chunk is read.
     pub(crate) fn undo(&mut self, transactions: &[TransactionId]) {
-        for (key, item) in
-            transactions.iter().filter_map(|id| self.two_phase.finish(*id)).flat_map(|part| part.undo_log)
-        {
+        for (key, item) in transactions.iter().filter_map(|id| self.txns.finish(*id)).flat_map(|part| part.undo_log) {
             match item {
                 Some(item) => _ = self.keys.put(&key, item),
                 None => _ = self.keys.remove(&key),

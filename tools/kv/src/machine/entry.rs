@@ -10,7 +10,7 @@ use synod::Format;
 
 use super::Machine;
 use super::dedup::RequestId;
-use super::two_phase::TwoPhaseMessage;
+use super::two_phase::TxnMessage;
 use crate::command::Command;
 use crate::resp::reply::Protocol;
 use crate::resp::strings::{Slices, join, joined_len, unpack};
@@ -95,7 +95,7 @@ impl Machine {
 
     /// Builds the entry for one group's part of a cross-group transaction.
     pub(crate) fn part(
-        message: &TwoPhaseMessage,
+        message: &TxnMessage,
         commands: &[Vec<Vec<u8>>],
         watched: &[(&[u8], u64)],
         protocol: Protocol,

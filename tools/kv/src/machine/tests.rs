@@ -75,7 +75,7 @@ fn entries_and_checkpoints_stay_what_they_are() {
         assert_eq!(machine.execute(index, &numbered).unwrap(), b":1\r\n", "it takes effect once");
     }
     // Transactions across groups: one is prepared here, and two are decided.
-    let message = |id, action| TwoPhaseMessage { id, until_ms: 99, is_strict: false, action };
+    let message = |id, action| TxnMessage { id, until_ms: 99, is_strict: false, action };
     let set = [vec![b"set".to_vec(), b"a".to_vec(), b"2".to_vec()]];
     let prepare = Machine::part(&message(1, Action::Prepare { home: 3 }), &set, &[(b"b", 0)], Protocol::Two);
     let expected =
@@ -85,29 +85,26 @@ fn entries_and_checkpoints_stay_what_they_are() {
     let commit = Machine::part(&message(2, Action::Commit { participants: vec![2, 3] }), &[], &[], Protocol::Two);
     let resolve = Machine::part(&message(3, Action::Resolve), &[], &[], Protocol::Two);
     let results =
-        [prepare, commit, resolve].map(|entry| TwoPhaseResult::decode(&machine.execute(10, &entry).unwrap()).unwrap());
-    assert_eq!(
-        results,
-        [TwoPhaseResult::Done(vec![b"+OK\r\n".to_vec()]), TwoPhaseResult::Done(Vec::new()), TwoPhaseResult::Aborted]
-    );
+        [prepare, commit, resolve].map(|entry| TxnResult::decode(&machine.execute(10, &entry).unwrap()).unwrap());
+    assert_eq!(results, [TxnResult::Done(vec![b"+OK\r\n".to_vec()]), TxnResult::Done(Vec::new()), TxnResult::Aborted]);
     let mut old = Machine::new(usize::MAX);
     old.restore(9, &mut &include_bytes!("checkpoint-2")[..]).unwrap();
     assert_eq!(old.execute(10, &Machine::entry(&[b"get", b"a"], Protocol::Two)).unwrap(), LOCKED_MARKER);
     assert_eq!(old.read(&[b"get", b"a"]), Reply::Error(LOCKED.into()));
-    assert_eq!(old.two_phase.decided, machine.two_phase.decided);
+    assert_eq!(old.txns.decided, machine.txns.decided);
     let stage =
         Machine::part(&message(4, Action::Stage { home: 3, participants: vec![1, 2] }), &[], &[], Protocol::Two);
     machine.execute(11, &stage).unwrap();
     let mut third = Machine::new(usize::MAX);
     third.restore(9, &mut &include_bytes!("checkpoint-3")[..]).unwrap();
-    assert_eq!((&third.two_phase.decided, third.layout()), (&machine.two_phase.decided, Layout::default()));
+    assert_eq!((&third.txns.decided, third.layout()), (&machine.txns.decided, Layout::default()));
     let layout = Layout { groups: 1, is_complete: true };
     machine.execute(12, &Machine::layout_entry(layout)).unwrap();
     let mut bytes = Vec::new();
     machine.checkpoint().unwrap().write(&mut bytes).unwrap();
     assert_eq!(bytes, include_bytes!("checkpoint-4"));
     assert_eq!(restored(&mut machine).layout(), layout);
-    assert_eq!(restored(&mut machine).two_phase.decided, machine.two_phase.decided);
+    assert_eq!(restored(&mut machine).txns.decided, machine.txns.decided);
     let abort = Machine::part(&message(1, Action::Finish { is_committed: false }), &[], &[], Protocol::Two);
     old.execute(11, &abort).unwrap();
     assert_eq!(run(&mut old, 10, "get a"), "$1\r\n1\r\n");
@@ -121,12 +118,11 @@ fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
     let mut machine = Machine::new(usize::MAX);
     (0..200).for_each(|key| drop(run(&mut machine, 10, &format!("set {key} 1 px 100"))));
     run(&mut machine, 10, "set long 1 px 9000");
-    let message = |action| {
-        Machine::part(&TwoPhaseMessage { id: 1, until_ms: 99, is_strict: false, action }, &[], &[], Protocol::Two)
-    };
+    let message =
+        |action| Machine::part(&TxnMessage { id: 1, until_ms: 99, is_strict: false, action }, &[], &[], Protocol::Two);
     assert_eq!(
         machine.execute(11, &Machine::at(message(Action::Resolve), 5000)).unwrap(),
-        TwoPhaseResult::Forgotten.encode()
+        TxnResult::Forgotten.encode()
     );
     let entry = Machine::set_back(20);
     assert_eq!(entry, b"\x02\0\x14\0\0\0\0\0\0\0");
@@ -139,7 +135,7 @@ fn a_time_that_is_set_back_revives_neither_keys_nor_transactions() {
         assert_eq!((machine.times(), machine.formats_of_state()), ((20, 5000), vec![FORMAT]));
         assert_eq!([run(&mut machine, 30, "dbsize"), run(&mut machine, 30, "pttl long")], [":1\r\n", ":8980\r\n"]);
         let late = machine.execute(31, &message(Action::Commit { participants: vec![2] }));
-        assert_eq!(late.unwrap(), TwoPhaseResult::Aborted.encode());
+        assert_eq!(late.unwrap(), TxnResult::Aborted.encode());
         run(&mut machine, 5000, "dbsize");
         assert_eq!(machine.formats_of_state(), [], "the time has caught up");
     }

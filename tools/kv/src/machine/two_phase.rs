@@ -60,13 +60,13 @@ pub(crate) enum Decision {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TwoPhaseState {
+pub(crate) struct TxnState {
     pub(crate) prepared: BTreeMap<TransactionId, Prepared>,
     pub(crate) decided: BTreeMap<TransactionId, Decision>,
     locks: BTreeMap<Vec<u8>, TransactionId>,
 }
 
-impl TwoPhaseState {
+impl TxnState {
     pub(crate) fn locks_any<'k>(&self, keys: impl IntoIterator<Item = &'k [u8]>) -> bool {
         !self.locks.is_empty() && keys.into_iter().any(|key| self.locks.contains_key(key))
     }
@@ -106,7 +106,7 @@ impl TwoPhaseState {
     pub(crate) fn decide(&mut self, id: TransactionId, is_committed: bool) -> bool {
         let Some(Decision::Staged { participants, until_ms }) = self.decided.get(&id).cloned() else { return false };
         // The coordinator got the replies when the parts were staged.
-        let response = TwoPhaseResult::Done(Vec::new()).encode();
+        let response = TxnResult::Done(Vec::new()).encode();
         let decision = if is_committed {
             Decision::Committed { participants, response, until_ms }
         } else {
@@ -151,7 +151,7 @@ pub(crate) enum Action {
 
 /// The first argument of a cross-group transaction's entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TwoPhaseMessage {
+pub(crate) struct TxnMessage {
     pub(crate) id: TransactionId,
     /// The commit deadline, in the home's log time.
     pub(crate) until_ms: u64,
@@ -160,7 +160,7 @@ pub(crate) struct TwoPhaseMessage {
     pub(crate) action: Action,
 }
 
-impl TwoPhaseMessage {
+impl TxnMessage {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let (kind, groups): (u8, &[GroupId]) = match &self.action {
             Action::Prepare { home } => (0, std::slice::from_ref(home)),
@@ -201,9 +201,9 @@ impl TwoPhaseMessage {
     }
 }
 
-/// A group's response to a [`TwoPhaseMessage`].
+/// A group's response to a [`TxnMessage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TwoPhaseResult {
+pub(crate) enum TxnResult {
     /// Success, with the RESP-encoded replies to the part's commands.
     Done(Vec<Vec<u8>>),
     /// No effect: another transaction has locked a key.
@@ -220,7 +220,7 @@ pub(crate) enum TwoPhaseResult {
     Undecided,
 }
 
-impl TwoPhaseResult {
+impl TxnResult {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Done(replies) => {

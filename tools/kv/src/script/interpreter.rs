@@ -11,7 +11,7 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 use super::running::Limit;
 use super::sandbox::Sandbox;
 use super::{json, patterns};
-use crate::command::{self, Command, CommandResult, is};
+use crate::command::{self, Command, Response, is};
 use crate::lua::Script;
 use crate::lua::name_of;
 use crate::lua::values::{Budget, cause, from_lua, list, string, to_lua};
@@ -85,7 +85,7 @@ pub(crate) fn check_syntax(text: &[u8]) -> Result<(), Error> {
 /// Runs a script. A Lua error becomes an error reply, and the writes before it stay in the sandbox, as in Redis.
 ///
 /// Fails if the script was killed or hit a limit. The sandbox must then be discarded.
-pub(crate) fn run(sandbox: &mut Sandbox, script: Script<'_, '_>, limit: &Limit) -> CommandResult {
+pub(crate) fn run(sandbox: &mut Sandbox, script: Script<'_, '_>, limit: &Limit) -> Response {
     let guard = Rc::new(Guard { limit: limit.clone(), reason: RefCell::default() });
     let ended = execute(sandbox, script, &guard).map_err(|error| guard.explain(&error));
     let ended = guard.reason.take().map_or(ended, Err);
@@ -167,7 +167,7 @@ fn call(
     guard: &Guard,
     values: &Table,
     count: usize,
-) -> mlua::Result<CommandResult> {
+) -> mlua::Result<Response> {
     let (mut budget, mut argv) = (Budget(MEMORY_BYTES_MAX), Vec::with_capacity(count));
     for index in 1..=count {
         let arg = match values.raw_get(index)? {

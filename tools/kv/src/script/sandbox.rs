@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 use crate::command::blocking::{Pop, is_blocking};
-use crate::command::{Command, CommandResult};
+use crate::command::{Command, Response};
 use crate::machine::{Machine, Snapshot};
 use crate::resp::Error;
 use crate::resp::reply::Reply;
@@ -136,7 +136,7 @@ impl Sandbox {
     }
 
     /// Executes a command on keys of the snapshot.
-    pub(crate) fn execute(&mut self, command: &Command, argv: &[&[u8]]) -> CommandResult {
+    pub(crate) fn execute(&mut self, command: &Command, argv: &[&[u8]]) -> Response {
         let keys = command.keys_of(argv);
         keys.iter().for_each(|key| _ = self.watch(key));
         self.index += 1;

@@ -10,7 +10,7 @@ use super::view::node_id;
 use super::{info, subscriptions};
 use crate::cluster::backup::Backup;
 use crate::cluster::{channels, legacy, read, runner};
-use crate::command::{self, Args, CommandResult, is};
+use crate::command::{self, Args, Response, is};
 use crate::resp::Error;
 use crate::resp::reply::{Protocol, Reply};
 use crate::store::slots::slot_of;
@@ -109,7 +109,7 @@ fn unknown_subcommand(command: &str, args: Args<'_, '_>) -> Error {
 }
 
 /// Executes any built-in command except `EXEC` and those that change subscriptions.
-pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> CommandResult {
+pub(super) async fn run(session: &mut Session, name: &str, args: Args<'_, '_>) -> Response {
     let unknown = || unknown_subcommand(name, args);
     match name {
         "ping" if session.subscriber.is_some() && session.protocol == Protocol::Two && args.len() <= 1 => {
@@ -176,7 +176,7 @@ async fn auth(session: &mut Session, args: Args<'_, '_>) -> Result<(), Error> {
     }
 }
 
-async fn hello(session: &mut Session, args: Args<'_, '_>) -> CommandResult {
+async fn hello(session: &mut Session, args: Args<'_, '_>) -> Response {
     let (protocol, mut options) = match args {
         [] => (session.protocol, args),
         [b"2", options @ ..] => (Protocol::Two, options),
@@ -248,7 +248,7 @@ fn cluster(session: &Session, args: Args<'_, '_>) -> Option<Reply> {
     })
 }
 
-async fn script(session: &Session, args: Args<'_, '_>) -> CommandResult {
+async fn script(session: &Session, args: Args<'_, '_>) -> Response {
     let scripts = &session.service.scripts;
     match args {
         [subcommand, text] if is(subcommand, "load") => {
@@ -271,7 +271,7 @@ async fn script(session: &Session, args: Args<'_, '_>) -> CommandResult {
     }
 }
 
-async fn backup(session: &mut Session, subcommand: &[u8]) -> CommandResult {
+async fn backup(session: &mut Session, subcommand: &[u8]) -> Response {
     if is(subcommand, "begin") {
         let backup = session.backup.insert(Backup::begin(&session.cluster).await?);
         return Ok(Reply::List(

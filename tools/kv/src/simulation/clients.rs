@@ -11,7 +11,7 @@ use crate::cluster::transaction::{Cleanup, Outcome, Part, Step, Transaction};
 use crate::lua::Script;
 use crate::machine::Machine;
 use crate::machine::dedup::RequestIds;
-use crate::machine::two_phase::TwoPhaseResult;
+use crate::machine::two_phase::TxnResult;
 use crate::resp::reply::{Protocol, Reply};
 use crate::resp::strings::Strings;
 use crate::resp::strings::slices;
@@ -165,7 +165,7 @@ impl World {
             let sent: Vec<_> = transaction.proposals().iter().map(|(group, entry)| self.send(*group, entry)).collect();
             let mut results = Vec::new();
             for sent in sent {
-                results.push(hear(sent).await.and_then(|answer| TwoPhaseResult::decode(&answer)));
+                results.push(hear(sent).await.and_then(|answer| TxnResult::decode(&answer)));
             }
             match transaction.on_results(results) {
                 Step::End(outcome) => break outcome,
@@ -182,9 +182,8 @@ impl World {
 
     async fn run_cleanup(&self, mut cleanup: Cleanup) {
         while let Some((group, entry)) = cleanup.proposal() {
-            cleanup.on_result(
-                hear(self.send(group, &entry)).await.and_then(|answer| TwoPhaseResult::decode(&answer)).as_ref(),
-            );
+            cleanup
+                .on_result(hear(self.send(group, &entry)).await.and_then(|answer| TxnResult::decode(&answer)).as_ref());
         }
     }
 
@@ -217,8 +216,7 @@ impl World {
                 timers = LeaseTimers::default();
                 continue;
             }
-            let look =
-                move |machine: &Machine| (Cleanup::of(group, &machine.two_phase), machine.leases(), machine.times());
+            let look = move |machine: &Machine| (Cleanup::of(group, &machine.txns), machine.leases(), machine.times());
             let Some((cleanup, leases, times)) = hear(self.look(at, group, Consistency::Stale, look)).await else {
                 continue;
             };

@@ -64,7 +64,7 @@ struct World {
 enum Work {
     Nothing,
     /// A transaction, its operation, and the responses so far to its entries in flight.
-    Transaction(Transaction, Operation, BTreeMap<usize, Option<TwoPhaseResult>>),
+    Transaction(Transaction, Operation, BTreeMap<usize, Option<TxnResult>>),
     Cleanup(Cleanup),
 }
 
@@ -103,12 +103,10 @@ impl World {
     }
 
     /// Applies the next entry of a group's log.
-    fn apply(&mut self, group: GroupId, entry: Vec<u8>) -> Option<TwoPhaseResult> {
+    fn apply(&mut self, group: GroupId, entry: Vec<u8>) -> Option<TxnResult> {
         self.index += 1;
         let entry = Machine::at(entry, self.now_ms);
-        TwoPhaseResult::decode(
-            &self.groups.get_mut(&group).unwrap().execute(self.index, &entry).expect("it is an entry"),
-        )
+        TxnResult::decode(&self.groups.get_mut(&group).unwrap().execute(self.index, &entry).expect("it is an entry"))
     }
 
     /// An account's balance, unless it is locked. The last digit of its name is its group.
@@ -125,7 +123,7 @@ impl World {
     }
 
     /// Proposes an entry. The response may be lost, and the entry may be lost or delayed.
-    fn propose(&mut self, (group, entry): Proposal) -> Option<TwoPhaseResult> {
+    fn propose(&mut self, (group, entry): Proposal) -> Option<TxnResult> {
         match self.random.below(40) {
             0 => None,
             1 => {
@@ -203,15 +201,14 @@ impl World {
 
     /// Picks recovery work for an unfinished transaction in a group.
     fn look_after(&mut self, group: GroupId) -> Option<Cleanup> {
-        let mut all = Cleanup::of(group, &self.groups[&group].two_phase);
+        let mut all = Cleanup::of(group, &self.groups[&group].txns);
         let at = self.random.below(all.len().max(1) as u64) as usize;
         let mut cleanup = (at < all.len()).then(|| all.swap_remove(at))?;
-        if self.flaw == Flaw::HomeIsNotAsked && cleanup.remaining[0].1 == Action::Resolve {
-            cleanup.remaining = [(group, Action::Finish { is_committed: false })].into();
+        if self.flaw == Flaw::HomeIsNotAsked && cleanup.steps[0].1 == Action::Resolve {
+            cleanup.steps = [(group, Action::Finish { is_committed: false })].into();
         }
-        if matches!(self.flaw, Flaw::NobodyIsProbed | Flaw::StagedIsAborted) && cleanup.remaining[0].1 == Action::Probe
-        {
-            cleanup.remaining = [(group, Action::Decide { is_committed: self.flaw == Flaw::NobodyIsProbed })].into();
+        if matches!(self.flaw, Flaw::NobodyIsProbed | Flaw::StagedIsAborted) && cleanup.steps[0].1 == Action::Probe {
+            cleanup.steps = [(group, Action::Decide { is_committed: self.flaw == Flaw::NobodyIsProbed })].into();
         }
         Some(cleanup)
     }
@@ -221,7 +218,7 @@ impl World {
             Work::Nothing => Ok(Work::Nothing),
             Work::Cleanup(mut cleanup) => {
                 if let count @ 2.. = cleanup.finishes().len() {
-                    cleanup.remaining.swap(0, self.random.below(count as u64) as usize);
+                    cleanup.steps.swap(0, self.random.below(count as u64) as usize);
                 }
                 let Some(next) = cleanup.proposal() else { return Ok(Work::Nothing) };
                 let result = self.propose(next);
@@ -262,10 +259,10 @@ impl World {
                 }
                 let mut cleanup = transaction.cleanup(&outcome);
                 if self.flaw == Flaw::HomeForgetsEarly {
-                    cleanup.remaining.make_contiguous().reverse();
+                    cleanup.steps.make_contiguous().reverse();
                 }
-                if self.flaw == Flaw::DecidedLate && transaction.is_staged && cleanup.remaining.len() > 1 {
-                    cleanup.remaining.swap(0, 1);
+                if self.flaw == Flaw::DecidedLate && transaction.is_staged && cleanup.steps.len() > 1 {
+                    cleanup.steps.swap(0, 1);
                 }
                 ends.insert(transaction.id, outcome);
                 Ok(Work::Cleanup(cleanup))
@@ -331,7 +328,7 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
         }
         if flaw == Flaw::AbortsAreForgotten {
             world.groups.values_mut().for_each(|machine| {
-                machine.two_phase.decided.retain(|_, of| !matches!(of, Decision::Aborted { .. }));
+                machine.txns.decided.retain(|_, of| !matches!(of, Decision::Aborted { .. }));
             });
         }
         clients[at] = world.step(work, &mut ends)?;
@@ -349,7 +346,7 @@ fn run(seed: u64, flaw: Flaw) -> Result<usize, String> {
             }
         }
     }
-    if world.groups.values().any(|machine| machine.two_phase.has_locks()) {
+    if world.groups.values().any(|machine| machine.txns.has_locks()) {
         return Err("keys stay locked".into());
     }
     let seen = world.seen();

@@ -13,13 +13,13 @@ fn sandbox(machine: &Machine, now_ms: u64, seed: u64) -> Sandbox {
     Sandbox::new(vec![machine.snapshot(KEYS.map(Vec::from).into()).unwrap()], now_ms * 1000, seed)
 }
 
-fn run_for(time: Duration, text: &str) -> CommandResult {
+fn run_for(time: Duration, text: &str) -> Response {
     let mut sandbox = sandbox(&Machine::new(usize::MAX), NOW_MS, 1);
     let script = Script { text: text.as_bytes(), keys: &KEYS, args: &[] };
     on_deep_stack(|| run(&mut sandbox, script, &Limit::new(time))).unwrap().unwrap()
 }
 
-fn run_to_end(text: &str) -> CommandResult {
+fn run_to_end(text: &str) -> Response {
     run_for(Duration::from_secs(600), text)
 }
 
