@@ -218,8 +218,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a `MOVED` error if another node leads the slot's group. While there is no leader, a node with a replica
-    /// does not redirect.
+    /// Fails with `MOVED` if another node leads the slot's group. Without a leader, a node with a replica does not.
     pub(crate) async fn redirect(&self, slot: u16) -> Result<(), Error> {
         let group = self.group_of(slot);
         if self.topology.leads(group) {

@@ -205,7 +205,6 @@ fn by_name(tables: impl Iterator<Item = &'static [Command]>) -> ByName {
 static OF_LOG: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter()));
 static OF_CLIENTS: LazyLock<ByName> = LazyLock::new(|| by_name(TABLES.into_iter().chain(UNLOGGED)));
 
-/// All commands available to clients.
 pub(crate) fn all() -> impl Iterator<Item = &'static Command> {
     OF_CLIENTS.values().copied()
 }
@@ -227,8 +226,6 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
 pub(crate) fn find_for_client(name: &[u8]) -> Option<&'static Command> {
     look_up(&OF_CLIENTS, name)
 }
-
-// ---- arguments ----
 
 fn integer(text: &[u8]) -> Result<i64, Error> {
     number::integer(text).ok_or(Error::NOT_INTEGER)

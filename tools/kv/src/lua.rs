@@ -32,8 +32,7 @@ impl<'a, 'b> Script<'a, 'b> {
     }
 }
 
-/// Runs Lua on a thread with a large stack. `None` if mlua panics, as it does beyond 8,000 references. Fails if the
-/// thread cannot be spawned.
+/// Runs Lua on a new thread with a large stack. `None` if mlua panics, as it does beyond 8,000 references.
 pub(crate) fn on_deep_stack<T: Send>(run: impl FnOnce() -> T + Send) -> std::io::Result<Option<T>> {
     std::thread::scope(|scope| {
         let builder = std::thread::Builder::new().name("synod-kv-lua".into()).stack_size(STACK_BYTES);

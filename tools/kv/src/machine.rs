@@ -149,8 +149,7 @@ impl Machine {
         self.store.locks.leases()
     }
 
-    /// Executes a read-only command. Replies with the error `LOCKED` while a cross-group transaction has locked one of
-    /// its keys.
+    /// Executes a read-only command. The reply is the error `LOCKED` while a cross-group transaction locks its keys.
     pub fn read(&self, argv: &[&[u8]]) -> Reply {
         self.read_at(argv, system_us() / 1000)
     }
@@ -240,7 +239,7 @@ impl Machine {
             Lookup::Stale => Some(b"-ERR nobody waits for this command any more: it has no effect\r\n".to_vec()),
             Lookup::New => {
                 let reply = self.execute_argv(flags, &argv)?;
-                // Not cached: the entry had no effect, so a retry must execute it.
+                // An entry that hit a lock had no effect, so a retry must execute it again.
                 if !is_locked(&reply) {
                     self.dedup.insert(request_id, &reply);
                 }
@@ -301,8 +300,6 @@ impl Machine {
     pub(crate) fn dedup(&self) -> &DedupTable {
         &self.dedup
     }
-
-    // ---- cross-group transactions ----
 
     fn is_locked(&self, argv: &[&[u8]]) -> bool {
         if !self.txns.has_locks() {

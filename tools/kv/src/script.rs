@@ -1,9 +1,8 @@
 //! Lua scripts (`EVAL`).
 //!
 //! Lua is neither deterministic nor bounded, so replicas do not run scripts. A script runs on one node, off the shards,
-//! in a [`sandbox`] with a snapshot of its keys. Its writes are [proposed](crate::cluster::runner) as an ordinary
-//! transaction, on the condition that those keys are unchanged; otherwise it runs again. So it takes effect once, at
-//! one log index.
+//! in a [`sandbox`] with a snapshot of its keys. Its writes are [proposed](crate::cluster::runner) as a transaction
+//! that commits only if those keys are unchanged; otherwise it reruns. So it takes effect once, at one log index.
 //!
 //! | | |
 //! |---|---|

@@ -85,8 +85,7 @@ pub struct Settings {
 pub struct Options {
     /// This node's client address as `HOST:PORT`, where the host may be a name. Overrides [`Settings::nodes`].
     pub announce: Option<String>,
-    /// A file with one [`NewUser`] line per password. If set, clients must authenticate. Reloaded within a second of a
-    /// change.
+    /// A file of [`NewUser`] lines. If set, clients must authenticate. Reloaded within a second of a change.
     pub users: Option<PathBuf>,
     /// If set, clients must use TLS.
     pub tls: Option<TlsFiles>,
@@ -261,8 +260,7 @@ impl Server {
 
     /// Executes commands as one transaction, across any groups, and blocks until the outcome is known. Returns the
     /// replies, or `None`, with no effect, if a `watched` key no longer has the given
-    /// [version](crate::Machine::version). A command that fails has no effect and gets an error reply; the other
-    /// commands still commit.
+    /// [version](crate::Machine::version). A command that fails has no effect, and its reply says why.
     ///
     /// # Errors
     /// With no effect, if a command is unknown or cannot be split among groups, or keys stay locked. After a timeout,

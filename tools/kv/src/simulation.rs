@@ -1,5 +1,5 @@
-//! Simulates the store on the production shards and logs, under kills, power cuts, partitions, pauses, stalled disks
-//! and clock skew.
+//! Simulates the store on real shards and logs, under kills, power cuts, partitions, pauses, disk stalls and clock
+//! skew.
 //!
 //! Clients are futures that are polled once per simulated millisecond. Runs are deterministic for a given seed.
 

@@ -125,7 +125,6 @@ impl Store {
         self.deadlines.count_below(now_ms.saturating_add(1))
     }
 
-    /// When the next key expires.
     pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         (self.deadlines.len() > 0).then(|| self.deadlines.at(0).order)
     }
@@ -134,7 +133,6 @@ impl Store {
         deadline_ms.is_none_or(|deadline_ms| deadline_ms > self.now_ms)
     }
 
-    /// See [`Keyspace::prefetch`].
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         self.keys.prefetch(keys);
     }
@@ -190,7 +188,6 @@ impl Store {
         result
     }
 
-    /// Sets a key's value and deadline.
     pub(crate) fn set(&mut self, key: &[u8], value: impl Into<Arc<Value>>, deadline_ms: Option<u64>) {
         self.put(key, Some(Item { value: value.into(), deadline_ms, version: self.index }));
     }
@@ -254,7 +251,6 @@ impl Store {
         self.keys.len()
     }
 
-    /// How many keys have a deadline.
     pub(crate) fn expiring(&self) -> usize {
         self.deadlines.len()
     }
@@ -285,7 +281,6 @@ impl Store {
         (next, found.filter(|(_, item)| self.is_live(item.deadline_ms)))
     }
 
-    /// A random key.
     pub(crate) fn pick(&self) -> Option<&[u8]> {
         self.keys_from(self.random_below(self.len())).chain(self.keys_from(0)).next()
     }

@@ -24,7 +24,6 @@ pub struct CopyOptions {
     pub skip_unsupported: bool,
 }
 
-/// A key of the source.
 struct Key {
     name: Vec<u8>,
     /// The key's type, or a description if the store does not support the key.
@@ -123,7 +122,6 @@ fn elements(link: &Link, kind: Type, cursor: u64, reply: Value) -> Result<(u64, 
     Ok((next, args))
 }
 
-/// Copies a batch of keys.
 fn transfer(link: &mut Link, loader: &mut Loader, keys: &[(&[u8], Type)], has_deadlines: bool) -> Result<(), Error> {
     // Before 7.0, Redis reports only the remaining TTL, not the deadline.
     let (seconds, micros): (u64, u64) = if has_deadlines { (0, 0) } else { link.query(&redis::cmd("time"))? };

@@ -226,9 +226,8 @@ impl HeldLock {
         Self { token, shared, thread }
     }
 
-    /// The fencing token: greater than that of any earlier holder of this lock. Pass it to the protected resource. If
-    /// the resource rejects tokens below the highest it has seen, a holder that has unknowingly lost the lock is
-    /// harmless.
+    /// The fencing token, greater than any earlier holder's. Pass it to the protected resource: if that rejects tokens
+    /// below the highest it has seen, a holder that has unknowingly lost the lock is harmless.
     pub fn token(&self) -> u64 {
         self.token
     }

@@ -102,7 +102,6 @@ impl Channels {
         self.visit(channel, |_, _| ())
     }
 
-    /// The names or patterns that have subscribers.
     pub(crate) fn names(&self, by: By) -> Vec<Arc<[u8]>> {
         self.all()[by as usize].keys().cloned().collect()
     }

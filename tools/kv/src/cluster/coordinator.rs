@@ -65,8 +65,7 @@ impl Plan {
         !self.messages.is_empty()
     }
 
-    /// Whether the plan has unlogged commands, so that only [its effects](super::runner::execute_transaction) can be
-    /// logged.
+    /// Whether the plan has unlogged commands, and so must run [in a sandbox](super::runner::execute_transaction).
     pub(crate) fn needs_sandbox(&self) -> bool {
         self.needs_sandbox
     }

@@ -1,5 +1,4 @@
-//! Holds: advisory locks that delay writes to keys, so that a contended script can commit or a backup finds all groups
-//! quiescent.
+//! Holds: advisory locks that delay writes, so that a contended script can commit or all groups quiesce for a backup.
 //!
 //! A hold exists only in the servers' memory, and expires. Safety does not depend on it: a script's writes stay
 //! conditional, and a backup verifies its cut. Holders and writers wait only for earlier holds, so neither starves.
@@ -117,7 +116,6 @@ impl Holds {
         self.retain(|held| held.holder != holder);
     }
 
-    /// Removes expired holds.
     pub(super) fn sweep(&self) {
         self.retain(|held| held.until > Instant::now());
     }

@@ -54,7 +54,6 @@ struct Maintenance<'a> {
     expiring: BTreeMap<GroupId, Pending<Result<ExecutedBatch, ProposeError>>>,
 }
 
-/// Returns when the server stops.
 pub(super) fn run(cluster: &Arc<Cluster>) {
     let mut maintenance =
         Maintenance { cluster, lease_timers: BTreeMap::new(), open: BTreeMap::new(), expiring: BTreeMap::new() };

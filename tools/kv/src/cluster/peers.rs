@@ -57,7 +57,6 @@ pub(super) fn refresh(cluster: &Cluster, groups: u64, with_layout: bool) {
     cluster.topology.set_replicas(&infos);
 }
 
-/// Returns when the server stops.
 pub(super) fn run(cluster: Arc<Cluster>) {
     let mut started = BTreeSet::new();
     for tick in (0..).take_while(|_| !cluster.is_stopping()) {

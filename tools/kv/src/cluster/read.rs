@@ -69,7 +69,6 @@ pub(crate) async fn at_least_one(
     }
 }
 
-/// Executes one read-only command.
 pub(crate) async fn one(
     cluster: &Arc<Cluster>,
     group: GroupId,

@@ -209,7 +209,6 @@ impl Topology {
         said.map(|status| &status.address).filter(|address| !address.is_empty()).or(self.configured.get(&node)).cloned()
     }
 
-    /// All other nodes.
     pub(super) fn peers(&self) -> Vec<NodeId> {
         self.state().peers.keys().copied().collect()
     }
@@ -250,7 +249,6 @@ impl Topology {
         self.state().own.clone()
     }
 
-    /// Records the outcome of a heartbeat.
     pub(super) fn set_status(&self, node: NodeId, status: Option<Status>) {
         if let Some(peer) = self.state_mut().peers.get_mut(&node) {
             peer.is_silent = status.is_none();

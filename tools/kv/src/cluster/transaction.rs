@@ -16,7 +16,6 @@ use crate::resp::strings::Strings;
 /// The time from a transaction's start to its commit deadline.
 const TIME_MS: u64 = 60_000;
 
-/// An entry and the group to propose it in.
 pub(crate) type Proposal = (GroupId, Vec<u8>);
 
 /// One group's part of a transaction.
@@ -52,7 +51,6 @@ pub(crate) enum Step {
     End(Outcome),
 }
 
-/// A transaction in progress.
 pub(crate) struct Transaction {
     id: TransactionId,
     until_ms: u64,
@@ -240,7 +238,6 @@ impl Cleanup {
         self.id
     }
 
-    /// The next entry to propose.
     pub(crate) fn proposal(&self) -> Option<Proposal> {
         self.steps.front().map(|next| self.proposal_of(next))
     }

@@ -1,5 +1,5 @@
-//! Blocking pops. The server does the [waiting](crate::cluster::blocking). In a script or transaction they do not
-//! block, as in Redis.
+//! Blocking pops. The server does the [waiting](crate::cluster::blocking). As in Redis, scripts and `MULTI` never
+//! block.
 
 use std::time::Duration;
 
@@ -24,7 +24,6 @@ pub(crate) fn is_blocking(command: &Command) -> bool {
     COMMANDS.iter().any(|blocking| blocking.name == command.name)
 }
 
-/// A parsed blocking pop.
 pub(crate) struct Pop<'a, 'b> {
     /// The name of the non-blocking equivalent.
     name: &'static str,

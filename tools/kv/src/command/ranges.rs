@@ -27,7 +27,6 @@ impl<T: Copy> Bound<T> {
     }
 }
 
-/// A range of members.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Members<'a> {
     Ranks(i64, i64),
@@ -35,7 +34,6 @@ pub(super) enum Members<'a> {
     Names(Bound<&'a [u8]>, Bound<&'a [u8]>),
 }
 
-/// How the bounds of a range are given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum By {
     Rank,

@@ -21,7 +21,6 @@ use crate::resp::number;
 use crate::resp::reply::Reply;
 use crate::store::Store;
 
-/// The most memory that a script may use.
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// A script's step budget. An instruction is one step.
 const STEPS_MAX: u64 = 2_000_000;
@@ -64,11 +63,10 @@ impl Steps {
     }
 }
 
-/// Runs a script with its keys and arguments.
 pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> Response {
     let both = || {
         let trial = Rc::new(Steps { is_trial: true, ..Steps::default() });
-        // Only these names lead to the two functions.
+        // A script can reach the two guarded functions only through these names.
         let names = |name: &[u8]| script.text.windows(name.len()).any(|word| word == name);
         if names(b"unpack") || names(b"table") || names(b"_G") {
             let _ = execute(&mut store.copy_of(script.keys), script, &trial);
@@ -78,7 +76,7 @@ pub(crate) fn run(store: &mut Store, script: Script<'_, '_>) -> Response {
         }
         execute(store, script, &Rc::default()).map_err(|error| cause(&error).to_string())
     };
-    // A replica that went on without the script would differ from the others.
+    // Panic on failure: a replica that skipped the script would diverge.
     let ended = on_deep_stack(both).expect("the script thread can be spawned");
     let ended = ended.unwrap_or_else(|| Err("it has too many keys, arguments or values".into()));
     ended.map_err(|text| Error(format!("ERR Error running script: {}", text.lines().next().unwrap_or_default()).into()))
@@ -129,7 +127,7 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
     let store = RefCell::new(store);
     let counted = Rc::clone(steps);
     lua.set_hook(HookTriggers::new().every_nth_instruction(INSTRUCTIONS), move |lua, _| {
-        // Each instruction may have copied as much as there is.
+        // Each instruction may have copied all of the script's memory.
         let copied = lua.used_memory().saturating_sub(before) as u64 / 16;
         counted.add(u64::from(INSTRUCTIONS) + copied).map(|()| VmState::Continue)
     })?;
@@ -139,7 +137,7 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
         })?;
         let charge = scope.create_function(|_, count: f64| steps.add(count as u64))?;
         let is_over = scope.create_function(|_, ()| Ok(steps.is_over()))?;
-        // 53 bits are exact.
+        // An `f64` holds 53 bits exactly.
         let draw =
             scope.create_function(|_, ()| Ok((store.borrow().next_random() >> 11) as f64 / (1_u64 << 53) as f64))?;
         let name = scope.create_function(|_, text: mlua::LuaString| {
@@ -153,7 +151,6 @@ fn execute(store: &mut Store, Script { text, keys, args }: Script<'_, '_>, steps
     from_lua(&result, 0, &mut Budget(MESSAGE_BYTES_MAX))
 }
 
-/// Executes a command of a script.
 fn command(store: &mut Store, declared: &BTreeSet<&[u8]>, steps: &Steps, argv: &[Value]) -> mlua::Result<Reply> {
     let mut budget = Budget(MESSAGE_BYTES_MAX);
     let word = |value: &Value| match value {

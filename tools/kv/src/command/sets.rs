@@ -63,7 +63,6 @@ pub(super) const UNLOGGED: &[Command] = &[
     unlogged(read("srandmember", -2, ONE, |store, args| pick(store, args, Choice::Uniform))),
 ];
 
-/// How a random member is chosen.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Choice {
     Uniform,
@@ -101,7 +100,6 @@ fn cursor(store: &Store) -> u64 {
     store.next_random() & u64::from(u32::MAX)
 }
 
-/// A random member.
 fn any<'a>(store: &Store, Set(set): &'a Set, choice: Choice) -> Option<&'a [u8]> {
     (set.len() > 0).then(|| match choice {
         Choice::Uniform => set.name_at(store.random_below(set.len())),

@@ -117,7 +117,7 @@ impl Machine {
         entry[1] & FLAG_REQUEST_ID != 0
     }
 
-    /// Sets an entry's timestamp.
+    /// Sets the entry's timestamp.
     pub(crate) fn at(mut entry: Vec<u8>, now_ms: u64) -> Vec<u8> {
         if let Some(time) = entry.get_mut(2..HEADER_BYTES) {
             time.copy_from_slice(&now_ms.to_le_bytes());

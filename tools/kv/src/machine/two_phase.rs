@@ -126,8 +126,6 @@ impl TxnState {
     }
 }
 
-// ---- entries ----
-
 /// A step of two-phase commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {

@@ -48,8 +48,7 @@ impl Frames {
         Ok(Some(line.strip_suffix(b"\r").unwrap_or(line)))
     }
 
-    /// Consumes a bulk string if it is complete. A string above `bytes_max` fails with `if_longer` as soon as its
-    /// header arrives.
+    /// Consumes a bulk string if it is complete. A length above `bytes_max` fails at once, with `if_longer`.
     pub(crate) fn bulk_string(
         &mut self,
         bytes_max: usize,

@@ -14,8 +14,10 @@ use crate::resp::number;
 pub enum Protocol {
     /// RESP2, which every client supports.
     #[default]
+    #[doc(alias = "RESP2")]
     Two,
     /// RESP3, which adds types for maps, sets and doubles.
+    #[doc(alias = "RESP3")]
     Three,
 }
 
@@ -23,20 +25,25 @@ pub enum Protocol {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// A constant simple string, such as `OK`.
+    #[doc(alias = "SimpleString")]
     Word(&'static str),
     /// A simple string that is built at run time, such as a script's status reply.
     Status(String),
     /// An error: an uppercase code, followed by the message.
     Error(String),
     /// An integer.
+    #[doc(alias = "Integer")]
     Whole(i64),
     /// A double; a bulk string in RESP2.
+    #[doc(alias = "Double")]
     Real(f64),
     /// A bulk string.
     Bytes(Vec<u8>),
     /// Null; the null bulk string in RESP2.
+    #[doc(alias = "Null")]
     Nothing,
     /// Null; the null array in RESP2.
+    #[doc(alias = "NullArray")]
     NoList,
     /// An array.
     List(Vec<Self>),

@@ -1,5 +1,4 @@
-//! Lists of byte strings, such as a command's `argv` (name and arguments). Entries, RPCs and backups store them
-//! length-prefixed.
+//! Lists of byte strings, such as a command's `argv` (name and arguments), and their length-prefixed encoding.
 
 use smallvec::SmallVec;
 

@@ -160,7 +160,6 @@ fn execute(sandbox: &mut Sandbox, script: Script<'_, '_>, guard: &Rc<Guard>) -> 
     Ok(Reply::Error(format!("{why} script: {}, on {NAME}{line}.", name_of(script.text))))
 }
 
-/// Executes a command of a script.
 fn call(
     sandbox: &mut Sandbox,
     declared: &BTreeSet<&[u8]>,
@@ -211,7 +210,6 @@ fn allowed(argv: &[&[u8]], declared: &BTreeSet<&[u8]>) -> Result<&'static Comman
     Ok(command)
 }
 
-/// The `bit` library: 32-bit operations.
 fn bit_library(lua: &Lua) -> mlua::Result<Table> {
     fn bits(number: f64) -> i32 {
         number.round_ties_even() as i64 as i32

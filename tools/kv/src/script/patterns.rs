@@ -65,7 +65,6 @@ fn matches_item(byte: u8, item: &[u8]) -> bool {
     }
 }
 
-/// The first item of a pattern, and the rest.
 fn split_item(pattern: &[u8]) -> Result<(&[u8], &[u8])> {
     let len = match pattern {
         [b'%'] => return Err(Error::runtime("malformed pattern (ends with '%')")),

@@ -42,7 +42,6 @@ impl Limit {
     }
 }
 
-/// A permit to run one script.
 pub(crate) struct Permit<'a> {
     running: &'a Running,
     number: u64,

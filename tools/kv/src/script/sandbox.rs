@@ -105,7 +105,6 @@ impl Sandbox {
         self.apply_time_max = Duration::MAX;
     }
 
-    /// A pseudo-random number.
     pub(crate) fn next_random(&self) -> u64 {
         self.store.next_random() ^ self.index
     }

@@ -1,7 +1,6 @@
 //! Commands over the whole keyspace, such as `KEYS`, `SCAN` and `FLUSHALL`.
 //!
-//! As in Redis Cluster, a server lists and counts only the keys of its own [slots](super::view): clients query every
-//! primary.
+//! As in Redis Cluster, a server lists and counts only its own [slots](super::view): clients query every primary.
 
 use synod::GroupId;
 

@@ -80,8 +80,7 @@ pub(super) struct Connection<S> {
     wire: Wire<S>,
     /// Set while commands are in progress, so that a shutdown waits for them.
     busy: Option<GaugeGuard>,
-    /// When the current pipeline began to wait for the store to open or for the cluster clock. Its commands share one
-    /// timeout.
+    /// When the pipeline began to wait for the store to open or for the cluster clock. Its commands share a timeout.
     waits_since: Option<Instant>,
     writes: Pipeline,
     reads: Reads,
@@ -428,8 +427,6 @@ impl<S: Socket> Connection<S> {
         self.session.ends = true;
         Ok(())
     }
-
-    // ---- transactions ----
 
     async fn queue(&mut self, command: &Command, argv: &Strings) -> Result<(), Error> {
         Plan::check(&self.session.cluster, command)?;

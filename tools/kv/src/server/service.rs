@@ -131,7 +131,6 @@ impl Service {
         None
     }
 
-    /// Returns when the server stops.
     pub(super) fn watch(&self) {
         let mut logged = Vec::new();
         while !self.cluster.is_stopping() {

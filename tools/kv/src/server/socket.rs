@@ -9,7 +9,6 @@ use synod::ShardStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// The number of bytes transferred.
 pub(super) enum Transferred {
     /// 0 at the end of the stream.
     Received(usize),

@@ -30,7 +30,6 @@ pub(super) fn deliver(session: &Session, out: &mut Vec<u8>, bytes_max: usize) {
     }
 }
 
-/// Executes `SUBSCRIBE`, `PSUBSCRIBE`, `UNSUBSCRIBE` or `PUNSUBSCRIBE`.
 pub(super) fn change(session: &mut Session, command: &str, args: Args<'_, '_>, out: &mut Vec<u8>) {
     let (by, ends) = (if command.starts_with('p') { By::Pattern } else { By::Name }, command.ends_with("unsubscribe"));
     let Session { cluster, service, id, .. } = session;

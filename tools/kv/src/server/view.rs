@@ -1,9 +1,8 @@
 //! The topology as Redis Cluster clients see it.
 //!
-//! In Redis Cluster, each node is either a primary with slots or a replica of one primary. So a node that leads groups
-//! appears as a primary with their slots, and any other node as a replica of a primary whose groups it stores. With
-//! forwarding, one primary has all slots: every node serves every key, so a client would list each key once per
-//! primary.
+//! In Redis Cluster, each node is a primary with slots or a replica of one primary. So a node that leads groups appears
+//! as a primary with their slots, and any other node as a replica of a primary whose groups it stores. With forwarding,
+//! one primary has all slots: every node serves every key, so a client would list each key once per primary.
 
 use std::fmt::Write;
 use std::ops::Range;

@@ -1,7 +1,6 @@
 //! A group's keys, ordered by hash slot. A clone is a cheap copy-on-write snapshot.
 //!
-//! Each key is one tree record: flags, the version, an optional deadline, and then either a small inline value or the
-//! handle of a large value.
+//! Each key is one tree record: flags, version, optional deadline, and a small inline value or a large value's handle.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,7 +20,6 @@ const CHUNK: usize = 256;
 /// The memory overhead of a large value.
 const LARGE_OVERHEAD_BYTES: usize = 160;
 
-/// A key's value, deadline and version.
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     /// Shared with snapshots, and copied on write.
@@ -67,7 +65,6 @@ impl<'a> ItemRef<'a> {
         }
     }
 
-    /// See [`Value::len`].
     pub(crate) fn len(&self) -> usize {
         match self.stored {
             Stored::Inline(bytes) if self.kind == Type::Text => bytes.len(),
@@ -90,7 +87,6 @@ impl<'a> ItemRef<'a> {
     }
 }
 
-/// The header of a key's record.
 struct Head {
     kind: Type,
     deadline_ms: Option<u64>,
@@ -195,7 +191,6 @@ impl Keyspace {
         self.keys.get(order(key), key).map(|record| self.view(record))
     }
 
-    /// See [`Tree::prefetch`].
     pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
         self.keys.prefetch(keys.map(order));
     }
@@ -261,8 +256,8 @@ impl Keyspace {
         Some(deadline_ms)
     }
 
-    /// The reader of a snapshot removes the keys it has read, so that their memory is freed as soon as the live store
-    /// changes them.
+    /// A snapshot's reader removes the keys it has read, so that their memory is freed once the live store changes
+    /// them.
     pub(crate) fn remove_range(&mut self, ranks: std::ops::Range<usize>) {
         let handles = self.keys.range(ranks.clone()).filter_map(|record| Head::decode(record.value).0.handle);
         handles.for_each(|handle| self.large.release(handle));

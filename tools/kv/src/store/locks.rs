@@ -26,7 +26,6 @@ pub(crate) struct Lock {
     pub(crate) claims: VecDeque<Claim>,
 }
 
-/// All locks of a group, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Locks(pub(crate) BTreeMap<Vec<u8>, Lock>);
 

@@ -82,7 +82,7 @@ impl Sorted {
         (first == last).then_some(first)
     }
 
-    /// Sets a member's score, and returns the previous score.
+    /// Returns the member's previous score.
     pub(crate) fn insert(&mut self, name: &[u8], score: f64) -> Option<f64> {
         let old = self.scores.0.insert(Record { order: order_of(name), name, value: &score.to_le_bytes() }, decode);
         if let Some(old) = old {

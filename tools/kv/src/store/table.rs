@@ -16,7 +16,6 @@ fn pair(record: Record<'_>) -> (&[u8], &[u8]) {
     (record.name, record.value)
 }
 
-/// A name and its value.
 pub(crate) type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl Table {

@@ -36,7 +36,6 @@ enum Body<const W: usize> {
     Branch(Arc<Vec<Node<W>>>),
 }
 
-/// Where to insert a record.
 #[derive(Clone, Copy)]
 enum Position {
     /// By key, replacing any record with the same key.

@@ -1,5 +1,4 @@
-//! Majority vote on the time. Sans-IO: each clock is given as its offset from this node's monotonic time, in
-//! microseconds.
+//! Majority vote on the time. Sans-IO: a clock is given as its offset from this node's monotonic time, in microseconds.
 
 /// Clocks that differ by no more than this agree.
 pub(crate) const TOLERANCE_US: i64 = 1_000_000;
@@ -19,8 +18,7 @@ pub(crate) struct Verdict {
 }
 
 impl Vote {
-    /// `peers` has the recent readings, and `nodes` is the cluster size. `floor` is the highest time in the groups'
-    /// logs.
+    /// `peers` has the recent readings, `nodes` is the cluster size, and `floor` the highest time in any group's log.
     pub(crate) fn take(&mut self, own: i64, peers: &[i64], nodes: usize, floor: i64) -> Verdict {
         let mut clocks = [&[own], peers].concat();
         clocks.sort_unstable();
