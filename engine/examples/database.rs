@@ -20,7 +20,7 @@ const VALUES: TableDefinition<&str, &str> = TableDefinition::new("values");
 const APPLIED: TableDefinition<(), u64> = TableDefinition::new("applied");
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One group's keys, in a file of their own, and the index of the last entry in that file.
+/// One group's state machine: a redb file with the group's keys, and the index of the last entry applied to it.
 struct Keys(Database, u64);
 
 impl Keys {
@@ -33,7 +33,7 @@ impl Keys {
         Ok(Self(database, applied))
     }
 
-    /// The index goes into the same transaction as the effects, so a restart knows what it holds.
+    /// Commits the applied index atomically with the entries' effects, so that a restart resumes at the right entry.
     fn commit(&mut self, write: WriteTransaction, index: u64) -> Result<()> {
         write.open_table(APPLIED)?.insert((), index)?;
         write.commit()?;
@@ -59,7 +59,7 @@ impl StateMachine for Keys {
         let (write, mut last) = (self.0.begin_write()?, self.1);
         let mut values = write.open_table(VALUES)?;
         for (batch, (index, entry)) in batches.iter().flat_map(|batch| batch.iter().map(move |entry| (batch, entry))) {
-            // An invalid entry has no effect, on every node.
+            // Every node skips an invalid entry. Returning an error would stop the node.
             if let Some((key, value)) = str::from_utf8(entry).ok().and_then(|text| text.split_once(' ')) {
                 let old = values.insert(key, value)?;
                 batch.answer(index, || old.map(|old| old.value().into()).unwrap_or_default());
@@ -134,7 +134,7 @@ async fn serve_client(log: Handle, groups: u64, mut client: TcpStream) -> io::Re
     Ok(())
 }
 
-/// Runs a node and serves its clients, until `stop`.
+/// Runs a node and serves its clients until `stop` completes.
 pub async fn serve(config: Config, clients: TcpListener, stop: impl Future) -> Result<()> {
     let (dir, groups) = (config.dir.clone(), config.groups);
     let machine = move |group| Ok(Some(Box::new(Keys::open(&dir.join(format!("keys-{group}.redb")))?) as _));

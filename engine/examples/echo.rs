@@ -1,4 +1,4 @@
-//! Echo: a line goes to the leader, is applied on every node, and its proposer gets the state machine's answer.
+//! Echo: the leader proposes a line, every node applies it, and the proposer gets the state machine's response.
 //!
 //! `cargo run -p synod --example echo`
 
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use cluster::{Cluster, GROUP};
 use synod::{CommittedBatch, Options, StateMachine};
 
-/// Numbers the lines. It lives in memory, so after a restart it gets the whole log again.
+/// Numbers the lines. The state is in memory only, so the whole log is replayed after a restart.
 #[derive(Default)]
 struct Echo {
     lines: u64,
@@ -40,7 +40,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let cluster = Cluster::start("echo", options)?;
 
     for line in ["hello", "is anybody there?", "good night"] {
-        // Committed: it is on the disks of at least two nodes, and the leader's machine has applied it. The others soon will.
+        // On success, the entry is durable on a quorum and applied on the leader. The followers apply it soon after.
         let executed = cluster.with_leader(|leader| Ok(leader.execute(GROUP, line.as_bytes()).wait()?))?;
         let answer = String::from_utf8(executed.answer.ok_or("no answer")?)?;
         assert!(answer.ends_with(&format!(" is: {line}")), "{answer}");

@@ -1,7 +1,7 @@
-//! Leader election as a service: the group's leader is the master of some work, and its epoch is the master's token.
+//! Leader election as a service: the group's leader acts as an application's master, with its epoch as fencing token.
 //!
-//! A master works only while its term lasts. But it may be held up after it has checked, and act too late. So the storage it
-//! works on takes the token with each piece of work, and refuses one that is older than the newest it has seen.
+//! A master checks that it still leads before each write, but it may stall between the check and the write. So each
+//! write carries the token, and the storage rejects any token older than the newest it has seen.
 //!
 //! `cargo run -p synod --example election`
 
@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use cluster::{Cluster, GROUP, PATIENCE, PAUSE};
 use synod::{Consistency, Entries, Epoch, Event, Handle, NodeId, Options, ProposeError, Proposer};
 
-/// The node that was told, the leader, and its epoch.
+/// A leader change: the node that reported it, the new leader, and the leader's epoch.
 type Told = (NodeId, NodeId, Epoch);
 
-/// What the masters work on. It does not know who leads, but it compares tokens.
+/// The external resource that the masters write to. It does not know the leader; it only compares fencing tokens.
 #[derive(Default)]
 struct Storage {
     newest: u64,
@@ -37,7 +37,7 @@ impl Storage {
 /// A node's term as the master.
 struct Term {
     node: Handle,
-    /// Tied to the epoch: what it proposes is committed in this term or never.
+    /// Bound to the epoch: its proposals commit in this term or never.
     journal: Proposer,
 }
 
@@ -46,14 +46,14 @@ impl Term {
         self.journal.epoch()
     }
 
-    /// Whether this node still leads, in the same epoch. The first call asks the other nodes, and gets a lease from them.
-    /// From then on the lease answers, which costs no message, as long as this is called now and then.
+    /// Whether this node still leads in the same epoch. The first call contacts a quorum and obtains a lease. While
+    /// calls keep coming, the lease is renewed and serves them without a round trip.
     fn lasts(&self) -> bool {
         let point = self.node.read_index(GROUP, Consistency::Linearizable, PATIENCE).wait();
         point.is_ok_and(|point| point.epoch == Some(self.token()))
     }
 
-    /// Records a piece of work in the log, and does it.
+    /// Records a piece of work in the log, then writes to the storage.
     fn work(&mut self, storage: &mut Storage) -> Result<(), Box<dyn Error>> {
         if !self.lasts() {
             return Err("the term is over".into());
@@ -63,9 +63,9 @@ impl Term {
     }
 }
 
-/// Lets the elected node work as the master, until a listener has reported it.
+/// Runs the current leader as the master, then waits until an event listener has reported that leader.
 fn serve(cluster: &Cluster, storage: &mut Storage, told: &Receiver<Told>) -> Result<Term, Box<dyn Error>> {
-    // A term may end at any time, even this early. Then another one begins.
+    // A term may end at any time, even this early. In that case, retry with the next leader.
     let term = cluster.with_leader(|node| {
         let mut term = Term { journal: node.proposer(GROUP)?, node: node.clone() };
         (1..=3).try_for_each(|_| term.work(storage))?;
@@ -84,12 +84,12 @@ fn serve(cluster: &Cluster, storage: &mut Storage, told: &Receiver<Told>) -> Res
     Ok(term)
 }
 
-/// Three masters, one after the other.
+/// Elects three masters in turn, and checks that the deposed ones are fenced off.
 pub fn main() -> Result<(), Box<dyn Error>> {
     let (tell, told) = channel();
     let options = move |node| {
         let tell = tell.clone();
-        // It runs on the shards' threads, so it only passes on what it hears.
+        // The listener runs on the shard threads and must not block, so it only forwards the event.
         let listener = move |event: &Event| {
             if let Event::LeaderChanged { leader: Some(leader), epoch: Some(epoch), .. } = event {
                 let _ = tell.send((node, *leader, *epoch));
@@ -105,7 +105,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     println!("node {} hands over to node {next}", first.node.node());
     let end = Instant::now() + PATIENCE;
     while first.lasts() && Instant::now() < end {
-        // The handoff may be refused, for instance while the two nodes are not connected.
+        // The leadership transfer may fail, for example while the two nodes are not connected.
         if first.node.transfer(GROUP, next, Duration::from_secs(5)).wait().is_err() {
             std::thread::sleep(PAUSE);
         }
@@ -113,7 +113,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
 
     let second = serve(&cluster, &mut storage, &told)?;
     assert!(second.token() > first.token());
-    // The first master is late: both the group and the storage refuse its work.
+    // The first master is deposed: both the group and the storage reject its writes.
     let late = first.journal.propose(Entries::one(b"late")?).wait();
     assert!(matches!(late, Err(ProposeError::Rejected(_))), "{late:?}");
     assert!(!first.lasts() && storage.write(first.token()).is_err());

@@ -1,4 +1,4 @@
-//! A replicated map: put, delete, compare-and-set by version, fresh and stale reads, checkpoints, and a node that comes back.
+//! A replicated map: put, delete, compare-and-set, linearizable and stale reads, checkpoints, and a node restart.
 //!
 //! `cargo run -p synod --example kv`
 
@@ -13,27 +13,27 @@ use cluster::{Cluster, GROUP, PATIENCE};
 use serde::{Deserialize, Serialize};
 use synod::{Checkpoint, CommittedBatch, Consistency, Entries, Handle, MachineError, Options, StateMachine};
 
-/// An entry of the log: a put, or a delete if there is no value.
+/// A log entry: a put, or a delete if `value` is `None`.
 #[derive(Serialize, Deserialize)]
 struct Change {
     key: String,
     value: Option<String>,
-    /// The change is refused unless the key has this version; 0 means that the key must not exist.
+    /// If set, the change is rejected unless the key has this version. 0 means that the key must not exist.
     expected: Option<u64>,
 }
 
-/// The version, which is the index of the entry that wrote it, and the value.
+/// A version (the index of the entry that wrote the value) and the value.
 type Versioned = (u64, String);
 
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 struct Map {
     values: BTreeMap<String, Versioned>,
-    /// Whether each of the last thousand changes was made or refused, by index, for the clients that proposed them.
+    /// Whether each of the last 1,000 changes succeeded, by log index. Clients look up their results here.
     outcomes: BTreeMap<u64, bool>,
 }
 
 impl Map {
-    /// Returns false if the change is refused.
+    /// Returns false if the change is rejected.
     fn change(&mut self, index: u64, change: Change) -> bool {
         let version = self.values.get(&change.key).map_or(0, |(version, _)| *version);
         if change.expected.is_some_and(|expected| expected != version) {
@@ -54,8 +54,7 @@ impl StateMachine for Map {
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
         for (index, entry) in (batch.first_index..).zip(batch.entries.iter()) {
-            // An error would stop the node. An entry that is not a valid change is invalid on all nodes, so it is refused
-            // instead.
+            // Returning an error would stop the node. An invalid entry is invalid on every node, so reject it instead.
             let made = toml::from_slice(entry).is_ok_and(|change| self.change(index, change));
             self.outcomes.insert(index, made);
             self.outcomes.remove(&index.saturating_sub(1000));
@@ -67,8 +66,8 @@ impl StateMachine for Map {
         true
     }
 
-    /// All bytes at once, which is good enough for a small map. A large one would return a view of itself, which another
-    /// thread writes.
+    /// Serializes the whole map at once, which is fine for a small one. A large state machine should return an
+    /// immutable view, which Synod writes on another thread.
     fn checkpoint(&mut self) -> Result<Box<dyn Checkpoint>, MachineError> {
         Ok(Box::new(toml::to_string(self)?.into_bytes()))
     }
@@ -79,7 +78,7 @@ impl StateMachine for Map {
     }
 }
 
-/// Writes in a session: a change takes effect once, even if it is proposed again because its outcome was unknown.
+/// Writes in a session, so a change takes effect only once even if it is retried after an unknown outcome.
 struct Client {
     cluster: Cluster,
     session: u64,
@@ -87,7 +86,7 @@ struct Client {
 }
 
 impl Client {
-    /// Returns the version of what it wrote, or `None` if the change is refused.
+    /// Returns the key's new version, or `None` if the change is rejected.
     fn change(&mut self, key: &str, value: Option<&str>, expected: Option<u64>) -> Result<Option<u64>, Box<dyn Error>> {
         let change = Change { key: key.into(), value: value.map(Into::into), expected };
         let entries = Entries::one(toml::to_string(&change)?.as_bytes())?;
@@ -107,7 +106,7 @@ fn get(node: &Handle, consistency: Consistency, key: &str) -> Result<Option<Vers
     Ok(node.query(GROUP, consistency, PATIENCE, move |map: &Map| map.values.get(&key).cloned()).wait()?)
 }
 
-/// Writes and reads, and stops a node in between.
+/// Writes and reads the map, then restarts a node.
 pub fn main() -> Result<(), Box<dyn Error>> {
     let options =
         |_node| Options { machines: Some(Arc::new(|_group| Ok(Some(Box::new(Map::default()))))), ..Options::default() };
@@ -123,15 +122,15 @@ pub fn main() -> Result<(), Box<dyn Error>> {
 
     let leader = client.cluster.leader()?;
     let follower = client.cluster.handles().find(|node| node.node() != leader.node()).ok_or("no follower")?;
-    // This answers at once with what the node has, which may be stale.
+    // A stale read returns the follower's local state immediately.
     let stale = get(&follower, Consistency::Stale, "colour")?;
-    // This asks the leader up to which index the node must have applied, so that it sees everything acknowledged before.
+    // A linearizable read gets a read index from the leader and waits until the follower has applied up to it.
     let newest = get(&follower, Consistency::Linearizable, "colour")?;
     assert_eq!(newest, green.map(|version| (version, "green".into())));
     assert!(stale <= newest && get(&follower, Consistency::Linearizable, "shape")?.is_none());
     println!("node {} had {stale:?}, then {newest:?}", follower.node());
 
-    // When the node comes back it starts from its checkpoint, and needs the log only from there on.
+    // The restarted node restores its checkpoint, and replays only the log after it.
     let covered = leader.checkpoint(GROUP).wait()?;
     client.cluster.stop_node(leader.node());
     for number in 1..=10 {

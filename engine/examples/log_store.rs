@@ -1,4 +1,4 @@
-//! A custom log store that wraps the system's: it counts what is written, and could just as well copy, delay or fail it.
+//! A custom log store that wraps the built-in one to count the bytes written. It could also copy, delay or fail writes.
 //!
 //! `cargo run -p synod --example log_store`
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 use synod::log_store::{Disk, DiskDone, DiskError, DiskOp, LogPlace, LogStore, SegmentSource};
 use synod::{Config, DiskBackend, Member, Node, Options, new_cluster_id};
 
-/// The system's files, and how many bytes were written to them.
+/// The built-in file store, plus a count of the bytes written.
 #[derive(Default)]
 struct Counted {
     bytes: Arc<AtomicU64>,
@@ -58,7 +58,7 @@ impl Disk for CountedDisk {
     }
 }
 
-/// Runs a cluster of one node; with more nodes only `members` differs.
+/// Runs a single-node cluster. A larger cluster differs only in `members`.
 pub fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = std::env::temp_dir().join(format!("synod-example-log-store-{}", std::process::id()));
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;

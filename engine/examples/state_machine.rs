@@ -1,4 +1,4 @@
-//! A replicated counter: a state machine that runs on the shard of its group.
+//! A replicated counter: a state machine that runs on its group's shard thread.
 //!
 //! `cargo run -p synod --example state_machine`
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use synod::{CommittedBatch, Config, Member, Node, Options, StateMachine, new_cluster_id};
 
-/// Adds up the numbers in the entries. It lives in memory, so after a restart it gets the whole log again.
+/// Sums the numbers in the entries. The state is in memory only, so the whole log is replayed after a restart.
 struct Counter(Arc<AtomicU64>);
 
 impl StateMachine for Counter {
@@ -19,8 +19,8 @@ impl StateMachine for Counter {
 
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), Box<dyn Error + Send + Sync>> {
         for entry in batch.entries.iter() {
-            // An entry that is not a number adds nothing, on any node. It must not be an error: that would stop every node,
-            // and again at each start, because the entry stays in the log.
+            // Every node skips an entry that is not a number. Returning an error would stop every node, and again after
+            // each restart, because the entry stays in the log.
             let number = std::str::from_utf8(entry).ok().and_then(|text| text.parse().ok());
             self.0.fetch_add(number.unwrap_or(0), Ordering::SeqCst);
         }
@@ -28,7 +28,7 @@ impl StateMachine for Counter {
     }
 }
 
-/// Runs a cluster of one node; with more nodes only `members` differs.
+/// Runs a single-node cluster. A larger cluster differs only in `members`.
 pub fn main() -> Result<(), Box<dyn Error>> {
     let dir = std::env::temp_dir().join(format!("synod-example-machine-{}", std::process::id()));
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
@@ -42,10 +42,10 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     log.wait_leader(1, Duration::from_secs(10)).ok_or("no leader")?;
 
     for number in 1..=10 {
-        // `Ok` means committed on a quorum, and applied here.
+        // `Ok` means that the entry is committed by a quorum and applied on this node.
         log.propose(1, number.to_string().as_bytes()).wait()?;
     }
-    // Anyone who can reach the node can propose anything.
+    // Any client that reaches the node can propose arbitrary bytes, so the state machine must tolerate them.
     log.propose(1, b"eleven").wait()?;
     println!("the sum of 1 to 10 is {}", total.load(Ordering::SeqCst));
     assert_eq!(total.load(Ordering::SeqCst), 55);

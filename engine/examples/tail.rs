@@ -1,4 +1,4 @@
-//! A database that tails its log: it proposes entries, and reads the committed ones back in order.
+//! Tails the log: proposes entries, then subscribes to read the committed entries in order.
 //!
 //! `cargo run -p synod --example tail`
 
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use synod::{Config, Member, Node, Options, new_cluster_id};
 
-/// Runs a cluster of one node; with more nodes only `members` differs.
+/// Runs a single-node cluster. A larger cluster differs only in `members`.
 pub fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = std::env::temp_dir().join(format!("synod-example-tail-{}", std::process::id()));
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;

@@ -1,4 +1,4 @@
-//! Three nodes of one cluster in this process, for the examples. In production each is a process on its own machine.
+//! A three-node cluster in one process, shared by the examples. In production, each node runs on its own host.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use synod::{Config, GroupId, Handle, Member, Node, NodeId, Options, new_cluster_id};
 
-/// The only group that there is by default.
+/// The only group in the default config.
 pub(crate) const GROUP: GroupId = 1;
-/// How long anything may take before an example gives up.
+/// The timeout for every operation in the examples.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
-/// How long to pause before checking a condition again.
+/// The delay between retries.
 pub(crate) const PAUSE: Duration = Duration::from_millis(5);
 
 pub(crate) struct Cluster {
@@ -23,7 +23,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a new cluster and starts its nodes 1, 2 and 3, each with the options that `options` returns for it.
+    /// Creates a cluster and starts nodes 1, 2 and 3. `options` returns each node's options.
     pub(crate) fn start(name: &str, options: impl Fn(NodeId) -> Options + 'static) -> Result<Self, Box<dyn Error>> {
         let dir = std::env::temp_dir().join(format!("synod-example-{name}-{}", std::process::id()));
         let (configs, nodes) = (BTreeMap::new(), BTreeMap::new());
@@ -33,7 +33,7 @@ impl Cluster {
         for node in 1..=3 {
             let dir = cluster.dir.join(format!("node-{node}"));
             let mut config = Config::new(id, node, dir, members.clone());
-            // Log segments are zeroed before they are used; little is written here.
+            // WAL segments are zero-filled before use. The examples write little, so keep the segments small.
             (config.segment_mib, config.spare_segments) = (4, 0);
             Node::init(&config)?;
             cluster.configs.insert(node, config);
@@ -54,7 +54,7 @@ impl Cluster {
         }
     }
 
-    /// Stops all nodes and removes their directories.
+    /// Stops all nodes and removes their data directories.
     pub(crate) fn shutdown(mut self) -> Result<(), Box<dyn Error>> {
         (1..=3).for_each(|node| self.stop_node(node));
         Ok(std::fs::remove_dir_all(self.dir)?)
@@ -65,7 +65,7 @@ impl Cluster {
         self.nodes.values().map(Node::handle)
     }
 
-    /// The node that leads the group and takes proposals for it, once there is one.
+    /// Waits until the group has a leader that accepts proposals, and returns its handle.
     pub(crate) fn leader(&self) -> Result<Handle, Box<dyn Error>> {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
@@ -78,8 +78,8 @@ impl Cluster {
         Err("no node leads".into())
     }
 
-    /// Tries something with the current leader until it succeeds, since leadership may be lost at any time. An attempt that
-    /// fails may have taken effect all the same, so it must be safe to repeat.
+    /// Retries `attempt` on the current leader until it succeeds, since leadership may change at any time. A failed
+    /// attempt may still have taken effect, so `attempt` must be idempotent.
     pub(crate) fn with_leader<T>(
         &self,
         mut attempt: impl FnMut(&Handle) -> Result<T, Box<dyn Error>>,
@@ -94,11 +94,11 @@ impl Cluster {
     }
 }
 
-/// Addresses on the cluster's own loopback host, so that no one else gets the port of a node that is down.
+/// Picks ports on a loopback address derived from the cluster id, so that nothing else takes a stopped node's port.
 fn members(cluster: u128) -> Result<Vec<Member>, Box<dyn Error>> {
     let [.., a, b, c] = cluster.to_be_bytes();
     let listen = |_| TcpListener::bind((Ipv4Addr::new(127, a, b, c), 0));
-    // All ports are chosen before the first is released.
+    // Keep all listeners open until the last is bound, so that the ports differ.
     let listeners = (1..=3).map(listen).collect::<Result<Vec<_>, _>>()?;
     let member = |(listener, node): (&TcpListener, NodeId)| Ok(Member { node, address: listener.local_addr()? });
     listeners.iter().zip(1..).map(member).collect()

@@ -1,17 +1,18 @@
-//! Checkpoints: a frozen view of the database, copied by SQLite's online backup while the machine goes on.
+//! Checkpoints: a read snapshot of the database, copied by SQLite's online backup while entries are still applied.
 //!
 //! | Offset | Bytes | Field | |
 //! |---:|---:|---|---|
 //! | 0 | 8 | magic | `SYNODSQL` |
-//! | 8 | 8 | version | 1; another one is refused |
-//! | 16 | 8 | index | the last entry whose effect it has |
-//! | 24 | 8 | bytes | of the database |
-//! | 32 | bytes | database | a file of SQLite |
+//! | 8 | 8 | version | 1; any other is rejected |
+//! | 16 | 8 | index | the last applied entry |
+//! | 24 | 8 | bytes | the size of the database |
+//! | 32 | bytes | database | an SQLite file |
 //!
-//! All integers are little-endian. The checksums are Synod's: it never restores anything that differs from what was written.
+//! All integers are little-endian. The format needs no checksum: Synod verifies its own before it restores a
+//! checkpoint.
 //!
-//! Invariants: the view has what the machine had applied when it was taken, whatever is committed meanwhile; the machine's
-//! database is replaced in one transaction, so that a crash leaves the old one or the new one, and readers go on.
+//! Invariants: a view holds the state at the time it was opened, regardless of later commits. A restore replaces the
+//! database in one transaction, so a crash leaves either the old or the new one, and open readers are unaffected.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -26,15 +27,12 @@ use crate::database;
 const MAGIC: &[u8; 8] = b"SYNODSQL";
 const VERSION: u64 = 1;
 const HEAD_BYTES: usize = 32;
-/// What temporary files are called.
+/// The name prefix of temporary files.
 const PREFIX: &str = "checkpoint-";
-/// Pages copied at a time.
+/// Pages copied per backup step.
 const PAGES: i32 = 1024;
 
-/// Removes copies that a crash left behind.
-///
-/// # Errors
-/// Those of the system.
+/// Removes temporary files left by a crash.
 pub(crate) fn tidy(dir: &Path) -> io::Result<()> {
     let files = match std::fs::read_dir(dir) {
         Ok(files) => files,
@@ -54,22 +52,19 @@ fn temporary(dir: &Path) -> io::Result<tempfile::NamedTempFile> {
     tempfile::Builder::new().prefix(PREFIX).tempfile_in(dir)
 }
 
-/// The database in the state it had when this was opened.
+/// A read snapshot of the database.
 pub(crate) struct View {
-    /// With an open read transaction.
+    /// Holds an open read transaction.
     connection: Connection,
     dir: PathBuf,
     index: u64,
 }
 
 impl View {
-    /// Opens a view that includes everything up to `index`. It costs one connection, no matter how large the database is.
-    ///
-    /// # Errors
-    /// Those of SQLite.
+    /// Opens a snapshot at the applied index `index`. It costs one connection, regardless of the database's size.
     pub(crate) fn open(dir: &Path, index: u64) -> Result<Self, MachineError> {
         let connection = database::open_reader(&database::file_in(dir))?;
-        // The first read fixes what the transaction sees.
+        // The first read establishes the transaction's snapshot.
         connection.execute_batch("BEGIN")?;
         let applied = database::applied(&connection)?;
         if applied != index {
@@ -78,11 +73,12 @@ impl View {
         Ok(Self { connection, dir: dir.to_owned(), index })
     }
 
-    /// Copies what the view sees, and releases it: while it is held, SQLite's write-ahead log cannot start over.
+    /// Copies the snapshot to a file and releases it, because SQLite cannot reset its WAL while a snapshot is open.
     fn copy(self) -> io::Result<tempfile::NamedTempFile> {
         let copy = temporary(&self.dir)?;
         let mut to = Connection::open(copy.path()).map_err(io::Error::other)?;
-        // If a crash interrupts the copy, it is removed. It is a single file, without a write-ahead log next to it.
+        // The copy needs no journal or sync: after a crash it is deleted. It must end up as a single file, without a
+        // WAL.
         let lone = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF";
         to.execute_batch(lone).map_err(io::Error::other)?;
         copy_pages(&self.connection, &mut to).map_err(io::Error::other)?;
@@ -99,7 +95,7 @@ impl Checkpoint for View {
     fn write(self: Box<Self>, out: &mut dyn Write) -> io::Result<()> {
         let index = self.index;
         let copy = self.copy()?;
-        // Open it by name: a second handle on the same open file would start reading where SQLite's ended.
+        // Reopen by path to get a new file offset.
         let mut file = File::open(copy.path())?;
         let bytes = file.metadata()?.len();
         let mut head = Vec::with_capacity(HEAD_BYTES);
@@ -117,7 +113,7 @@ fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {
         match backup.step(PAGES)? {
             StepResult::Done => return Ok(()),
             StepResult::More => {}
-            // No one else uses these two connections.
+            // This process has no other user of these two connections, so there is no point in retrying.
             step => {
                 return Err(rusqlite::Error::SqliteFailure(
                     rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY),
@@ -128,10 +124,7 @@ fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {
     }
 }
 
-/// Receives a checkpoint into a file next to the database, and checks that it is valid.
-///
-/// # Errors
-/// What is wrong with it, or with the disk.
+/// Streams a checkpoint into a temporary file next to the database, and validates it.
 pub(crate) fn receive(dir: &Path, index: u64, input: &mut dyn Read) -> Result<tempfile::NamedTempFile, MachineError> {
     let mut head = [0; HEAD_BYTES];
     input.read_exact(&mut head)?;
@@ -164,13 +157,10 @@ fn open_received(path: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX)
 }
 
-/// Replaces a database with the received one, in a single transaction that is durable when this returns.
-///
-/// # Errors
-/// Those of SQLite.
+/// Replaces the database with the received one, in a single transaction that is durable on return.
 pub(crate) fn install(received: &tempfile::NamedTempFile, into: &mut Connection) -> Result<(), MachineError> {
     let from = open_received(received.path())?;
-    // The cache must not hold any statement, because they belong to the old database.
+    // Cached statements were compiled against the old schema.
     into.flush_prepared_statement_cache();
     Ok(copy_pages(&from, into)?)
 }

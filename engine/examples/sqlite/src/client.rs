@@ -1,4 +1,4 @@
-//! A replicated database as its users see it, at one node.
+//! The client API of the replicated database on one node.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,64 +11,64 @@ use crate::content::Content;
 use crate::database::{self, Outcome};
 use crate::statement::{Statement, Transaction, Value};
 
-/// The most rows that a query returns.
+/// The maximum number of rows that a query returns.
 const ROWS_MAX: usize = 100_000;
-/// How often a running query checks the time, in SQLite instructions.
+/// The number of SQLite instructions between a query's timeout checks.
 const LOOK_OPS: i32 = 10_000;
 
-/// Why the outcome of a transaction is not known here.
+/// Why a transaction's outcome is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecuteError {
-    /// The log says so. The transaction may be repeated under its id, at any node.
+    /// The submission failed. The transaction may be retried with the same request id, at any node.
     #[error(transparent)]
     Submit(#[from] SubmitError),
-    /// It was committed, and took effect once, but its outcome cannot be read here now. Ask for it by its index.
+    /// The transaction was committed, but this node cannot read its outcome now. Retry with [`Database::outcome`].
     #[error("it was committed at index {index}, but its outcome cannot be read: {error}")]
     Unread {
-        /// The index.
+        /// The transaction's log index.
         index: u64,
-        /// Why.
+        /// Why the read failed.
         error: QueryError,
     },
-    /// It was committed so long ago that its outcome is forgotten.
+    /// The transaction was committed, but so long ago that its outcome has been deleted.
     #[error("it was committed at index {0}, so long ago that its outcome is forgotten: look at what it was to change")]
     Forgotten(u64),
 }
 
-/// Why a query has no answer.
+/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// This node has not applied what the read must see.
+    /// This node could not provide the requested consistency.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The error comes from SQLite.
+    /// SQLite returned an error.
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
-    /// The statement would write.
+    /// The statement is not read-only.
     #[error("a query must not write: execute it as a transaction")]
     Writes,
-    /// It finds too many rows.
+    /// The query returned too many rows.
     #[error("the query finds more than 100000 rows: ask for them in parts (LIMIT)")]
     TooMany,
-    /// It takes too long.
+    /// The query timed out.
     #[error("the query took longer than it may")]
     TimedOut,
 }
 
-/// What a query found.
+/// The result of a query.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Rows {
-    /// The columns' names.
+    /// The column names.
     pub columns: Vec<String>,
     /// The rows.
     pub rows: Vec<Vec<Value>>,
 }
 
-/// A replicated database, at one node.
+/// One node's handle to the replicated database.
 ///
-/// Writes go through the log of a group, from any node, under a request id: if they are repeated after an unknown
-/// outcome, they take effect once. Reads run on the caller's thread, on their own connections, so they never block the shard;
-/// before each read the group confirms that this node has applied what the read must see.
+/// Writes go through the group's log, from any node. Each has a request id, so a retry after an unknown outcome takes
+/// effect only once. A read first waits until this node has applied up to the read index. It then runs on the caller's
+/// thread with its own connection, so it never blocks the shard.
 #[derive(Clone)]
 pub struct Database {
     handle: Handle,
@@ -78,18 +78,18 @@ pub struct Database {
 }
 
 impl Database {
-    /// The database that the machine of `group` keeps in `dir`. Each request may take up to `timeout`.
+    /// Creates a handle to the database that `group`'s state machine keeps in `dir`. `timeout` applies to each request.
     pub fn new(handle: Handle, group: GroupId, dir: &Path, timeout: Duration) -> Self {
         Self { handle, group, path: database::file_in(dir), timeout }
     }
 
-    /// Carries out a transaction on all nodes, once, and returns its outcome. This includes a refusal by SQLite, which is an
-    /// outcome like any other.
+    /// Executes a transaction exactly once on all nodes, and returns its outcome. A rejection by SQLite is also an
+    /// outcome.
     ///
     /// # Errors
-    /// When the outcome is not known here.
+    /// If the outcome is unavailable on this node.
     pub fn execute(&self, id: RequestId, transaction: &Transaction) -> Result<Outcome, ExecuteError> {
-        // Outcomes are in the database, not in answers, so that they outlive a restart.
+        // Outcomes are stored in the database rather than returned as responses, so that they survive a restart.
         match self.handle.submit_once(self.group, id, &transaction.encode(), self.timeout).wait() {
             Ok(Executed { committed, .. }) | Err(SubmitError::AnswerLost(Some(committed))) => {
                 self.outcome(committed.first_index)
@@ -98,10 +98,10 @@ impl Database {
         }
     }
 
-    /// The outcome of the entry with this index.
+    /// Returns the outcome of the entry at `index`.
     ///
     /// # Errors
-    /// When this node does not get that far in time, or the outcome is forgotten.
+    /// If this node does not apply the entry in time, or the outcome has been deleted.
     pub fn outcome(&self, index: u64) -> Result<Outcome, ExecuteError> {
         let read = || -> Result<Option<Outcome>, QueryError> {
             let connection = self.reader(Consistency::AtLeast(index))?;
@@ -114,7 +114,7 @@ impl Database {
     /// Runs a query on this node's database.
     ///
     /// # Errors
-    /// When the node has not applied what the read must see, or the query fails.
+    /// If this node cannot provide `consistency`, or the query fails.
     pub fn query(&self, statement: &Statement, consistency: Consistency) -> Result<Rows, QueryError> {
         let connection = self.reader(consistency)?;
         let mut prepared = connection.prepare(&statement.sql)?;
@@ -138,19 +138,19 @@ impl Database {
         Ok(Rows { columns, rows })
     }
 
-    /// A summary of what this node's database holds.
+    /// Returns a digest of this node's database.
     ///
     /// # Errors
-    /// When the node has not applied what the read must see, or the database cannot be read.
+    /// If this node cannot provide `consistency`, or the database cannot be read.
     pub fn content(&self, consistency: Consistency) -> Result<Content, QueryError> {
         Ok(Content::of(&mut self.reader(consistency)?)?)
     }
 
-    /// A connection that sees at least what the consistency requires.
+    /// Waits until the database satisfies `consistency`, then opens a read-only connection.
     fn reader(&self, consistency: Consistency) -> Result<Connection, QueryError> {
         self.handle.read_index(self.group, consistency, self.timeout).wait()?;
         let connection = database::open_reader(&self.path)?;
-        // A reader that stays open keeps SQLite's write-ahead log from starting over.
+        // Limit the reader's lifetime, because SQLite cannot reset its WAL during a read.
         let end = Instant::now() + self.timeout;
         connection.progress_handler(LOOK_OPS, Some(move || Instant::now() >= end))?;
         Ok(connection)

@@ -1,4 +1,4 @@
-//! A cluster of processes on this machine: starting, asking and killing them.
+//! A cluster of local processes: starts them, sends them requests and kills them.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -15,46 +15,46 @@ use synod::{Config, Member, Node, new_cluster_id};
 use crate::protocol::{Fresh, Reply, Request, Status};
 use crate::{Content, Outcome, Rows, Statement, Transaction};
 
-/// How long anything may take before the caller gives up.
+/// The timeout for every operation.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a cluster could not do what it was asked.
+/// Why a cluster operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A problem with the files or processes of the cluster.
+    /// An I/O error on the cluster's files or processes.
     #[error("{what}: {error}")]
     Io {
-        /// What was tried.
+        /// The operation or path.
         what: String,
-        /// The system's error.
+        /// The OS error.
         error: std::io::Error,
     },
-    /// A problem with a node's directory.
+    /// A node's data directory could not be initialized.
     #[error(transparent)]
     Start(#[from] synod::StartError),
-    /// A node is not running, or no longer.
+    /// A node is not running, or has exited.
     #[error("node {node} does not answer: {reason}")]
     Gone {
         /// The node.
         node: u64,
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// A node refuses.
+    /// A node rejected the request.
     #[error("node {node}: {text}")]
     Refused {
         /// The node.
         node: u64,
-        /// Its reason.
+        /// The node's error message.
         text: String,
     },
-    /// Something expected did not happen.
+    /// The operation timed out.
     #[error("{what} after {PATIENCE:?}: {last}")]
     TimedOut {
-        /// What was waited for.
+        /// The condition that timed out.
         what: String,
-        /// What was seen last.
+        /// The last state observed.
         last: String,
     },
 }
@@ -78,25 +78,25 @@ impl Drop for Process {
     }
 }
 
-/// Nodes that are processes on this machine. They end when this is dropped.
+/// A cluster whose nodes are child processes. Dropping it kills them.
 pub struct Cluster {
     program: PathBuf,
     dir: PathBuf,
     running: BTreeMap<u64, Process>,
-    /// The request id of the last transaction.
+    /// With `sequence`, the request id of the last transaction.
     client: u128,
     sequence: u32,
 }
 
-/// The config file of a node.
+/// The path of a node's config file.
 pub fn config_file(dir: &Path, node: u64) -> PathBuf {
     dir.join(format!("node-{node}.toml"))
 }
 
-/// Creates the files of a cluster with this many nodes in a directory. They listen on this host.
+/// Creates config files and data directories in `dir` for `nodes` nodes that listen on `host`.
 ///
 /// # Errors
-/// When they cannot be made.
+/// If the files cannot be created.
 pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError> {
     std::fs::create_dir_all(dir).map_err(io(dir.display().to_string()))?;
     let cluster = new_cluster_id();
@@ -104,26 +104,26 @@ pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError
         (1..).zip(free_addresses(host, nodes)?).map(|(node, address)| Member { node, address }).collect();
     for node in 1..=nodes {
         let mut config = Config::new(cluster, node, format!("node-{node}"), members.clone());
-        // Small values, so that a demonstration shows the log being trimmed; a real database keeps the defaults.
+        // Small limits, so that the demo gets to trim the log. A real database should keep the defaults.
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 64);
         (config.spare_segments, config.cache_mib) = (1, 4);
         let path = config_file(dir, node);
         let text = toml::to_string(&config).expect("a configuration is always TOML");
         std::fs::write(&path, text).map_err(io(path.display().to_string()))?;
-        // Read it the way a node will: with the directory next to the file.
+        // Read the config back as a node does, which resolves the data directory relative to the file.
         Node::init(&Config::read(&path).map_err(synod::StartError::from)?)?;
     }
     Ok(())
 }
 
-/// A loopback host that no other process on this machine uses for its clusters: it is derived from this process's id.
+/// A loopback address derived from the process id, so that clusters of different processes do not collide.
 pub fn own_host() -> Ipv4Addr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high.wrapping_add(1) & 0x7f, middle, low)
 }
 
-/// Free addresses, each returned only once by this process. Their ports are below the range from which the system assigns
-/// ports to connections, since one of those could occupy a node's port when the node restarts.
+/// Returns free addresses, each only once per process. The ports are below the ephemeral range, because an outgoing
+/// connection could otherwise take a node's port while the node restarts.
 fn free_addresses(host: Ipv4Addr, count: u64) -> Result<Vec<SocketAddr>, ClusterError> {
     const PORTS: Range<u64> = 10_000..32_000;
     static FIRST: OnceLock<u64> = OnceLock::new();
@@ -142,7 +142,7 @@ fn free_addresses(host: Ipv4Addr, count: u64) -> Result<Vec<SocketAddr>, Cluster
 }
 
 impl Cluster {
-    /// A cluster whose files are in `dir` ([`create`]). `program` is this package's program; no node runs yet.
+    /// Opens the cluster that [`create`] made in `dir`, without starting any node. `program` is this package's binary.
     pub fn new(program: impl Into<PathBuf>, dir: impl Into<PathBuf>) -> Self {
         Self {
             program: program.into(),
@@ -161,7 +161,7 @@ impl Cluster {
     /// Starts nodes, and waits until they are up.
     ///
     /// # Errors
-    /// When one does not start.
+    /// If a node fails to start.
     pub fn start(&mut self, nodes: &[u64]) -> Result<(), ClusterError> {
         for node in nodes {
             let log = self.dir.join(format!("node-{node}.log"));
@@ -189,20 +189,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills a node with SIGKILL: everything it had in memory is lost.
+    /// Kills a node with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the node is not running.
     pub fn kill(&mut self, node: u64) -> Result<(), ClusterError> {
         let process = self.running.remove(&node).ok_or_else(|| gone(node, "it does not run"))?;
         drop(process);
         Ok(())
     }
 
-    /// Asks a node.
+    /// Sends a request to a node, and returns the reply.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the node does not respond.
     pub fn ask(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
         let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it does not run"))?;
         let line = serde_json::to_string(request).expect("texts and numbers always have their JSON") + "\n";
@@ -224,10 +224,10 @@ impl Cluster {
         }
     }
 
-    /// The node that leads.
+    /// Waits for a leader, and returns its id.
     ///
     /// # Errors
-    /// When none does in time.
+    /// On timeout.
     pub fn leader(&mut self) -> Result<u64, ClusterError> {
         let end = Instant::now() + PATIENCE;
         while Instant::now() < end {
@@ -241,19 +241,20 @@ impl Cluster {
         Err(ClusterError::TimedOut { what: "no node leads".into(), last: format!("{:?} run", self.running()) })
     }
 
-    /// Carries out a transaction on all nodes, once, and returns its outcome. The nodes are asked in turn.
+    /// Executes a transaction exactly once on all nodes, and returns its outcome. Successive calls rotate among the
+    /// nodes.
     ///
     /// # Errors
-    /// When the outcome is not known in time.
+    /// If the outcome is still unknown at the timeout.
     pub fn execute(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
         self.sequence += 1;
         self.repeat(transaction)
     }
 
-    /// Repeats the last transaction, as a client without an answer would: it does not take effect again.
+    /// Retries the last transaction with the same request id, as after a lost response. It does not take effect again.
     ///
     /// # Errors
-    /// When the outcome is not known in time.
+    /// If the outcome is still unknown at the timeout.
     pub fn repeat(&mut self, transaction: &Transaction) -> Result<Outcome, ClusterError> {
         let node = self.running().into_iter().cycle().nth(self.sequence as usize % 6).unwrap_or(0);
         let request =
@@ -264,7 +265,7 @@ impl Cluster {
         }
     }
 
-    /// Asks a node until its answer is no longer "again".
+    /// Retries a request while the node replies [`Reply::Again`].
     fn ask_until(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -278,10 +279,10 @@ impl Cluster {
         }
     }
 
-    /// Runs a query on a node's own database.
+    /// Runs a query on a node's local database.
     ///
     /// # Errors
-    /// When it fails, or the node does not get that far in time.
+    /// If the query fails, or the node does not catch up in time.
     pub fn query(&mut self, node: u64, statement: &Statement, fresh: Fresh) -> Result<Rows, ClusterError> {
         match self.ask_until(node, &Request::Query { statement: statement.clone(), fresh })? {
             Reply::Rows(rows) => Ok(rows),
@@ -289,10 +290,10 @@ impl Cluster {
         }
     }
 
-    /// A summary of what a node's database holds.
+    /// Returns a digest of a node's database.
     ///
     /// # Errors
-    /// When the node does not get that far in time.
+    /// If the node does not catch up in time.
     pub fn content(&mut self, node: u64, fresh: Fresh) -> Result<Content, ClusterError> {
         match self.ask_until(node, &Request::Content { fresh })? {
             Reply::Content(content) => Ok(content),
@@ -303,7 +304,7 @@ impl Cluster {
     /// The status of a node.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the node does not respond.
     pub fn status(&mut self, node: u64) -> Result<Status, ClusterError> {
         match self.ask(node, &Request::Status)? {
             Reply::Status(status) => Ok(status),
@@ -311,11 +312,11 @@ impl Cluster {
         }
     }
 
-    /// Writes until these nodes' logs no longer have the entry after `index`, so that a node which has nothing newer needs a
-    /// checkpoint. `filler` provides the transactions.
+    /// Writes `filler` transactions until all running nodes have trimmed the entry after `index`, so that a node at
+    /// `index` needs a checkpoint to catch up. Returns the lowest first index of their logs.
     ///
     /// # Errors
-    /// When that does not happen in time.
+    /// On timeout.
     pub fn outrun(&mut self, index: u64, mut filler: impl FnMut(u64) -> Transaction) -> Result<u64, ClusterError> {
         let end = Instant::now() + PATIENCE;
         let mut written = 0;

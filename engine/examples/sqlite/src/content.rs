@@ -1,4 +1,4 @@
-//! A hash of everything in a database: equal databases have equal hashes, whatever their pages look like.
+//! A hash of a database's logical content, independent of its page layout.
 
 use rusqlite::Connection;
 use rusqlite::types::ValueRef;
@@ -6,25 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::database;
 
-/// A summary of a database.
+/// A digest of a database.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Content {
-    /// The last entry whose effect it has.
+    /// The index of the last applied entry.
     pub applied: u64,
-    /// Covers the schema and all rows of all tables in order, including the replication's own: 128 bits as hexadecimal
-    /// digits. It detects accidental differences, not malicious ones.
+    /// A 128-bit hash, in hex, of the schema and all rows in order, including the `synod_` tables. Not cryptographic.
     pub hash: String,
-    /// Rows in all tables.
+    /// The total number of rows in all tables.
     pub rows: u64,
 }
 
 impl Content {
-    /// The summary of a database in its current state.
+    /// Computes the digest of the database's current state.
     ///
     /// # Errors
-    /// Those of SQLite.
+    /// If SQLite fails.
     pub fn of(connection: &mut Connection) -> rusqlite::Result<Self> {
-        // A single view for all tables.
+        // Read all tables from one snapshot.
         let view = connection.transaction()?;
         let applied = database::applied(&view)?;
         let mut hash = Hash::default();
@@ -48,7 +47,7 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A query of all rows in the order of the table's key.
+/// Builds a query for all rows of `table`, in key order.
 fn select_all(view: &Connection, table: &str) -> rusqlite::Result<String> {
     let without_rowid: bool =
         view.query_row("SELECT wr FROM pragma_table_list WHERE schema = 'main' AND name = ?1", [table], |row| {
@@ -63,7 +62,7 @@ fn select_all(view: &Connection, table: &str) -> rusqlite::Result<String> {
     Ok(match ["rowid", "_rowid_", "oid"].into_iter().find(free) {
         Some(rowid) if !without_rowid => format!("SELECT {rowid}, * FROM {from} ORDER BY {rowid}"),
         _ => {
-            // The key; if columns hide every name of the rowid, all columns.
+            // Order by the primary key, or by all columns if column names shadow every alias of the rowid.
             let mut key: Vec<_> = columns.iter().filter(|(_, pk)| *pk > 0).collect();
             key.sort_by_key(|(_, pk)| *pk);
             let all: Vec<_> = columns.iter().collect();
@@ -75,7 +74,7 @@ fn select_all(view: &Connection, table: &str) -> rusqlite::Result<String> {
     })
 }
 
-/// FNV-1a of 128 bits.
+/// 128-bit FNV-1a.
 struct Hash(u128);
 
 impl Default for Hash {

@@ -1,9 +1,9 @@
-//! The database file: how it is opened, and the tables in which the replication stores its state.
+//! Opens the database file, and maintains the tables that hold the replication state.
 //!
 //! | table | holds |
 //! |---|---|
-//! | `synod_state` | the index of the last entry whose effect is in this database |
-//! | `synod_outcomes` | what became of the last [`OUTCOMES_KEPT`] entries |
+//! | `synod_state` | the index of the last applied entry |
+//! | `synod_outcomes` | the outcomes of the last [`OUTCOMES_KEPT`] entries |
 //!
 //! Both are written in the same transaction as the entries themselves, so they are equal on all nodes at the same index.
 
@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 /// How many entries' outcomes are kept.
 pub const OUTCOMES_KEPT: u64 = 4096;
-/// The longest text of an outcome.
+/// The maximum length of an outcome's error message.
 const ERROR_BYTES_MAX: usize = 1024;
-/// Identifies our files, in SQLite's header: "SYND".
+/// Identifies this program's files in SQLite's header: "SYND".
 const APPLICATION_ID: i32 = 0x5359_4e44;
-/// The same on all nodes: a checkpoint is copied page by page.
+/// Must be equal on all nodes, because a checkpoint is copied page by page.
 const PAGE_BYTES: u32 = 4096;
 
-/// Why a database cannot be used.
+/// Why a database cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
     /// An error from SQLite.
@@ -33,7 +33,7 @@ pub enum DatabaseError {
         /// The error.
         error: rusqlite::Error,
     },
-    /// An error from the system.
+    /// An I/O error.
     #[error("{path}: {error}")]
     Io {
         /// The file or directory.
@@ -41,12 +41,12 @@ pub enum DatabaseError {
         /// The error.
         error: std::io::Error,
     },
-    /// It belongs to another program.
+    /// The file belongs to another program.
     #[error("{path} is no database of this program (application id {found:#x}): name another directory")]
     Foreign {
         /// The file.
         path: PathBuf,
-        /// What its header has.
+        /// The application id in the file's header.
         found: i32,
     },
 }
@@ -54,17 +54,17 @@ pub enum DatabaseError {
 /// The outcome of an entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Its index in the log.
+    /// The entry's log index.
     pub index: u64,
-    /// How many rows it changed, including those changed by triggers and foreign keys.
+    /// The number of rows changed, including by triggers and foreign key actions.
     pub changes: u64,
-    /// Why it changed nothing: SQLite or a rule refused it.
+    /// The reason, if SQLite or a determinism rule rejected the entry. It then changed nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
 impl Outcome {
-    /// The outcome of an entry that was refused.
+    /// The outcome of a rejected entry.
     pub(crate) fn refused(index: u64, mut error: String) -> Self {
         if error.len() > ERROR_BYTES_MAX {
             let end = (0..=ERROR_BYTES_MAX).rev().find(|end| error.is_char_boundary(*end)).unwrap_or(0);
@@ -74,15 +74,12 @@ impl Outcome {
     }
 }
 
-/// The database in a directory.
+/// The path of the database file in `dir`.
 pub(crate) fn file_in(dir: &Path) -> PathBuf {
     dir.join("database.sqlite")
 }
 
-/// Opens the database in a directory for writing, and creates it if there is none.
-///
-/// # Errors
-/// When it cannot be opened or belongs to another program.
+/// Opens or creates the database in `dir` for writing. Fails if the file belongs to another program.
 pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
     let path = file_in(dir);
     let io = |error| DatabaseError::Io { path: dir.to_owned(), error };
@@ -99,11 +96,11 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
     configure(&connection).map_err(sqlite)?;
     let sync = |path: &Path| std::fs::File::open(path).and_then(|file| file.sync_all());
     if application_id == APPLICATION_ID {
-        // The last commit of a process that was killed may not be on disk yet.
+        // If the previous process was killed, its last commit may not be durable yet.
         sync(&path.with_extension("sqlite-wal")).map_err(io)?;
         return Ok(connection);
     }
-    // In one transaction: a crash leaves an empty file or a complete one.
+    // One transaction, so that a crash leaves the file either empty or fully initialized.
     let make = format!(
         "BEGIN IMMEDIATE;
          PRAGMA application_id = {APPLICATION_ID};
@@ -113,14 +110,14 @@ pub(crate) fn open_writer(dir: &Path) -> Result<Connection, DatabaseError> {
          COMMIT"
     );
     connection.execute_batch(&make).map_err(sqlite)?;
-    // The names of a new file and directory must also survive a power cut.
+    // The directory entries of the new file and directory must also survive a power cut.
     sync(dir).and_then(|()| dir.parent().filter(|parent| parent.exists()).map_or(Ok(()), sync)).map_err(io)?;
     Ok(connection)
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
-    // Each commit is synced, so `durable_index` is the last applied index. Data that SQLite sorts or may have to roll back stays
-    // in memory (`temp_store`), so no file can run out of space for it.
+    // Every commit is synced, so `durable_index` is the applied index. Sort buffers and statement journals stay in
+    // memory (`temp_store`), so they cannot run out of disk space.
     connection.execute_batch(&format!(
         "PRAGMA page_size = {PAGE_BYTES};
          PRAGMA synchronous = FULL;
@@ -139,31 +136,22 @@ fn configure(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Opens the database in a directory for reading.
-///
-/// # Errors
-/// Those of SQLite.
+/// Opens a read-only connection to the database file.
 pub(crate) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let connection = Connection::open_with_flags(path, flags)?;
     connection.execute_batch("PRAGMA query_only = ON; PRAGMA temp_store = MEMORY")?;
-    // A query must not reach other files.
+    // A query must not attach other files.
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
     Ok(connection)
 }
 
-/// The index of the last entry whose effect a database has.
-///
-/// # Errors
-/// Those of SQLite.
+/// The index of the last applied entry.
 pub(crate) fn applied(connection: &Connection) -> rusqlite::Result<u64> {
     connection.query_row("SELECT applied FROM synod_state", [], |row| row.get(0))
 }
 
-/// Records that all entries up to an index have taken effect, and forgets old outcomes.
-///
-/// # Errors
-/// Those of SQLite.
+/// Records the applied index, and deletes old outcomes.
 pub(crate) fn note_applied(connection: &Connection, index: u64) -> rusqlite::Result<()> {
     connection.prepare_cached("UPDATE synod_state SET applied = ?1")?.execute([index])?;
     let old = index.saturating_sub(OUTCOMES_KEPT);
@@ -171,20 +159,13 @@ pub(crate) fn note_applied(connection: &Connection, index: u64) -> rusqlite::Res
     Ok(())
 }
 
-/// Records the outcome of an entry.
-///
-/// # Errors
-/// Those of SQLite.
 pub(crate) fn note_outcome(connection: &Connection, outcome: &Outcome) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached("INSERT INTO synod_outcomes VALUES (?1, ?2, ?3)")?;
     insert.execute((outcome.index, outcome.changes, &outcome.error))?;
     Ok(())
 }
 
-/// The outcome of an entry, if it is still known.
-///
-/// # Errors
-/// Those of SQLite.
+/// The outcome of an entry, if it is still stored.
 pub(crate) fn outcome(connection: &Connection, index: u64) -> rusqlite::Result<Option<Outcome>> {
     let mut select = connection.prepare_cached("SELECT changes, error FROM synod_outcomes WHERE at = ?1")?;
     select.query_row([index], |row| Ok(Outcome { index, changes: row.get(0)?, error: row.get(1)? })).optional()

@@ -1,4 +1,4 @@
-//! The demonstration: three processes, one of which is killed and comes back.
+//! The demo: three node processes, one of which is killed and restarted.
 
 use std::error::Error;
 use std::fs::File;
@@ -12,20 +12,20 @@ use synod_sqlite::{Outcome, Rows, Statement, Transaction, Value};
 
 const NODES: [u64; 3] = [1, 2, 3];
 const ACCOUNTS: i64 = 10;
-/// Bytes of a row that makes the log grow.
+/// The size of the filler rows that grow the log.
 const FILLER_BYTES: usize = 96 << 10;
 
-/// What the demonstration is told.
+/// The demo's command-line arguments.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Where the nodes keep their data, which is left there; by default a temporary directory, which is not
+    /// Keep the nodes' data in this directory. By default, a temporary directory that is deleted on exit
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// SQL to execute instead of the bank: a file, or - for standard input. A statement ends with a line that ends in ";"
-    /// (a CREATE TRIGGER with one that ends in "END;")
+    /// SQL to execute instead of the bank workload: a file, or - for standard input. A statement ends at a line that
+    /// ends in ";" (for CREATE TRIGGER, in "END;")
     #[arg(long, value_name = "FILE")]
     sql: Option<PathBuf>,
-    /// Transfers between the bank's accounts
+    /// Number of transfers between the bank's accounts
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     transfers: u32,
     /// Which node to kill
@@ -35,15 +35,14 @@ pub(crate) struct Arguments {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Victim {
-    /// One that does not lead
+    /// A follower
     Follower,
-    /// The one that leads: another takes over
+    /// The leader, which causes a failover
     Leader,
-    /// None: it ends after the SQL
+    /// No node: exit after the SQL
     None,
 }
 
-/// Runs the demonstration.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     let temporary;
     let dir = match &arguments.dir {
@@ -97,7 +96,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     compare(&mut cluster)
 }
 
-/// Executes a transaction with a single statement, and shows its outcome.
+/// Executes a single-statement transaction, and prints its outcome.
 fn show(cluster: &mut Cluster, sql: &str) -> Result<Outcome, Box<dyn Error>> {
     let outcome = cluster.execute(&Transaction::one(sql, []))?;
     let Outcome { index, changes, error } = &outcome;
@@ -123,7 +122,7 @@ fn bank(cluster: &mut Cluster, transfers: u32) -> Result<(), Box<dyn Error>> {
         cluster.execute(&Transaction::one(sql, [id.into(), format!("owner {id}").as_str().into()]))?;
     }
     let (mut made, mut refused) = (0, 0);
-    // The numbers are drawn here, not in the statement, because all nodes must use the same ones.
+    // Generate random numbers here rather than in SQL, because all nodes must use the same values.
     let mut draw = 1u64;
     let mut next = |below: i64| {
         draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -131,7 +130,7 @@ fn bank(cluster: &mut Cluster, transfers: u32) -> Result<(), Box<dyn Error>> {
     };
     for _ in 0..transfers {
         let (payer, payee, amount) = (next(ACCOUNTS) + 1, next(ACCOUNTS) + 1, next(60) + 1);
-        // Both accounts and the note, or none of them.
+        // The debit, the credit and the transfer record commit atomically.
         let change = "UPDATE account SET balance = balance + ?2 WHERE id = ?1";
         let note = "INSERT INTO transfer (payer, payee, amount) VALUES (?1, ?2, ?3)";
         let transaction = Transaction {
@@ -156,7 +155,7 @@ fn bank(cluster: &mut Cluster, transfers: u32) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Executes the statements in a text; reads go to each node in turn.
+/// Executes the statements in `input`. Queries rotate among the nodes.
 fn script(cluster: &mut Cluster, input: impl BufRead) -> Result<(), Box<dyn Error>> {
     let mut sql = String::new();
     let mut turn = 0;
@@ -212,12 +211,12 @@ fn print(rows: &Rows) {
     }
 }
 
-/// Shows that all databases are equal.
+/// Prints each node's digest, and fails unless all are equal.
 fn compare(cluster: &mut Cluster) -> Result<(), Box<dyn Error>> {
     let nodes = cluster.running();
     let mut contents = Vec::new();
     for node in nodes {
-        // Everything that was acknowledged: nothing is being written, so all nodes are at the same index.
+        // No writes are in flight, so linearizable reads see the same index on all nodes.
         let content = cluster.content(node, Fresh::Linearizable)?;
         println!("  node {node}: index {}, {} rows, hash {}", content.applied, content.rows, content.hash);
         contents.push(content);

@@ -1,20 +1,19 @@
-//! SQLite, replicated by Synod: how a database embeds it.
+//! SQLite, replicated by Synod: an example of embedding Synod in a database.
 //!
-//! Each entry of a group's log is a [`Transaction`] of SQL statements. [`SqliteMachine`] carries it out on every node, so all
-//! nodes have the same database. [`Database`] is the user's interface at a node: writes, each taking effect
-//! once, with their outcome, and reads as fresh as they need to be. [`cluster`] runs nodes as separate processes, for the
-//! program's demonstration and the tests.
+//! Each log entry is a [`Transaction`] of SQL statements. [`SqliteMachine`] applies it on every node, so all nodes have
+//! the same database. [`Database`] is the client API on a node: exactly-once writes that return their outcome, and
+//! reads at a chosen consistency level. [`cluster`] runs nodes as separate processes, for the demo and the tests.
 //!
-//! # Parts
-//! `statement` defines what an entry says, and `rules` what it may do. `database` is the file, `machine` applies entries to
-//! it, `checkpoint` copies and replaces it, and `content` compares it. `client` writes and reads.
-//! `protocol` and `serve` make a node a process, which `cluster` starts, asks and kills; `sessions` serves its earlier
+//! # Modules
+//! `statement` defines the entry format, and `rules` rejects nondeterministic SQL. `database` opens the file, `machine`
+//! applies entries to it, `checkpoint` copies and restores it, and `content` hashes it. `client` writes and reads.
+//! `protocol` and `serve` run a node as a process, which `cluster` starts, calls and kills. `sessions` serves legacy
 //! clients.
 //!
 //! # Invariants
-//! - A refusal by SQLite is an outcome, and the same on every node; an error that is specific to one node stops that node.
-//! - The index of the last entry is written in the same transaction as its effects.
-//! - Anything that may differ between nodes (random numbers, the time, pragmas, statistics) is refused.
+//! - If SQLite rejects a statement, that is the entry's outcome on every node. A node-local error stops that node.
+//! - The applied index is written in the same transaction as the entry's effects.
+//! - Anything that may differ between nodes (random numbers, the time, pragmas, statistics) is rejected.
 
 mod checkpoint;
 mod client;

@@ -1,8 +1,8 @@
-//! The state machine: a group's entries, carried out in SQLite.
+//! The state machine: applies a group's entries to SQLite.
 //!
-//! Invariants: an entry takes effect as a whole or not at all, and the index advances either way, in the same transaction;
-//! the outcome of an entry depends only on the entry and the database, not on the batch that it is in; an error of this node
-//! alone stops the node, and never counts as an outcome.
+//! Invariants: an entry is atomic, and the applied index advances in the same transaction even if the entry is
+//! rejected. An outcome depends only on the entry and the database, not on batching. A node-local error stops the node,
+//! and is never recorded as an outcome.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -15,9 +15,9 @@ use crate::database::{self, DatabaseError, Outcome};
 use crate::rules::{Guard, Ruled};
 use crate::statement::Transaction;
 
-/// A database that is written by a group's log.
+/// An SQLite database as a Synod state machine.
 ///
-/// It belongs on an apply thread: each commit waits for the disk, and a statement may take long.
+/// Run it on an apply thread: each commit waits for the disk, and a statement may be slow.
 pub struct SqliteMachine {
     connection: Connection,
     guard: Guard,
@@ -25,26 +25,24 @@ pub struct SqliteMachine {
     applied: u64,
 }
 
-/// The result of a run of entries.
+/// The result of applying entries in one transaction.
 enum Ran {
     Committed,
-    /// A statement has rolled back everything, including the entries before it (`INSERT OR ROLLBACK`).
+    /// A statement rolled back the whole transaction, including earlier entries (`INSERT OR ROLLBACK`).
     RolledBack,
 }
 
-/// The result of one entry.
 enum Entry {
     Told(Outcome),
-    /// It has rolled back everything, for this reason.
+    /// The entry rolled back the whole transaction, for this reason.
     RolledBack(String),
 }
 
 impl SqliteMachine {
-    /// Opens the database in its own directory, and creates it if there is none. Everything in it is durable when this
-    /// returns.
+    /// Opens or creates the database in `dir`, a directory of its own. All its content is durable on return.
     ///
     /// # Errors
-    /// When it cannot be used: the text says why, and what to do.
+    /// If the database cannot be opened, or belongs to another program.
     pub fn open(dir: &Path) -> Result<Self, DatabaseError> {
         checkpoint::tidy(dir).map_err(|error| DatabaseError::Io { path: dir.to_owned(), error })?;
         let connection = database::open_writer(dir)?;
@@ -55,19 +53,19 @@ impl SqliteMachine {
         Ok(Self { connection, guard, dir: dir.to_owned(), applied })
     }
 
-    /// The index of the last entry that was applied.
+    /// The index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// Acts as if the disk were full after this many pages.
+    /// Simulates a disk that is full after this many pages.
     #[cfg(test)]
     pub(crate) fn limit_pages(&self, pages: u32) {
         let limit = format!("PRAGMA max_page_count = {pages}");
         self.connection.query_row(&limit, [], |_| Ok(())).expect("it is a pragma");
     }
 
-    /// Carries out entries in one transaction.
+    /// Applies entries in one transaction.
     fn run<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<Ran> {
         self.connection.execute_batch("BEGIN IMMEDIATE")?;
         let mut last = self.applied;
@@ -82,8 +80,7 @@ impl SqliteMachine {
         Ok(Ran::Committed)
     }
 
-    /// Carries out each entry in its own transaction, because one of them rolls back everything that its transaction has
-    /// done.
+    /// Applies each entry in its own transaction: the fallback if an entry rolls back the whole transaction.
     fn run_apart<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<()> {
         for (index, entry) in entries {
             self.connection.execute_batch("BEGIN IMMEDIATE")?;
@@ -107,7 +104,7 @@ impl SqliteMachine {
         Ok(())
     }
 
-    /// Carries out one entry in the open transaction.
+    /// Applies one entry within the open transaction.
     fn entry(&self, index: u64, entry: &[u8]) -> rusqlite::Result<Entry> {
         let transaction = match Transaction::decode(entry) {
             Ok(transaction) => transaction,
@@ -136,18 +133,18 @@ impl SqliteMachine {
 fn execute(connection: &Connection, transaction: &Transaction) -> rusqlite::Result<()> {
     for statement in &transaction.statements {
         let mut prepared = connection.prepare(&statement.sql)?;
-        // A text without a statement, or one that does nothing: SQLite would treat the former as misuse.
+        // Skip empty text and no-ops: SQLite reports running the former as API misuse.
         if prepared.readonly() && prepared.column_count() == 0 {
             continue;
         }
         let mut rows = prepared.query(rusqlite::params_from_iter(&statement.parameters))?;
-        // The rows it returns are for no one: the proposer may be gone.
+        // Discard returned rows, since the proposer may be gone.
         while rows.next()?.is_some() {}
     }
     Ok(())
 }
 
-/// Why a node cannot go on, and what to do.
+/// The error that stops this node.
 fn fatal(dir: &Path, error: &rusqlite::Error) -> MachineError {
     format!(
         "{}: {error}: this node stops, as its database would differ from the others'; mend the cause (a full or failing \
@@ -196,7 +193,8 @@ impl StateMachine for SqliteMachine {
         Ok(())
     }
 
-    /// Each entry may be in a transaction of its own, and a crash may come between them.
+    /// Each entry may commit separately, so a crash can leave a batch partly applied. The batch is then replayed in
+    /// full.
     fn skips_what_it_holds(&self) -> bool {
         true
     }

@@ -1,4 +1,4 @@
-//! The machine by itself: outcomes, rules, restarts, checkpoints.
+//! Tests of the state machine without a cluster: outcomes, determinism rules, restarts, checkpoints.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::database::{self, OUTCOMES_KEPT, Outcome};
 use crate::machine::SqliteMachine;
 use crate::statement::{Statement, Transaction, Value};
 
-/// A machine, and the index of the next entry.
+/// A state machine, and the index of the next entry to apply.
 struct Fed {
     machine: Option<SqliteMachine>,
     dir: tempfile::TempDir,
@@ -39,7 +39,7 @@ impl Fed {
         feed(self.machine(), first_index, entries);
     }
 
-    /// Feeds entries in one batch, and returns their outcomes.
+    /// Applies entries as one batch, and returns their outcomes.
     fn batch(&mut self, entries: &[Vec<u8>]) -> Vec<Outcome> {
         let first = self.next;
         self.next += entries.len() as u64;
@@ -335,14 +335,14 @@ fn a_restart_goes_on_where_the_database_stands() {
     let content = fed.content();
     fed.restart();
     assert_eq!((fed.machine().applied(), fed.machine().durable_index(), fed.content()), (3, 3, content.clone()));
-    // The log feeds again what it does not know to be durable, and the machine skips what it already holds.
+    // Synod replays entries that it does not know to be durable, and the state machine skips those already applied.
     fed.feed(2, &[entry("INSERT INTO t VALUES (1, 'one')"), entry("INSERT INTO t VALUES (1, 'again')")]);
     assert_eq!(fed.content(), content);
     fed.feed(3, &[entry("INSERT INTO t VALUES (1, 'again')"), entry("INSERT INTO t VALUES (2, 'two')")]);
     assert_eq!((fed.number("SELECT count(*) FROM t"), fed.machine().applied()), (2, 4));
 }
 
-/// Wherever a power cut truncates SQLite's write-ahead log, the log feeds again what was lost.
+/// Wherever a power cut truncates SQLite's WAL, replaying Synod's log restores the lost entries.
 #[test]
 fn a_power_cut_takes_whole_batches() {
     let mut fed = Fed::with_table();
@@ -502,7 +502,7 @@ fn a_database_that_cannot_be_written_is_no_outcome() {
     let error = fed.machine().apply(&CommittedBatch::new(2, 2, entries)).unwrap_err();
     assert!(error.to_string().contains("full"), "{error}");
     assert_eq!((fed.outcome(2), fed.machine().applied()), (None, 1));
-    // Once there is room, the log feeds it again.
+    // Once there is space, the entry is replayed.
     fed.restart();
     fed.next = 2;
     assert_eq!(fed.batch(&[big])[0].error, None);

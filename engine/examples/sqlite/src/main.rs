@@ -1,4 +1,4 @@
-//! The `synod-sqlite` command: a replicated SQLite to try, and to read.
+//! The `synod-sqlite` command: runs the replicated SQLite example.
 
 use std::error::Error;
 use std::io;
@@ -13,10 +13,10 @@ mod demo;
 
 /// SQLite, replicated by Synod.
 ///
-/// Every write is an entry of a replicated log: SQL that all nodes carry out in the same order. A statement that SQLite
-/// refuses is refused on all of them; one whose effect could differ (random(), the time, pragmas) is refused before it
-/// does anything. A node that was away is fed the log, or gets a copy of the database when the log no longer goes back so
-/// far. How it works: engine/examples/sqlite/README.md.
+/// Every write is an entry in a replicated log: SQL that all nodes execute in the same order. A statement that SQLite
+/// rejects is rejected on all nodes, and so is a nondeterministic one (random(), the time, pragmas). A lagging node
+/// catches up from the log, or from a copy of the database if the log has been trimmed. How it works:
+/// engine/examples/sqlite/README.md.
 #[derive(Parser)]
 #[command(name = "synod-sqlite", version, about, long_about, arg_required_else_help = true)]
 struct Arguments {
@@ -26,24 +26,24 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show it: three nodes, SQL, a node that is killed and comes back
+    /// Run the demo: three nodes execute SQL, then one is killed and recovers
     ///
-    /// Starts three nodes as processes on loopback, and executes SQL: your own with --sql, else a small bank. Compares the
-    /// three databases, kills a node by SIGKILL, goes on until the others' logs no longer have what it lacks, starts it
-    /// again, and compares once more.
+    /// Starts three node processes on loopback and executes SQL: your own with --sql, otherwise a small bank workload.
+    /// Compares the three databases, kills a node with SIGKILL, writes until the other nodes have trimmed the entries
+    /// that it needs, restarts it, and compares again.
     #[command(after_help = "Examples:\n  synod-sqlite demo\n  synod-sqlite demo --kill leader --dir /tmp/bank\n  \
                             echo \"CREATE TABLE t (a);\nINSERT INTO t VALUES (1);\nSELECT * FROM t;\" | synod-sqlite demo --sql -")]
     Demo(demo::Arguments),
-    /// Make the files of a cluster of nodes on this machine
+    /// Create the config files and data directories of a local cluster
     Init {
-        /// Where: it will have node-1.toml, node-2.toml, ... and the nodes' directories
+        /// Directory for node-1.toml, node-2.toml, ... and the nodes' data directories
         #[arg(long)]
         dir: PathBuf,
-        /// How many nodes
+        /// Number of nodes
         #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=7))]
         nodes: u64,
     },
-    /// Run one node: requests come as lines of JSON on standard input, replies go to standard output
+    /// Run one node: reads JSON requests from standard input and writes replies to standard output, one per line
     #[command(after_help = "Requests, a line each:\n  \
         \"status\"\n  \
         {\"submit\":{\"client\":7,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
@@ -55,7 +55,7 @@ enum Command {
         A client gives each a higher sequence; one that it repeats with the same numbers within a minute takes effect once. \
         The node stops when its input ends.")]
     Serve {
-        /// The node's file, as `init` makes it
+        /// The node's config file, as created by `init`
         #[arg(long)]
         config: PathBuf,
     },
@@ -63,7 +63,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "warn".into());
-    // Otherwise, a log line that no one reads any more would end the thread that writes it.
+    // Without `log_internal_errors(false)`, logging to a closed stderr would panic the logging thread.
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr).log_internal_errors(false).init();
     match run(Arguments::parse().command) {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,22 +1,22 @@
-//! Requests to a node that runs as its own process, and its answers: one line of JSON each.
+//! The requests and replies of a node process: one line of JSON each.
 
 use serde::{Deserialize, Serialize};
 use synod::Consistency;
 
 use crate::{Content, Outcome, Rows, Statement, Transaction};
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fresh {
-    /// It sees everything that was acknowledged to anyone before.
+    /// Sees every write acknowledged before the read began.
     #[default]
     Linearizable,
-    /// The same, without relying on clocks.
+    /// Linearizable, but confirmed by a quorum instead of a lease, so it does not rely on clocks.
     Quorum,
-    /// It sees the entry with this index.
+    /// Sees at least the entry at this index.
     AtLeast(u64),
-    /// Whatever the node has.
+    /// Sees the node's local state, which may be stale.
     Stale,
 }
 
@@ -35,37 +35,37 @@ impl From<Fresh> for Consistency {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// Carry out a transaction, at any node.
+    /// Execute a transaction. Any node accepts this request.
     Submit {
-        /// Who asks: a number that no other client uses.
+        /// A unique client id.
         client: u128,
-        /// Higher for each transaction of the client, and the same when one is repeated.
+        /// Increases with each of the client's transactions. A retry uses the same number.
         sequence: u32,
         /// The statements.
         transaction: Transaction,
     },
-    /// For earlier clients: open a session; sent to the leader.
+    /// For legacy clients: open a session. Must be sent to the leader.
     OpenSession,
-    /// For earlier clients: carry out a transaction in a session; sent to the leader.
+    /// For legacy clients: execute a transaction in a session. Must be sent to the leader.
     Execute {
-        /// The session.
+        /// The session id.
         session: u64,
-        /// Its number in the session, from 1.
+        /// The sequence number within the session, from 1.
         sequence: u64,
         /// The statements.
         transaction: Transaction,
     },
-    /// Run a query on the node's own database.
+    /// Run a query on the node's local database.
     Query {
         /// The query.
         statement: Statement,
-        /// How fresh its answer must be.
+        /// The consistency level.
         #[serde(default)]
         fresh: Fresh,
     },
     /// Hash the node's database.
     Content {
-        /// How fresh it must be.
+        /// The consistency level.
         #[serde(default)]
         fresh: Fresh,
     },
@@ -73,7 +73,7 @@ pub enum Request {
     Status,
     /// Take a checkpoint now.
     Checkpoint,
-    /// Stop.
+    /// Shut the node down.
     Stop,
 }
 
@@ -82,40 +82,40 @@ pub enum Request {
 pub struct Status {
     /// The node.
     pub node: u64,
-    /// The node that leads the group, or 0.
+    /// The group's leader, or 0 if unknown.
     pub leader: u64,
-    /// Whether this node leads and takes proposals.
+    /// Whether this node is the leader and accepts proposals.
     pub leads: bool,
-    /// The last entry that this node knows to be committed.
+    /// The index of the last entry that this node knows to be committed.
     pub committed: u64,
-    /// The first entry that its log still has.
+    /// The index of the first entry still in the node's log.
     pub first: u64,
-    /// The last entry that its newest checkpoint covers; 0: it has none.
+    /// The index of the node's newest checkpoint, or 0 if it has none.
     pub checkpoint: u64,
 }
 
-/// A node's answer.
+/// A node's reply.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Reply {
     /// The first line: the node has started.
     Started(u64),
-    /// A session's id.
+    /// The id of the new session.
     Session(u64),
     /// The outcome of a transaction.
     Outcome(Outcome),
-    /// Another node leads; 0: none is known.
+    /// This node is not the leader. Holds the leader's id, or 0 if unknown.
     NotLeader(u64),
-    /// The outcome is not known, or there is none: ask again, at any node.
+    /// A transient failure or an unknown outcome: retry, at any node.
     Again(String),
-    /// What a query found.
+    /// The result of a query.
     Rows(Rows),
-    /// A summary of the database.
+    /// A digest of the database.
     Content(Content),
     /// The node's status.
     Status(Status),
-    /// The last entry that the newest checkpoint covers.
+    /// The index of the newest checkpoint.
     Checkpoint(u64),
-    /// It cannot be done.
+    /// A permanent failure.
     Failed(String),
 }

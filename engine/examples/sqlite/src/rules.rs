@@ -1,11 +1,12 @@
-//! What a replicated statement may do: only what has the same effect on every node.
+//! Determinism rules: a replicated statement must have the same effect on every node.
 //!
-//! There are three safeguards, each for what slips through the others. An authorizer checks every statement while it is
-//! compiled. Functions that depend on anything but their arguments are replaced by ones that refuse, since SQLite compiles
-//! default values without asking the authorizer. And the effects of a statement are checked before they are kept.
+//! Three checks complement each other. An authorizer checks each statement as it is compiled. Nondeterministic
+//! functions are replaced by stubs that fail, because SQLite compiles default values without calling the authorizer.
+//! And a statement's effects are checked before they are committed.
 //!
-//! Invariants: anything not known to be deterministic is refused; a refusal depends only on the statement and the database;
-//! nothing can reach the tables in which the replication stores its own state.
+//! Invariants: anything not known to be deterministic is rejected. A rejection depends only on the statement and the
+//! database. No statement can access the `synod_` tables. Rejection messages are stored in `synod_outcomes`, so
+//! rewording one would make replicas of different builds diverge.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,16 +16,15 @@ use rusqlite::hooks::{Action, AuthAction, AuthContext, Authorization};
 use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
 
-/// Tables whose names begin with this belong to the replication.
+/// The name prefix of the tables that hold the replication state.
 pub(crate) const OWN: &str = "synod_";
-/// How many such tables there are.
+/// The number of such tables.
 const OWN_TABLES: i64 = 2;
-/// The longest text, blob or row that a statement may create. How many rows it creates is limited only by the statement
-/// itself.
+/// The maximum size of a string, blob or row. The number of rows that a statement creates is not limited.
 const VALUE_BYTES_MAX: i32 = 16 << 20;
 
-/// Functions that depend only on their arguments, on every processor. Those from the C library's mathematics (sin, exp, pow)
-/// are not included, because their last digit depends on the processor.
+/// Functions that depend only on their arguments, on every CPU. The C math library's functions (sin, exp, pow) are
+/// excluded, because their last digit depends on the CPU.
 const FUNCTIONS: &str = "-> ->> abs avg ceil ceiling char coalesce concat concat_ws count cume_dist degrees dense_rank \
     first_value floor format glob group_concat hex if ifnull iif instr json json_array json_array_insert \
     json_array_length json_each json_error_position json_extract json_group_array json_group_object json_insert \
@@ -34,10 +34,10 @@ const FUNCTIONS: &str = "-> ->> abs avg ceil ceiling char coalesce concat concat
     likely lower ltrim max median min mod nth_value ntile nullif octet_length percent_rank percentile percentile_cont \
     percentile_disc pi printf quote radians rank replace round row_number rtrim sign soundex sqrt string_agg substr \
     substring subtype sum total trim trunc typeof unhex unicode unistr unistr_quote unlikely upper zeroblob";
-/// Functions that `ALTER TABLE` calls internally; SQLite itself lets no one else call them.
+/// Functions that `ALTER TABLE` calls internally. SQLite does not let user SQL call them.
 const ALTER_FUNCTIONS: &str = "sqlite_add_constraint sqlite_drop_column sqlite_drop_constraint sqlite_fail \
     sqlite_find_constraint sqlite_rename_column sqlite_rename_quotefix sqlite_rename_table sqlite_rename_test";
-/// Built-in virtual tables that reveal details of this node: its pages, its statements.
+/// Built-in virtual tables that expose node-local details, such as pages and prepared statements.
 const NODE_TABLES: &str = "dbstat sqlite_dbpage sqlite_stmt bytecode tables_used fts3tokenize";
 
 fn is_one_of(names: &str, name: &str) -> bool {
@@ -53,7 +53,6 @@ pub(crate) fn is_allowed_function(name: &str) -> bool {
     is_one_of(FUNCTIONS, name) || is_one_of(ALTER_FUNCTIONS, name)
 }
 
-/// Why a function is refused.
 fn refusal_of_function(name: &str) -> String {
     format!(
         "{name}() may differ between nodes: compute the value before the statement is proposed, and give it as a \
@@ -61,7 +60,7 @@ fn refusal_of_function(name: &str) -> String {
     )
 }
 
-/// Makes a connection's statements obey the rules while it is armed.
+/// Enforces the rules on a connection, during [`Guard::run`] only.
 pub(crate) struct Guard {
     shared: Arc<Shared>,
 }
@@ -77,17 +76,13 @@ struct Shared {
 }
 
 impl Guard {
-    /// Installs a guard on a connection.
-    ///
-    /// # Errors
-    /// Those of SQLite.
     pub(crate) fn install(connection: &Connection) -> rusqlite::Result<Self> {
         let shared = Arc::new(Shared::default());
         let of = Arc::clone(&shared);
         connection.authorizer(Some(move |context: AuthContext<'_>| of.authorize(&context)))?;
         let of = Arc::clone(&shared);
         connection.update_hook(Some(move |_: Action, _: &str, _: &str, rowid| of.changed(rowid)))?;
-        // The same on all nodes, however their SQLite was built.
+        // Set explicit limits, so that they do not depend on how each node's SQLite was built.
         for (limit, most) in [
             (Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX),
             (Limit::SQLITE_LIMIT_SQL_LENGTH, 1 << 20),
@@ -114,8 +109,7 @@ impl Guard {
         Ok(Self { shared })
     }
 
-    /// Runs a replicated statement under the rules. If it broke one, returns the reason instead; its effects must then be
-    /// rolled back.
+    /// Runs a replicated statement under the rules. If it is rejected, the caller must roll back its effects.
     pub(crate) fn run<T>(&self, connection: &Connection, run: impl FnOnce() -> rusqlite::Result<T>) -> Ruled<T> {
         let shared = &*self.shared;
         *shared.reason() = None;
@@ -137,9 +131,9 @@ impl Guard {
         }
     }
 
-    /// Checks the effects.
+    /// Checks the statement's effects, and returns the reason to reject it, if any.
     fn judge(&self, connection: &Connection) -> rusqlite::Result<Option<&'static str>> {
-        // Otherwise the commit would fail, and with it the entries before.
+        // Otherwise the commit would fail, and take the earlier entries of the transaction with it.
         if unresolved_foreign_keys(connection)? {
             return Ok(Some("FOREIGN KEY constraint failed"));
         }
@@ -148,7 +142,7 @@ impl Guard {
             if connection.query_row(own, [], |row| row.get::<_, i64>(0))? != OWN_TABLES {
                 return Ok(Some("names that begin with synod_ are the replication's own"));
             }
-            // Such a key would be checked whenever the replication writes its state.
+            // Such a foreign key would be checked on every write to the `synod_` tables.
             let keys = "SELECT count(*) FROM sqlite_schema AS s, pragma_foreign_key_list(s.name) AS f \
                         WHERE s.type = 'table' AND f.\"table\" LIKE 'synod\\_%' ESCAPE '\\'";
             if connection.query_row(keys, [], |row| row.get::<_, i64>(0))? != 0 {
@@ -161,11 +155,10 @@ impl Guard {
 
 /// The result of a statement under the rules.
 pub(crate) enum Ruled<T> {
-    /// Done.
     Done(T),
-    /// SQLite or a rule refuses it, on every node.
+    /// SQLite or a rule rejected the statement, as on every other node.
     Refused(String),
-    /// This node cannot go on.
+    /// A node-local error: this node must stop.
     Failed(rusqlite::Error),
 }
 
@@ -187,7 +180,7 @@ impl Shared {
         }
     }
 
-    /// Why an action is refused.
+    /// Returns the reason to reject an action, if any.
     fn judge(&self, context: &AuthContext<'_>) -> Option<String> {
         use AuthAction as A;
         let own = |name: &str| {
@@ -212,9 +205,9 @@ impl Shared {
             | A::DropTempView { .. } => Some("what is temporary is not replicated".into()),
             A::Analyze { .. } => Some("statistics are samples, and could differ between nodes".into()),
             A::CreateVtable { .. } | A::DropVtable { .. } => Some("virtual tables are not replicated".into()),
-            // Without recursion every statement ends, because it only loops over rows that exist.
+            // Without recursion every statement terminates, because it only loops over existing rows.
             A::Recursive => Some("a recursive query might never end, on all nodes".into()),
-            // `ALTER TABLE` checks the rows with it.
+            // `ALTER TABLE` uses this pragma to validate the rows.
             A::Pragma { pragma_name, .. }
                 if pragma_name.eq_ignore_ascii_case("quick_check") && self.alters.load(Ordering::Relaxed) =>
             {
@@ -257,18 +250,19 @@ impl Shared {
         }
     }
 
-    /// A row was written.
+    /// The update hook: called for each row written.
     fn changed(&self, rowid: i64) {
         if rowid == i64::MAX && self.armed.load(Ordering::Relaxed) {
-            // After that one, SQLite draws rowids at random, or reports a full disk if the table has AUTOINCREMENT.
+            // After the maximum rowid, SQLite picks rowids at random, or reports a full disk if the table has
+            // AUTOINCREMENT.
             let reason = "the largest rowid of all: SQLite would draw those behind it at random";
             self.reason().get_or_insert(reason.to_owned());
         }
     }
 }
 
-/// Whether an error comes from the statement, and so is the same on every node. Any error not known to do so is this node's
-/// own: its disk, its memory, its file.
+/// Whether an error is caused by the statement, and is thus the same on every node. Any other error counts as
+/// node-local: disk, memory or file.
 pub(crate) fn is_refusal(error: &rusqlite::Error) -> bool {
     let code = match error {
         rusqlite::Error::SqliteFailure(error, _) | rusqlite::Error::SqlInputError { error, .. } => error.extended_code,
@@ -278,7 +272,7 @@ pub(crate) fn is_refusal(error: &rusqlite::Error) -> bool {
         | rusqlite::Error::InvalidQuery => return true,
         _ => return false,
     };
-    // The lowest byte is the code; the others give details.
+    // The low byte is the primary result code.
     matches!(
         code & 0xff,
         ffi::SQLITE_ERROR
@@ -290,7 +284,7 @@ pub(crate) fn is_refusal(error: &rusqlite::Error) -> bool {
     )
 }
 
-/// SQLite's message, without the statement itself.
+/// SQLite's error message, without the SQL text.
 fn text_of(error: &rusqlite::Error) -> String {
     match error {
         rusqlite::Error::SqlInputError { msg, .. } => msg.clone(),
@@ -298,7 +292,7 @@ fn text_of(error: &rusqlite::Error) -> String {
     }
 }
 
-/// Whether the transaction currently violates a foreign key that is checked only on commit.
+/// Whether the transaction currently violates a deferred foreign key.
 fn unresolved_foreign_keys(connection: &Connection) -> rusqlite::Result<bool> {
     let (mut current, mut highest) = (0, 0);
     // SAFETY: the handle belongs to a connection that stays open while it is borrowed, and only this thread uses it
@@ -313,7 +307,7 @@ fn unresolved_foreign_keys(connection: &Connection) -> rusqlite::Result<bool> {
     }
 }
 
-/// The names of all functions of a connection, and how many arguments each takes.
+/// The name and argument count of each of the connection's functions.
 fn functions_of(connection: &Connection) -> rusqlite::Result<Vec<(String, i32)>> {
     let mut statement = connection.prepare("SELECT DISTINCT name, narg FROM pragma_function_list ORDER BY 1, 2")?;
     statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()

@@ -1,4 +1,4 @@
-//! One node as a process: it reads requests from its standard input and answers on its standard output.
+//! Runs one node as a process that reads requests from standard input and replies on standard output.
 
 use std::error::Error;
 use std::io::{BufRead, Write};
@@ -11,20 +11,20 @@ use synod::{Config, MachineFactory, Node, Options, Rejection, RequestId, StateMa
 use crate::protocol::{Reply, Request, Status};
 use crate::{Database, ExecuteError, Outcome, SqliteMachine, sessions};
 
-/// The group that holds the database. A node has more groups if it keeps several databases, or a sharded one.
+/// The group that holds the database. Several databases, or a sharded one, would use more groups.
 pub const GROUP: u64 = 1;
-/// How long a request may take.
+/// The timeout for each request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a node keeps its database: next to its log.
+/// The directory of a node's database, next to its data directory.
 pub fn database_dir(config: &Config) -> PathBuf {
     config.dir.with_extension("sqlite")
 }
 
-/// A node, and its database.
+/// Starts a node, and returns it with its database.
 ///
 /// # Errors
-/// When the node does not start.
+/// If the node fails to start.
 pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
     let dir = database_dir(&config);
     let machine_dir = dir.clone();
@@ -35,10 +35,10 @@ pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
     Ok((node, database))
 }
 
-/// Runs a node until its input ends or tells it to stop.
+/// Runs a node until the input ends or has a stop request.
 ///
 /// # Errors
-/// When the node does not start, or its output is gone.
+/// If the node fails to start, or the input or output fails.
 pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Result<(), Box<dyn Error>> {
     let number = config.node;
     let (node, database) = start(config)?;

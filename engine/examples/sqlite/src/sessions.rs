@@ -1,4 +1,4 @@
-//! The requests of earlier clients, which find the leader and keep a session themselves. A new program needs none of this.
+//! Serves legacy clients, which find the leader and manage a session themselves. A new program does not need this.
 
 use synod::{Entries, Handle, ProposeError, Rejection};
 
@@ -27,7 +27,7 @@ pub(crate) fn execute(
 fn refused(error: ProposeError) -> Reply {
     match error {
         ProposeError::Rejected(Rejection::NotLeader { leader }) => Reply::NotLeader(leader.unwrap_or(0)),
-        // All of these are safe to repeat in a session.
+        // All of these are safe to retry within a session.
         ProposeError::Rejected(Rejection::Overloaded { .. } | Rejection::HandleClosed | Rejection::Stopping)
         | ProposeError::Superseded
         | ProposeError::Unknown => Reply::Again(error.to_string()),

@@ -1,18 +1,18 @@
-//! The content of log entries: SQL with its parameters, as JSON.
+//! The log entry format: SQL with its parameters, as JSON.
 //!
 //! An entry is one [`Transaction`]: `{"statements":[{"sql":"INSERT INTO t VALUES (?1, ?2)","parameters":[1,"one"]}]}`.
-//! A parameter is null, a number, a text, or `{"blob":"00ff"}`; `{"real":"inf"}` and `{"real":"-inf"}` are the two
-//! numbers that JSON has no word for.
+//! A parameter is null, a number, a string, or `{"blob":"00ff"}`. JSON has no infinities, so they are written
+//! `{"real":"inf"}` and `{"real":"-inf"}`.
 
 use rusqlite::ToSql;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use serde::{Deserialize, Serialize};
 
-/// Statements that take effect together or not at all.
+/// Statements that take effect atomically.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Transaction {
-    /// Carried out in this order.
+    /// Executed in order.
     pub statements: Vec<Statement>,
 }
 
@@ -20,24 +20,24 @@ pub struct Transaction {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Statement {
-    /// Its text, with `?1`, `?2` for the parameters.
+    /// The SQL text, with placeholders `?1`, `?2`, ... for the parameters.
     pub sql: String,
     /// The parameters.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<Value>,
 }
 
-/// A value of SQLite.
+/// An SQLite value.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "serde_json::Value", into = "serde_json::Value")]
 pub enum Value {
-    /// Nothing.
+    /// SQL `NULL`.
     Null,
-    /// A whole number.
+    /// An integer.
     Integer(i64),
-    /// Any number. NaN becomes null, as in SQLite.
+    /// A floating-point number. NaN becomes null, as in SQLite.
     Real(f64),
-    /// A text.
+    /// A string.
     Text(String),
     /// Bytes.
     Blob(Vec<u8>),
@@ -56,15 +56,15 @@ impl Transaction {
         Self { statements: vec![Statement::new(sql, parameters)] }
     }
 
-    /// The bytes of the log's entry.
+    /// Encodes the transaction as a log entry.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("texts and numbers always have their JSON")
     }
 
-    /// Reads an entry.
+    /// Decodes a log entry.
     ///
     /// # Errors
-    /// What is wrong with it. All nodes say the same about the same bytes.
+    /// If the entry is malformed. The message becomes the entry's outcome, so it must be the same on all nodes.
     pub fn decode(entry: &[u8]) -> Result<Self, String> {
         serde_json::from_slice(entry).map_err(|error| format!("the entry is no transaction: {error}"))
     }
@@ -104,7 +104,7 @@ impl From<Value> for serde_json::Value {
             Value::Real(real) if real.is_infinite() => {
                 serde_json::json!({ "real": if real > 0.0 { "inf" } else { "-inf" } })
             }
-            // A number that JSON cannot represent becomes null.
+            // NaN becomes null.
             Value::Real(real) => real.into(),
             Value::Text(text) => text.into(),
             Value::Blob(bytes) => serde_json::json!({ "blob": hex_of(&bytes) }),

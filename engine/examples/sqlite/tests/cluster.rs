@@ -51,12 +51,12 @@ impl Nodes {
         self.dir.path()
     }
 
-    /// Carries out a statement on all nodes, and returns whether it was refused.
+    /// Executes a statement on all nodes, and returns whether it was rejected.
     fn refuses(&mut self, sql: &str, parameters: impl IntoIterator<Item = Value>) -> bool {
         self.cluster.execute(&Transaction::one(sql, parameters)).unwrap().error.is_some()
     }
 
-    /// Statements of all kinds; about every fifth is refused.
+    /// Runs a mix of statements that succeed and statements that are rejected.
     fn work(&mut self, rounds: std::ops::Range<i64>) {
         for round in rounds {
             assert!(!self.refuses("INSERT INTO t VALUES (?1, ?2, 0.1 * ?1)", [round.into(), "text".into()]));
@@ -87,7 +87,6 @@ impl Nodes {
         self.cluster.query(node, &Statement::new(sql, []), Fresh::Linearizable).unwrap().rows[0][0].clone()
     }
 
-    /// A node that does not lead.
     fn follower(&mut self) -> u64 {
         let leader = self.cluster.leader().unwrap();
         NODES.into_iter().find(|node| *node != leader).unwrap()
@@ -172,7 +171,7 @@ fn a_transaction_takes_effect_once_whoever_leads() {
     nodes.equal(&NODES);
 }
 
-/// Node 4 had lost its vote, and node 1 had been killed so early that the others' logs no longer have what it lacks.
+/// In the fixture, node 4 is no longer a voter, and node 1 lags behind the start of the other nodes' logs.
 #[test]
 fn checkpoints_and_sessions_of_a_release_go_on() {
     if Command::new("xz").arg("--version").output().is_err() {
