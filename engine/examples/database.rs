@@ -1,9 +1,9 @@
 //! A replicated key-value database on tokio and redb: 16 groups, and writes and linearizable reads at any node.
 //!
 //! ```sh
-//! synod local --nodes 3 --groups 16 --dir demo     # makes a cluster; stop it with Ctrl-C
+//! synod local --nodes 3 --groups 16 --dir demo     # creates a cluster; stop it with Ctrl-C
 //! for n in 1 2 3; do cargo run -p synod --example database -- demo/node-$n.toml 127.0.0.1:500$n & done
-//! echo 'set color blue' | nc -q1 127.0.0.1 5001    # answers with the old value
+//! echo 'set color blue' | nc -q1 127.0.0.1 5001    # returns the old value
 //! echo 'get color' | nc -q1 127.0.0.1 5002
 //! ```
 
@@ -127,8 +127,9 @@ async fn serve_client(log: Handle, groups: u64, mut client: TcpStream) -> io::Re
     let (input, mut output) = client.split();
     let mut lines = tokio::io::BufReader::new(input).lines();
     while let Some(line) = lines.next_line().await? {
-        let reply =
-            execute(&log, groups, &line).await.map_or_else(|error| format!("error {error}"), |of| format!("ok {of}"));
+        let reply = execute(&log, groups, &line)
+            .await
+            .map_or_else(|error| format!("error {error}"), |value| format!("ok {value}"));
         output.write_all(format!("{reply}\n").as_bytes()).await?;
     }
     Ok(())

@@ -42,9 +42,9 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     for line in ["hello", "is anybody there?", "good night"] {
         // On success, the entry is durable on a quorum and applied on the leader. The followers apply it soon after.
         let executed = cluster.with_leader(|leader| Ok(leader.execute(GROUP, line.as_bytes()).wait()?))?;
-        let answer = String::from_utf8(executed.answer.ok_or("no answer")?)?;
-        assert!(answer.ends_with(&format!(" is: {line}")), "{answer}");
-        println!("index {}: {answer}", executed.committed.first_index);
+        let response = String::from_utf8(executed.answer.ok_or("no response")?)?;
+        assert!(response.ends_with(&format!(" is: {line}")), "{response}");
+        println!("index {}: {response}", executed.committed.first_index);
     }
     cluster.shutdown()
 }

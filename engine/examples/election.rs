@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use cluster::{Cluster, GROUP, PATIENCE, PAUSE};
+use cluster::{Cluster, GROUP, RETRY_DELAY, TIMEOUT};
 use synod::{Consistency, Entries, Epoch, Event, Handle, NodeId, Options, ProposeError, Proposer};
 
 /// A leader change: the node that reported it, the new leader, and the leader's epoch.
-type Told = (NodeId, NodeId, Epoch);
+type LeaderChange = (NodeId, NodeId, Epoch);
 
 /// The external resource that the masters write to. It does not know the leader; it only compares fencing tokens.
 #[derive(Default)]
@@ -48,14 +48,14 @@ impl Term {
 
     /// Whether this node still leads in the same epoch. The first call contacts a quorum and obtains a lease. While
     /// calls keep coming, the lease is renewed and serves them without a round trip.
-    fn lasts(&self) -> bool {
-        let point = self.node.read_index(GROUP, Consistency::Linearizable, PATIENCE).wait();
-        point.is_ok_and(|point| point.epoch == Some(self.token()))
+    fn is_current(&self) -> bool {
+        let read = self.node.read_index(GROUP, Consistency::Linearizable, TIMEOUT).wait();
+        read.is_ok_and(|read| read.epoch == Some(self.token()))
     }
 
     /// Records a piece of work in the log, then writes to the storage.
     fn work(&mut self, storage: &mut Storage) -> Result<(), Box<dyn Error>> {
-        if !self.lasts() {
+        if !self.is_current() {
             return Err("the term is over".into());
         }
         self.journal.propose(Entries::one(b"a piece of work")?).wait()?;
@@ -64,7 +64,7 @@ impl Term {
 }
 
 /// Runs the current leader as the master, then waits until an event listener has reported that leader.
-fn serve(cluster: &Cluster, storage: &mut Storage, told: &Receiver<Told>) -> Result<Term, Box<dyn Error>> {
+fn serve(cluster: &Cluster, storage: &mut Storage, changes: &Receiver<LeaderChange>) -> Result<Term, Box<dyn Error>> {
     // A term may end at any time, even this early. In that case, retry with the next leader.
     let term = cluster.with_leader(|node| {
         let mut term = Term { journal: node.proposer(GROUP)?, node: node.clone() };
@@ -75,7 +75,7 @@ fn serve(cluster: &Cluster, storage: &mut Storage, told: &Receiver<Told>) -> Res
     let lease = term.node.info(GROUP).is_some_and(|info| info.lease);
     println!("node {node} has worked with token {token}, lease: {lease}");
     let listener = loop {
-        match told.recv_timeout(PATIENCE)? {
+        match changes.recv_timeout(TIMEOUT)? {
             (listener, leader, epoch) if (leader, epoch) == (node, token) => break listener,
             _ => {}
         }
@@ -86,13 +86,13 @@ fn serve(cluster: &Cluster, storage: &mut Storage, told: &Receiver<Told>) -> Res
 
 /// Elects three masters in turn, and checks that the deposed ones are fenced off.
 pub fn main() -> Result<(), Box<dyn Error>> {
-    let (tell, told) = channel();
+    let (sender, changes) = channel();
     let options = move |node| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         // The listener runs on the shard threads and must not block, so it only forwards the event.
         let listener = move |event: &Event| {
             if let Event::LeaderChanged { leader: Some(leader), epoch: Some(epoch), .. } = event {
-                let _ = tell.send((node, *leader, *epoch));
+                let _ = sender.send((node, *leader, *epoch));
             }
         };
         Options { events: Some(Arc::new(listener)), ..Options::default() }
@@ -100,29 +100,29 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let mut cluster = Cluster::start("election", options)?;
     let mut storage = Storage::default();
 
-    let mut first = serve(&cluster, &mut storage, &told)?;
+    let mut first = serve(&cluster, &mut storage, &changes)?;
     let next = cluster.handles().map(|node| node.node()).find(|node| *node != first.node.node()).ok_or("no other")?;
     println!("node {} hands over to node {next}", first.node.node());
-    let end = Instant::now() + PATIENCE;
-    while first.lasts() && Instant::now() < end {
+    let deadline = Instant::now() + TIMEOUT;
+    while first.is_current() && Instant::now() < deadline {
         // The leadership transfer may fail, for example while the two nodes are not connected.
         if first.node.transfer(GROUP, next, Duration::from_secs(5)).wait().is_err() {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
     }
 
-    let second = serve(&cluster, &mut storage, &told)?;
+    let second = serve(&cluster, &mut storage, &changes)?;
     assert!(second.token() > first.token());
     // The first master is deposed: both the group and the storage reject its writes.
     let late = first.journal.propose(Entries::one(b"late")?).wait();
     assert!(matches!(late, Err(ProposeError::Rejected(_))), "{late:?}");
-    assert!(!first.lasts() && storage.write(first.token()).is_err());
+    assert!(!first.is_current() && storage.write(first.token()).is_err());
 
     println!("node {} is stopped", second.node.node());
     cluster.stop_node(second.node.node());
-    let third = serve(&cluster, &mut storage, &told)?;
+    let third = serve(&cluster, &mut storage, &changes)?;
     assert!(third.token() > second.token() && third.node.node() != second.node.node());
-    assert!(!second.lasts() && storage.write(second.token()).is_err());
+    assert!(!second.is_current() && storage.write(second.token()).is_err());
     println!("the tokens {} and {} are refused", first.token(), second.token());
     cluster.shutdown()
 }

@@ -9,7 +9,7 @@ use std::error::Error;
 use std::io::Read;
 use std::sync::Arc;
 
-use cluster::{Cluster, GROUP, PATIENCE};
+use cluster::{Cluster, GROUP, TIMEOUT};
 use serde::{Deserialize, Serialize};
 use synod::{Checkpoint, CommittedBatch, Consistency, Entries, Handle, MachineError, Options, StateMachine};
 
@@ -55,8 +55,8 @@ impl StateMachine for Map {
     fn apply(&mut self, batch: &CommittedBatch<'_>) -> Result<(), MachineError> {
         for (index, entry) in (batch.first_index..).zip(batch.entries.iter()) {
             // Returning an error would stop the node. An invalid entry is invalid on every node, so reject it instead.
-            let made = toml::from_slice(entry).is_ok_and(|change| self.change(index, change));
-            self.outcomes.insert(index, made);
+            let succeeded = toml::from_slice(entry).is_ok_and(|change| self.change(index, change));
+            self.outcomes.insert(index, succeeded);
             self.outcomes.remove(&index.saturating_sub(1000));
         }
         Ok(())
@@ -95,15 +95,15 @@ impl Client {
             let proposed = leader.propose_in_session(GROUP, self.session, self.sequence, entries.clone());
             let index = proposed.wait()?.first_index;
             let outcome = move |map: &Map| map.outcomes.get(&index).copied();
-            let made = leader.query(GROUP, Consistency::AtLeast(index), PATIENCE, outcome).wait()?;
-            Ok(made.ok_or("too many changes came behind it")?.then_some(index))
+            let succeeded = leader.query(GROUP, Consistency::AtLeast(index), TIMEOUT, outcome).wait()?;
+            Ok(succeeded.ok_or("too many changes came behind it")?.then_some(index))
         })
     }
 }
 
 fn get(node: &Handle, consistency: Consistency, key: &str) -> Result<Option<Versioned>, Box<dyn Error>> {
     let key = key.to_owned();
-    Ok(node.query(GROUP, consistency, PATIENCE, move |map: &Map| map.values.get(&key).cloned()).wait()?)
+    Ok(node.query(GROUP, consistency, TIMEOUT, move |map: &Map| map.values.get(&key).cloned()).wait()?)
 }
 
 /// Writes and reads the map, then restarts a node.
@@ -137,7 +137,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
         client.change(&format!("key {number}"), Some("written meanwhile"), None)?;
     }
     client.cluster.start_node(leader.node())?;
-    let content = |node: Handle| node.query(GROUP, Consistency::Linearizable, PATIENCE, Map::clone).wait();
+    let content = |node: Handle| node.query(GROUP, Consistency::Linearizable, TIMEOUT, Map::clone).wait();
     let contents = client.cluster.handles().map(content).collect::<Result<Vec<_>, _>>()?;
     assert!(contents.iter().all(|map| *map == contents[0] && map.values.len() == 11), "{contents:?}");
     println!("node {} was stopped at {covered}, and has all {} keys", leader.node(), contents[0].values.len());

@@ -13,27 +13,27 @@ use synod::{Config, DiskBackend, Member, Node, Options, new_cluster_id};
 
 /// The built-in file store, plus a count of the bytes written.
 #[derive(Default)]
-struct Counted {
+struct CountingStore {
     bytes: Arc<AtomicU64>,
 }
 
-struct CountedDisk {
+struct CountingDisk {
     disk: Box<dyn Disk>,
     bytes: Arc<AtomicU64>,
 }
 
-impl LogStore for Counted {
-    fn segments(&self, place: &LogPlace) -> io::Result<Box<dyn SegmentSource>> {
-        DiskBackend::Uring.segments(place)
+impl LogStore for CountingStore {
+    fn segments(&self, location: &LogPlace) -> io::Result<Box<dyn SegmentSource>> {
+        DiskBackend::Uring.segments(location)
     }
 
-    fn open(&self, place: &LogPlace, tail: Option<u64>) -> Result<Box<dyn Disk>, DiskError> {
-        let disk = DiskBackend::Uring.open(place, tail)?;
-        Ok(Box::new(CountedDisk { disk, bytes: Arc::clone(&self.bytes) }))
+    fn open(&self, location: &LogPlace, tail: Option<u64>) -> Result<Box<dyn Disk>, DiskError> {
+        let disk = DiskBackend::Uring.open(location, tail)?;
+        Ok(Box::new(CountingDisk { disk, bytes: Arc::clone(&self.bytes) }))
     }
 }
 
-impl Disk for CountedDisk {
+impl Disk for CountingDisk {
     fn submit(&mut self, op: DiskOp) {
         if let DiskOp::Write { data, .. } = &op {
             self.bytes.fetch_add(data.bytes().len() as u64, Ordering::Relaxed);
@@ -64,7 +64,7 @@ pub fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let config = Config::new(new_cluster_id(), 1, &dir, vec![Member { node: 1, address }]);
     Node::init(&config)?;
-    let store = Arc::new(Counted::default());
+    let store = Arc::new(CountingStore::default());
     let node = Node::start(config, Options { log_store: Some(store.clone()), ..Options::default() })?;
     let log = node.handle();
     log.wait_leader(1, Duration::from_secs(10)).ok_or("no leader")?;

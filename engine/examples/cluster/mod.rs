@@ -11,9 +11,9 @@ use synod::{Config, GroupId, Handle, Member, Node, NodeId, Options, new_cluster_
 /// The only group in the default config.
 pub(crate) const GROUP: GroupId = 1;
 /// The timeout for every operation in the examples.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between retries.
-pub(crate) const PAUSE: Duration = Duration::from_millis(5);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 pub(crate) struct Cluster {
     dir: PathBuf,
@@ -67,13 +67,13 @@ impl Cluster {
 
     /// Waits until the group has a leader that accepts proposals, and returns its handle.
     pub(crate) fn leader(&self) -> Result<Handle, Box<dyn Error>> {
-        let end = Instant::now() + PATIENCE;
-        while Instant::now() < end {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
             let leads = |node: &Handle| node.info(GROUP).is_some_and(|info| info.epoch > 0);
             if let Some(leader) = self.handles().find(leads) {
                 return Ok(leader);
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
         Err("no node leads".into())
     }
@@ -84,10 +84,10 @@ impl Cluster {
         &self,
         mut attempt: impl FnMut(&Handle) -> Result<T, Box<dyn Error>>,
     ) -> Result<T, Box<dyn Error>> {
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match self.leader().and_then(|leader| attempt(&leader)) {
-                Err(_) if Instant::now() < end => std::thread::sleep(PAUSE),
+                Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 outcome => return outcome,
             }
         }

@@ -26,14 +26,14 @@ use crate::database;
 
 const MAGIC: &[u8; 8] = b"SYNODSQL";
 const VERSION: u64 = 1;
-const HEAD_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 /// The name prefix of temporary files.
 const PREFIX: &str = "checkpoint-";
 /// Pages copied per backup step.
 const PAGES: i32 = 1024;
 
 /// Removes temporary files left by a crash.
-pub(crate) fn tidy(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
     let files = match std::fs::read_dir(dir) {
         Ok(files) => files,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -79,8 +79,8 @@ impl View {
         let mut to = Connection::open(copy.path()).map_err(io::Error::other)?;
         // The copy needs no journal or sync: after a crash it is deleted. It must end up as a single file, without a
         // WAL.
-        let lone = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF";
-        to.execute_batch(lone).map_err(io::Error::other)?;
+        let pragmas = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF";
+        to.execute_batch(pragmas).map_err(io::Error::other)?;
         copy_pages(&self.connection, &mut to).map_err(io::Error::other)?;
         let mode: String =
             to.query_row("PRAGMA journal_mode = DELETE", [], |row| row.get(0)).map_err(io::Error::other)?;
@@ -98,10 +98,10 @@ impl Checkpoint for View {
         // Reopen by path to get a new file offset.
         let mut file = File::open(copy.path())?;
         let bytes = file.metadata()?.len();
-        let mut head = Vec::with_capacity(HEAD_BYTES);
-        head.extend_from_slice(MAGIC);
-        [VERSION, index, bytes].iter().for_each(|number| head.extend_from_slice(&number.to_le_bytes()));
-        out.write_all(&head)?;
+        let mut header = Vec::with_capacity(HEADER_BYTES);
+        header.extend_from_slice(MAGIC);
+        [VERSION, index, bytes].iter().for_each(|number| header.extend_from_slice(&number.to_le_bytes()));
+        out.write_all(&header)?;
         let copied = io::copy(&mut Read::by_ref(&mut file).take(bytes), out)?;
         if copied == bytes { Ok(()) } else { Err(io::Error::other("the copy was cut off")) }
     }
@@ -126,15 +126,15 @@ fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {
 
 /// Streams a checkpoint into a temporary file next to the database, and validates it.
 pub(crate) fn receive(dir: &Path, index: u64, input: &mut dyn Read) -> Result<tempfile::NamedTempFile, MachineError> {
-    let mut head = [0; HEAD_BYTES];
-    input.read_exact(&mut head)?;
-    let number = |at: usize| u64::from_le_bytes(head[at..at + 8].try_into().expect("eight bytes"));
-    if head[..8] != *MAGIC || number(8) != VERSION {
+    let mut header = [0; HEADER_BYTES];
+    input.read_exact(&mut header)?;
+    let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
+    if header[..8] != *MAGIC || number(8) != VERSION {
         return Err("the checkpoint is none of this program, or of another version of it".into());
     }
-    let (of, bytes) = (number(16), number(24));
-    if of != index {
-        return Err(format!("the checkpoint has index {of} instead of {index}").into());
+    let (found, bytes) = (number(16), number(24));
+    if found != index {
+        return Err(format!("the checkpoint has index {found} instead of {index}").into());
     }
     let mut received = temporary(dir)?;
     let copied = io::copy(&mut (&mut *input).take(bytes), &mut received)?;

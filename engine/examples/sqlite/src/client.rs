@@ -14,7 +14,7 @@ use crate::statement::{Statement, Transaction, Value};
 /// The maximum number of rows that a query returns.
 const ROWS_MAX: usize = 100_000;
 /// The number of SQLite instructions between a query's timeout checks.
-const LOOK_OPS: i32 = 10_000;
+const TIMEOUT_CHECK_OPS: i32 = 10_000;
 
 /// Why a transaction's outcome is unavailable.
 #[derive(Debug, thiserror::Error)]
@@ -151,8 +151,8 @@ impl Database {
         self.handle.read_index(self.group, consistency, self.timeout).wait()?;
         let connection = database::open_reader(&self.path)?;
         // Limit the reader's lifetime, because SQLite cannot reset its WAL during a read.
-        let end = Instant::now() + self.timeout;
-        connection.progress_handler(LOOK_OPS, Some(move || Instant::now() >= end))?;
+        let deadline = Instant::now() + self.timeout;
+        connection.progress_handler(TIMEOUT_CHECK_OPS, Some(move || Instant::now() >= deadline))?;
         Ok(connection)
     }
 }

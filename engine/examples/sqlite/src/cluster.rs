@@ -16,8 +16,8 @@ use crate::protocol::{Fresh, Reply, Request, Status};
 use crate::{Content, Outcome, Rows, Statement, Transaction};
 
 /// The timeout for every operation.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(20);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Why a cluster operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub enum ClusterError {
         text: String,
     },
     /// The operation timed out.
-    #[error("{what} after {PATIENCE:?}: {last}")]
+    #[error("{what} after {TIMEOUT:?}: {last}")]
     TimedOut {
         /// The condition that timed out.
         what: String,
@@ -117,7 +117,7 @@ pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError
 }
 
 /// A loopback address derived from the process id, so that clusters of different processes do not collide.
-pub fn own_host() -> Ipv4Addr {
+pub fn unique_loopback() -> Ipv4Addr {
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     Ipv4Addr::new(127, high.wrapping_add(1) & 0x7f, middle, low)
 }
@@ -203,7 +203,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If the node does not respond.
-    pub fn ask(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
+    pub fn request(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
         let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it does not run"))?;
         let line = serde_json::to_string(request).expect("texts and numbers always have their JSON") + "\n";
         let sent = process.requests.write_all(line.as_bytes()).and_then(|()| process.requests.flush());
@@ -229,14 +229,14 @@ impl Cluster {
     /// # Errors
     /// On timeout.
     pub fn leader(&mut self) -> Result<u64, ClusterError> {
-        let end = Instant::now() + PATIENCE;
-        while Instant::now() < end {
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
             for node in self.running() {
                 if self.status(node)?.leads {
                     return Ok(node);
                 }
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RETRY_DELAY);
         }
         Err(ClusterError::TimedOut { what: "no node leads".into(), last: format!("{:?} run", self.running()) })
     }
@@ -259,21 +259,21 @@ impl Cluster {
         let node = self.running().into_iter().cycle().nth(self.sequence as usize % 6).unwrap_or(0);
         let request =
             Request::Submit { client: self.client, sequence: self.sequence, transaction: transaction.clone() };
-        match self.ask_until(node, &request)? {
+        match self.request_with_retry(node, &request)? {
             Reply::Outcome(outcome) => Ok(outcome),
             reply => Err(unexpected(node, reply)),
         }
     }
 
     /// Retries a request while the node replies [`Reply::Again`].
-    fn ask_until(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
-        let end = Instant::now() + PATIENCE;
+    fn request_with_retry(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.ask(node, request)? {
-                Reply::Again(last) if Instant::now() >= end => {
+            match self.request(node, request)? {
+                Reply::Again(last) if Instant::now() >= deadline => {
                     return Err(ClusterError::TimedOut { what: format!("node {node} does not come so far"), last });
                 }
-                Reply::Again(_) => std::thread::sleep(PAUSE),
+                Reply::Again(_) => std::thread::sleep(RETRY_DELAY),
                 reply => return Ok(reply),
             }
         }
@@ -284,7 +284,7 @@ impl Cluster {
     /// # Errors
     /// If the query fails, or the node does not catch up in time.
     pub fn query(&mut self, node: u64, statement: &Statement, fresh: Fresh) -> Result<Rows, ClusterError> {
-        match self.ask_until(node, &Request::Query { statement: statement.clone(), fresh })? {
+        match self.request_with_retry(node, &Request::Query { statement: statement.clone(), fresh })? {
             Reply::Rows(rows) => Ok(rows),
             reply => Err(unexpected(node, reply)),
         }
@@ -295,7 +295,7 @@ impl Cluster {
     /// # Errors
     /// If the node does not catch up in time.
     pub fn content(&mut self, node: u64, fresh: Fresh) -> Result<Content, ClusterError> {
-        match self.ask_until(node, &Request::Content { fresh })? {
+        match self.request_with_retry(node, &Request::Content { fresh })? {
             Reply::Content(content) => Ok(content),
             reply => Err(unexpected(node, reply)),
         }
@@ -306,7 +306,7 @@ impl Cluster {
     /// # Errors
     /// If the node does not respond.
     pub fn status(&mut self, node: u64) -> Result<Status, ClusterError> {
-        match self.ask(node, &Request::Status)? {
+        match self.request(node, &Request::Status)? {
             Reply::Status(status) => Ok(status),
             reply => Err(unexpected(node, reply)),
         }
@@ -317,10 +317,14 @@ impl Cluster {
     ///
     /// # Errors
     /// On timeout.
-    pub fn outrun(&mut self, index: u64, mut filler: impl FnMut(u64) -> Transaction) -> Result<u64, ClusterError> {
-        let end = Instant::now() + PATIENCE;
+    pub fn write_until_trimmed(
+        &mut self,
+        index: u64,
+        mut filler: impl FnMut(u64) -> Transaction,
+    ) -> Result<u64, ClusterError> {
+        let deadline = Instant::now() + TIMEOUT;
         let mut written = 0;
-        while Instant::now() < end {
+        while Instant::now() < deadline {
             for _ in 0..16 {
                 written += 1;
                 self.execute(&filler(written))?;

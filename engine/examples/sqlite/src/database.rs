@@ -152,14 +152,14 @@ pub(crate) fn applied(connection: &Connection) -> rusqlite::Result<u64> {
 }
 
 /// Records the applied index, and deletes old outcomes.
-pub(crate) fn note_applied(connection: &Connection, index: u64) -> rusqlite::Result<()> {
+pub(crate) fn record_applied(connection: &Connection, index: u64) -> rusqlite::Result<()> {
     connection.prepare_cached("UPDATE synod_state SET applied = ?1")?.execute([index])?;
     let old = index.saturating_sub(OUTCOMES_KEPT);
     connection.prepare_cached("DELETE FROM synod_outcomes WHERE at <= ?1")?.execute([old])?;
     Ok(())
 }
 
-pub(crate) fn note_outcome(connection: &Connection, outcome: &Outcome) -> rusqlite::Result<()> {
+pub(crate) fn record_outcome(connection: &Connection, outcome: &Outcome) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached("INSERT INTO synod_outcomes VALUES (?1, ?2, ?3)")?;
     insert.execute((outcome.index, outcome.changes, &outcome.error))?;
     Ok(())

@@ -55,7 +55,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     if cluster::config_file(&dir, 1).exists() {
         println!("A cluster is in {} already: its nodes go on from where they were.", dir.display());
     } else {
-        cluster::create(&dir, NODES.len() as u64, cluster::own_host())?;
+        cluster::create(&dir, NODES.len() as u64, cluster::unique_loopback())?;
     }
     let mut cluster = Cluster::new(std::env::current_exe()?, &dir);
     cluster.start(&NODES)?;
@@ -75,9 +75,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         Victim::Leader => leader,
         Victim::Follower => NODES.into_iter().find(|node| *node != leader).expect("there are three"),
     };
-    let held = cluster.status(victim)?.committed;
+    let committed = cluster.status(victim)?.committed;
     cluster.kill(victim)?;
-    println!("\nNode {victim} is killed (SIGKILL); it has index {held}. The others go on without it.");
+    println!("\nNode {victim} is killed (SIGKILL); it has index {committed}. The others go on without it.");
     show(&mut cluster, "CREATE TABLE IF NOT EXISTS filler (a INTEGER PRIMARY KEY, b BLOB)")?;
     let filler = |number: u64| {
         let bytes = vec![number as u8; FILLER_BYTES];
@@ -86,7 +86,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
             [Value::Integer((number % 32) as i64), Value::Blob(bytes)],
         )
     };
-    let first = cluster.outrun(held, filler)?;
+    let first = cluster.write_until_trimmed(committed, filler)?;
     let leader = cluster.leader()?;
     println!(
         "Node {leader} leads. The others' logs begin at index {first} now: what node {victim} lacks is gone there."
@@ -123,21 +123,21 @@ fn bank(cluster: &mut Cluster, transfers: u32) -> Result<(), Box<dyn Error>> {
     }
     let (mut made, mut refused) = (0, 0);
     // Generate random numbers here rather than in SQL, because all nodes must use the same values.
-    let mut draw = 1u64;
+    let mut rng = 1u64;
     let mut next = |below: i64| {
-        draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        ((draw >> 33) % below as u64) as i64
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        ((rng >> 33) % below as u64) as i64
     };
     for _ in 0..transfers {
         let (payer, payee, amount) = (next(ACCOUNTS) + 1, next(ACCOUNTS) + 1, next(60) + 1);
         // The debit, the credit and the transfer record commit atomically.
         let change = "UPDATE account SET balance = balance + ?2 WHERE id = ?1";
-        let note = "INSERT INTO transfer (payer, payee, amount) VALUES (?1, ?2, ?3)";
+        let record = "INSERT INTO transfer (payer, payee, amount) VALUES (?1, ?2, ?3)";
         let transaction = Transaction {
             statements: vec![
                 Statement::new(change, [payer.into(), (-amount).into()]),
                 Statement::new(change, [payee.into(), amount.into()]),
-                Statement::new(note, [payer.into(), payee.into(), amount.into()]),
+                Statement::new(record, [payer.into(), payee.into(), amount.into()]),
             ],
         };
         let outcome = cluster.execute(&transaction)?;

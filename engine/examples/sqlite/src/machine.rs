@@ -12,7 +12,7 @@ use synod::{Checkpoint, CommittedBatch, MachineError, StateMachine};
 
 use crate::checkpoint;
 use crate::database::{self, DatabaseError, Outcome};
-use crate::rules::{Guard, Ruled};
+use crate::rules::{Guard, Verdict};
 use crate::statement::Transaction;
 
 /// An SQLite database as a Synod state machine.
@@ -26,14 +26,14 @@ pub struct SqliteMachine {
 }
 
 /// The result of applying entries in one transaction.
-enum Ran {
+enum RunResult {
     Committed,
     /// A statement rolled back the whole transaction, including earlier entries (`INSERT OR ROLLBACK`).
     RolledBack,
 }
 
-enum Entry {
-    Told(Outcome),
+enum EntryResult {
+    Finished(Outcome),
     /// The entry rolled back the whole transaction, for this reason.
     RolledBack(String),
 }
@@ -44,7 +44,7 @@ impl SqliteMachine {
     /// # Errors
     /// If the database cannot be opened, or belongs to another program.
     pub fn open(dir: &Path) -> Result<Self, DatabaseError> {
-        checkpoint::tidy(dir).map_err(|error| DatabaseError::Io { path: dir.to_owned(), error })?;
+        checkpoint::remove_temp_files(dir).map_err(|error| DatabaseError::Io { path: dir.to_owned(), error })?;
         let connection = database::open_writer(dir)?;
         let path = database::file_in(dir);
         let sqlite = |error| DatabaseError::Sqlite { path: path.clone(), error };
@@ -66,66 +66,66 @@ impl SqliteMachine {
     }
 
     /// Applies entries in one transaction.
-    fn run<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<Ran> {
+    fn run<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<RunResult> {
         self.connection.execute_batch("BEGIN IMMEDIATE")?;
         let mut last = self.applied;
         for (index, entry) in entries {
             match self.entry(index, entry)? {
-                Entry::Told(outcome) => database::note_outcome(&self.connection, &outcome)?,
-                Entry::RolledBack(_) => return Ok(Ran::RolledBack),
+                EntryResult::Finished(outcome) => database::record_outcome(&self.connection, &outcome)?,
+                EntryResult::RolledBack(_) => return Ok(RunResult::RolledBack),
             }
             last = index;
         }
         self.commit(last)?;
-        Ok(Ran::Committed)
+        Ok(RunResult::Committed)
     }
 
     /// Applies each entry in its own transaction: the fallback if an entry rolls back the whole transaction.
-    fn run_apart<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<()> {
+    fn run_separately<'a>(&mut self, entries: impl Iterator<Item = (u64, &'a [u8])>) -> rusqlite::Result<()> {
         for (index, entry) in entries {
             self.connection.execute_batch("BEGIN IMMEDIATE")?;
             let outcome = match self.entry(index, entry)? {
-                Entry::Told(outcome) => outcome,
-                Entry::RolledBack(reason) => {
+                EntryResult::Finished(outcome) => outcome,
+                EntryResult::RolledBack(reason) => {
                     self.connection.execute_batch("BEGIN IMMEDIATE")?;
                     Outcome::refused(index, reason)
                 }
             };
-            database::note_outcome(&self.connection, &outcome)?;
+            database::record_outcome(&self.connection, &outcome)?;
             self.commit(index)?;
         }
         Ok(())
     }
 
     fn commit(&mut self, last: u64) -> rusqlite::Result<()> {
-        database::note_applied(&self.connection, last)?;
+        database::record_applied(&self.connection, last)?;
         self.connection.execute_batch("COMMIT")?;
         self.applied = last;
         Ok(())
     }
 
     /// Applies one entry within the open transaction.
-    fn entry(&self, index: u64, entry: &[u8]) -> rusqlite::Result<Entry> {
+    fn entry(&self, index: u64, entry: &[u8]) -> rusqlite::Result<EntryResult> {
         let transaction = match Transaction::decode(entry) {
             Ok(transaction) => transaction,
-            Err(reason) => return Ok(Entry::Told(Outcome::refused(index, reason))),
+            Err(reason) => return Ok(EntryResult::Finished(Outcome::refused(index, reason))),
         };
         let connection = &self.connection;
         connection.execute_batch("SAVEPOINT synod_entry")?;
         let before = connection.total_changes();
         match self.guard.run(connection, || execute(connection, &transaction)) {
-            Ruled::Done(()) => {
+            Verdict::Done(()) => {
                 connection.execute_batch("RELEASE synod_entry")?;
                 // SQLite counts in 32 bits.
                 let changes = u64::from(connection.total_changes().wrapping_sub(before) as u32);
-                Ok(Entry::Told(Outcome { index, changes, error: None }))
+                Ok(EntryResult::Finished(Outcome { index, changes, error: None }))
             }
-            Ruled::Refused(reason) if connection.is_autocommit() => Ok(Entry::RolledBack(reason)),
-            Ruled::Refused(reason) => {
+            Verdict::Refused(reason) if connection.is_autocommit() => Ok(EntryResult::RolledBack(reason)),
+            Verdict::Refused(reason) => {
                 connection.execute_batch("ROLLBACK TO synod_entry; RELEASE synod_entry")?;
-                Ok(Entry::Told(Outcome::refused(index, reason)))
+                Ok(EntryResult::Finished(Outcome::refused(index, reason)))
             }
-            Ruled::Failed(error) => Err(error),
+            Verdict::Failed(error) => Err(error),
         }
     }
 }
@@ -164,14 +164,14 @@ impl StateMachine for SqliteMachine {
     }
 
     fn apply_batches(&mut self, batches: &[CommittedBatch<'_>]) -> Result<(), MachineError> {
-        let held = self.applied;
-        let left = || batches.iter().flat_map(CommittedBatch::iter).filter(|(index, _)| *index > held);
-        let ran = match self.run(left()) {
-            Ok(Ran::RolledBack) => self.run_apart(left()),
-            Ok(Ran::Committed) => Ok(()),
+        let applied = self.applied;
+        let pending = || batches.iter().flat_map(CommittedBatch::iter).filter(|(index, _)| *index > applied);
+        let result = match self.run(pending()) {
+            Ok(RunResult::RolledBack) => self.run_separately(pending()),
+            Ok(RunResult::Committed) => Ok(()),
             Err(error) => Err(error),
         };
-        ran.map_err(|error| fatal(&self.dir, &error))
+        result.map_err(|error| fatal(&self.dir, &error))
     }
 
     fn takes_checkpoints(&self) -> bool {

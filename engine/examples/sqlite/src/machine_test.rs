@@ -11,13 +11,13 @@ use crate::machine::SqliteMachine;
 use crate::statement::{Statement, Transaction, Value};
 
 /// A state machine, and the index of the next entry to apply.
-struct Fed {
+struct Fixture {
     machine: Option<SqliteMachine>,
     dir: tempfile::TempDir,
     next: u64,
 }
 
-impl Fed {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let machine = Some(SqliteMachine::open(dir.path()).unwrap());
@@ -26,9 +26,9 @@ impl Fed {
 
     /// With a table `t (a INTEGER PRIMARY KEY, b)`.
     fn with_table() -> Self {
-        let mut fed = Self::new();
-        assert_eq!(fed.sql("CREATE TABLE t (a INTEGER PRIMARY KEY, b)").error, None);
-        fed
+        let mut fixture = Self::new();
+        assert_eq!(fixture.sql("CREATE TABLE t (a INTEGER PRIMARY KEY, b)").error, None);
+        fixture
     }
 
     fn machine(&mut self) -> &mut SqliteMachine {
@@ -91,18 +91,18 @@ fn entry(sql: &str) -> Vec<u8> {
 
 #[test]
 fn an_entry_changes_rows_and_tells_how_many() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     let insert =
         Transaction::one("INSERT INTO t VALUES (?1, ?2), (?3, ?4)", [1.into(), "one".into(), 2.into(), Value::Null]);
-    assert_eq!(fed.batch(&[insert.encode()]), [Outcome { index: 2, changes: 2, error: None }]);
-    assert_eq!(fed.sql("DELETE FROM t").changes, 2);
-    assert_eq!((fed.machine().applied(), fed.content().applied), (3, 3));
+    assert_eq!(fixture.batch(&[insert.encode()]), [Outcome { index: 2, changes: 2, error: None }]);
+    assert_eq!(fixture.sql("DELETE FROM t").changes, 2);
+    assert_eq!((fixture.machine().applied(), fixture.content().applied), (3, 3));
 }
 
 #[test]
 fn what_sqlite_refuses_is_an_outcome_and_the_index_goes_on() {
-    let mut fed = Fed::with_table();
-    let outcomes = fed.batch(&[
+    let mut fixture = Fixture::with_table();
+    let outcomes = fixture.batch(&[
         entry("INSERT INTO t VALUES (1, 'one')"),
         entry("INSERT INTO t VALUES (1, 'again')"),
         entry("INSERT INTO nowhere VALUES (1)"),
@@ -119,17 +119,17 @@ fn what_sqlite_refuses_is_an_outcome_and_the_index_goes_on() {
     let refused: Vec<bool> = outcomes.iter().map(|outcome| outcome.error.is_some()).collect();
     assert_eq!(refused, [false, true, true, true, true, true, true, false, false, false, false, false], "{outcomes:?}");
     assert!(outcomes[1].error.as_ref().unwrap().contains("UNIQUE"), "{outcomes:?}");
-    assert_eq!((fed.number("SELECT count(*) FROM t"), fed.machine().applied()), (2, 13));
+    assert_eq!((fixture.number("SELECT count(*) FROM t"), fixture.machine().applied()), (2, 13));
 }
 
 #[test]
 fn statements_of_an_entry_take_effect_together_or_not_at_all() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     let statement = |sql: &str| Statement::new(sql, []);
     let insert = statement("INSERT INTO t VALUES (7, 'seven')");
     let both = Transaction { statements: vec![insert.clone(), insert.clone()] };
     let other = Transaction { statements: vec![insert, statement("UPDATE t SET b = 'more'")] };
-    let outcomes = fed.batch(&[both.encode(), other.encode()]);
+    let outcomes = fixture.batch(&[both.encode(), other.encode()]);
     assert!(outcomes[0].error.is_some());
     assert_eq!(outcomes[1], Outcome { index: 3, changes: 2, error: None });
 }
@@ -137,9 +137,9 @@ fn statements_of_an_entry_take_effect_together_or_not_at_all() {
 /// An entry that rolls back the whole transaction must take neither the other entries nor the index with it.
 #[test]
 fn a_statement_that_rolls_everything_back_rolls_back_its_entry_only() {
-    let mut fed = Fed::with_table();
-    fed.sql("CREATE TRIGGER loud BEFORE DELETE ON t BEGIN SELECT RAISE(ROLLBACK, 'not this one'); END");
-    let outcomes = fed.batch(&[
+    let mut fixture = Fixture::with_table();
+    fixture.sql("CREATE TRIGGER loud BEFORE DELETE ON t BEGIN SELECT RAISE(ROLLBACK, 'not this one'); END");
+    let outcomes = fixture.batch(&[
         entry("INSERT INTO t VALUES (1, 'one')"),
         entry("INSERT OR ROLLBACK INTO t VALUES (1, 'again')"),
         entry("INSERT INTO t VALUES (2, 'two')"),
@@ -149,15 +149,15 @@ fn a_statement_that_rolls_everything_back_rolls_back_its_entry_only() {
     let refused: Vec<bool> = outcomes.iter().map(|outcome| outcome.error.is_some()).collect();
     assert_eq!(refused, [false, true, false, true, false], "{outcomes:?}");
     assert_eq!(outcomes[3].error.as_deref(), Some("not this one"));
-    assert_eq!((fed.number("SELECT sum(a) FROM t"), fed.machine().applied()), (6, 7));
+    assert_eq!((fixture.number("SELECT sum(a) FROM t"), fixture.machine().applied()), (6, 7));
 }
 
 /// A key that is checked only at the end must be checked at the end of its entry: otherwise the outcome would depend on the
 /// batch.
 #[test]
 fn a_deferred_foreign_key_is_its_entrys_own() {
-    let mut fed = Fed::with_table();
-    fed.sql("CREATE TABLE c (t INTEGER REFERENCES t (a) DEFERRABLE INITIALLY DEFERRED)");
+    let mut fixture = Fixture::with_table();
+    fixture.sql("CREATE TABLE c (t INTEGER REFERENCES t (a) DEFERRABLE INITIALLY DEFERRED)");
     let good = Transaction {
         statements: vec![
             Statement::new("INSERT INTO c VALUES (2)", []),
@@ -165,15 +165,15 @@ fn a_deferred_foreign_key_is_its_entrys_own() {
         ],
     };
     let outcomes =
-        fed.batch(&[entry("INSERT INTO c VALUES (1)"), entry("INSERT INTO t VALUES (1, 'one')"), good.encode()]);
+        fixture.batch(&[entry("INSERT INTO c VALUES (1)"), entry("INSERT INTO t VALUES (1, 'one')"), good.encode()]);
     let refused: Vec<bool> = outcomes.iter().map(|outcome| outcome.error.is_some()).collect();
     assert_eq!(refused, [true, false, false], "{outcomes:?}");
 }
 
 #[test]
 fn what_may_differ_between_nodes_is_refused() {
-    let mut fed = Fed::with_table();
-    fed.sql("CREATE TABLE seq (a INTEGER PRIMARY KEY AUTOINCREMENT)");
+    let mut fixture = Fixture::with_table();
+    fixture.sql("CREATE TABLE seq (a INTEGER PRIMARY KEY AUTOINCREMENT)");
     for sql in [
         "INSERT INTO t (b) VALUES (random())",
         "INSERT INTO t (b) VALUES (hex(randomblob(8)))",
@@ -226,20 +226,23 @@ fn what_may_differ_between_nodes_is_refused() {
         "ALTER TABLE synod_state ADD COLUMN more",
         "DROP TABLE synod_state",
     ] {
-        fed.sql("INSERT OR REPLACE INTO t VALUES (1, 'one')");
-        let before = (fed.content().rows, fed.number("SELECT count(*) FROM sqlite_schema"));
-        let outcome = fed.sql(sql);
+        fixture.sql("INSERT OR REPLACE INTO t VALUES (1, 'one')");
+        let before = (fixture.content().rows, fixture.number("SELECT count(*) FROM sqlite_schema"));
+        let outcome = fixture.sql(sql);
         assert!(outcome.error.is_some(), "{sql} was carried out");
         // The outcome itself adds a row.
-        assert_eq!((fed.content().rows, fed.number("SELECT count(*) FROM sqlite_schema")), (before.0 + 1, before.1));
+        assert_eq!(
+            (fixture.content().rows, fixture.number("SELECT count(*) FROM sqlite_schema")),
+            (before.0 + 1, before.1)
+        );
     }
-    assert_eq!(fed.sql("INSERT INTO t VALUES (5, 'five')").error, None);
+    assert_eq!(fixture.sql("INSERT INTO t VALUES (5, 'five')").error, None);
 }
 
 /// SQLite compiles default values, views and triggers when they are used.
 #[test]
 fn what_is_refused_is_refused_in_its_hiding_places_too() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     for hidden in [
         "CREATE TABLE d (a, b DEFAULT (random()))",
         "CREATE TABLE e (a, b DEFAULT CURRENT_TIMESTAMP)",
@@ -251,7 +254,7 @@ fn what_is_refused_is_refused_in_its_hiding_places_too() {
         "CREATE TRIGGER peeks AFTER INSERT ON g BEGIN UPDATE synod_state SET applied = 99; END",
     ] {
         // Some are already refused here.
-        fed.sql(hidden);
+        fixture.sql(hidden);
     }
     for used in [
         "INSERT INTO d (a) VALUES (1)",
@@ -262,18 +265,18 @@ fn what_is_refused_is_refused_in_its_hiding_places_too() {
         "INSERT INTO g VALUES (1)",
         "CREATE INDEX i ON t (random())",
     ] {
-        let outcome = fed.sql(used);
+        let outcome = fixture.sql(used);
         assert!(outcome.error.is_some(), "{used} was carried out");
     }
     // There is no row for it to change.
-    assert_eq!(fed.sql("ALTER TABLE t ADD COLUMN c DEFAULT CURRENT_TIMESTAMP").error, None);
-    assert!(fed.sql("INSERT INTO t (b) VALUES (1)").error.is_some());
-    assert_eq!(fed.number("SELECT count(*) FROM t"), 0);
+    assert_eq!(fixture.sql("ALTER TABLE t ADD COLUMN c DEFAULT CURRENT_TIMESTAMP").error, None);
+    assert!(fixture.sql("INSERT INTO t (b) VALUES (1)").error.is_some());
+    assert_eq!(fixture.number("SELECT count(*) FROM t"), 0);
 }
 
 #[test]
 fn ordinary_sql_is_carried_out() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     for sql in [
         "CREATE TABLE p (name TEXT NOT NULL UNIQUE, n REAL CHECK (n > 0), t INTEGER REFERENCES t (a) ON DELETE CASCADE)",
         "CREATE INDEX i ON p (lower(name)) WHERE n > 1",
@@ -302,7 +305,7 @@ fn ordinary_sql_is_carried_out() {
         "DROP TABLE automatic",
         "SELECT count(*) FROM t",
     ] {
-        assert_eq!(fed.sql(sql).error, None, "{sql}");
+        assert_eq!(fixture.sql(sql).error, None, "{sql}");
     }
 }
 
@@ -330,24 +333,27 @@ fn every_function_and_module_is_known() {
 
 #[test]
 fn a_restart_goes_on_where_the_database_stands() {
-    let mut fed = Fed::with_table();
-    fed.batch(&[entry("INSERT INTO t VALUES (1, 'one')"), entry("INSERT INTO t VALUES (1, 'again')")]);
-    let content = fed.content();
-    fed.restart();
-    assert_eq!((fed.machine().applied(), fed.machine().durable_index(), fed.content()), (3, 3, content.clone()));
+    let mut fixture = Fixture::with_table();
+    fixture.batch(&[entry("INSERT INTO t VALUES (1, 'one')"), entry("INSERT INTO t VALUES (1, 'again')")]);
+    let content = fixture.content();
+    fixture.restart();
+    assert_eq!(
+        (fixture.machine().applied(), fixture.machine().durable_index(), fixture.content()),
+        (3, 3, content.clone())
+    );
     // Synod replays entries that it does not know to be durable, and the state machine skips those already applied.
-    fed.feed(2, &[entry("INSERT INTO t VALUES (1, 'one')"), entry("INSERT INTO t VALUES (1, 'again')")]);
-    assert_eq!(fed.content(), content);
-    fed.feed(3, &[entry("INSERT INTO t VALUES (1, 'again')"), entry("INSERT INTO t VALUES (2, 'two')")]);
-    assert_eq!((fed.number("SELECT count(*) FROM t"), fed.machine().applied()), (2, 4));
+    fixture.feed(2, &[entry("INSERT INTO t VALUES (1, 'one')"), entry("INSERT INTO t VALUES (1, 'again')")]);
+    assert_eq!(fixture.content(), content);
+    fixture.feed(3, &[entry("INSERT INTO t VALUES (1, 'again')"), entry("INSERT INTO t VALUES (2, 'two')")]);
+    assert_eq!((fixture.number("SELECT count(*) FROM t"), fixture.machine().applied()), (2, 4));
 }
 
 /// Wherever a power cut truncates SQLite's WAL, replaying Synod's log restores the lost entries.
 #[test]
 fn a_power_cut_takes_whole_batches() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     // While this reader is open, nothing is moved to the database file: new changes stay in the write-ahead log.
-    let reader = fed.reader();
+    let reader = fixture.reader();
     reader.execute_batch("BEGIN").unwrap();
     database::applied(&reader).unwrap();
     let batches: Vec<Vec<Vec<u8>>> = (0..8)
@@ -355,10 +361,10 @@ fn a_power_cut_takes_whole_batches() {
             (0..3).map(|_| entry(&format!("INSERT INTO t (b) VALUES ('{batch}' || hex(zeroblob(900)))"))).collect()
         })
         .collect();
-    batches.iter().for_each(|batch| drop(fed.batch(batch)));
-    let content = fed.content();
+    batches.iter().for_each(|batch| drop(fixture.batch(batch)));
+    let content = fixture.content();
     let [database, wal] =
-        ["database.sqlite", "database.sqlite-wal"].map(|name| std::fs::read(fed.dir.path().join(name)).unwrap());
+        ["database.sqlite", "database.sqlite-wal"].map(|name| std::fs::read(fixture.dir.path().join(name)).unwrap());
     let mut seen = std::collections::BTreeSet::new();
     for cut in (0..=wal.len()).step_by(wal.len() / 40) {
         let dir = tempfile::tempdir().unwrap();
@@ -385,19 +391,19 @@ fn a_power_cut_takes_whole_batches() {
 
 #[test]
 fn old_outcomes_are_forgotten() {
-    let mut fed = Fed::new();
+    let mut fixture = Fixture::new();
     let entries = vec![entry("SELECT 1"); 256];
-    while fed.next <= OUTCOMES_KEPT + 256 {
-        fed.batch(&entries);
+    while fixture.next <= OUTCOMES_KEPT + 256 {
+        fixture.batch(&entries);
     }
-    assert_eq!(fed.outcome(256), None);
-    assert_eq!(fed.number("SELECT count(*) FROM synod_outcomes"), OUTCOMES_KEPT as i64);
+    assert_eq!(fixture.outcome(256), None);
+    assert_eq!(fixture.number("SELECT count(*) FROM synod_outcomes"), OUTCOMES_KEPT as i64);
 }
 
-fn checkpoint(fed: &mut Fed) -> Vec<u8> {
-    let view = fed.machine().checkpoint().unwrap();
+fn checkpoint(fixture: &mut Fixture) -> Vec<u8> {
+    let view = fixture.machine().checkpoint().unwrap();
     // Changes made after the view was opened are not in it.
-    fed.sql("INSERT INTO t VALUES (100, 'behind')");
+    fixture.sql("INSERT INTO t VALUES (100, 'behind')");
     let mut bytes = Vec::new();
     view.write(&mut bytes).unwrap();
     bytes
@@ -412,17 +418,17 @@ fn files(dir: &Path) -> Vec<String> {
 
 #[test]
 fn a_checkpoint_replaces_the_whole_database() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     let rows = "INSERT INTO t (b) SELECT json_object('n', x.value, 'm', y.value, 'f', hex(zeroblob(50))) \
                 FROM json_each('[1,2,3,4,5,6,7,8,9,10]') AS x, json_each('[1,2,3,4,5,6,7,8,9,10]') AS y";
     for _ in 0..20 {
-        assert_eq!(fed.sql(rows).changes, 100);
+        assert_eq!(fixture.sql(rows).changes, 100);
     }
-    let content = fed.content();
-    let bytes = checkpoint(&mut fed);
-    assert_eq!(files(fed.dir.path()), ["database.sqlite", "database.sqlite-shm", "database.sqlite-wal"]);
+    let content = fixture.content();
+    let bytes = checkpoint(&mut fixture);
+    assert_eq!(files(fixture.dir.path()), ["database.sqlite", "database.sqlite-shm", "database.sqlite-wal"]);
 
-    let mut other = Fed::new();
+    let mut other = Fixture::new();
     other.sql("CREATE TABLE old (a)");
     // The open reader keeps seeing the old state, and its next read sees the new one.
     let mut reader = other.reader();
@@ -439,15 +445,15 @@ fn a_checkpoint_replaces_the_whole_database() {
     other.next = content.applied + 1;
     other.sql("INSERT INTO t VALUES (100, 'behind')");
     other.restart();
-    assert_eq!(other.content(), fed.content());
+    assert_eq!(other.content(), fixture.content());
     assert_eq!(other.machine().durable_index(), content.applied + 1);
 }
 
 #[test]
 fn a_checkpoint_that_is_none_replaces_nothing() {
-    let mut fed = Fed::with_table();
-    let bytes = checkpoint(&mut fed);
-    let mut other = Fed::with_table();
+    let mut fixture = Fixture::with_table();
+    let bytes = checkpoint(&mut fixture);
+    let mut other = Fixture::with_table();
     let content = other.content();
     let mut refuses = |bytes: &[u8], index: u64| {
         assert!(other.machine().restore(index, &mut &*bytes).is_err());
@@ -471,12 +477,12 @@ fn a_checkpoint_that_is_none_replaces_nothing() {
 
 #[test]
 fn what_a_crash_leaves_of_copies_is_removed() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     for name in ["checkpoint-abc", "checkpoint-abc-wal"] {
-        std::fs::write(fed.dir.path().join(name), "half").unwrap();
+        std::fs::write(fixture.dir.path().join(name), "half").unwrap();
     }
-    fed.restart();
-    assert!(!files(fed.dir.path()).iter().any(|name| name.starts_with("checkpoint")));
+    fixture.restart();
+    assert!(!files(fixture.dir.path()).iter().any(|name| name.starts_with("checkpoint")));
 }
 
 #[test]
@@ -491,30 +497,30 @@ fn another_programs_database_is_left_alone() {
 /// An error of this node alone stops it: the entry has no outcome, and the index does not advance.
 #[test]
 fn a_database_that_cannot_be_written_is_no_outcome() {
-    let mut fed = Fed::with_table();
+    let mut fixture = Fixture::with_table();
     // Reaching the maximum size looks the same as a full disk.
-    fed.machine().limit_pages(8);
+    fixture.machine().limit_pages(8);
     let big = Transaction::one("INSERT INTO t (b) VALUES (zeroblob(1000000))", []).encode();
     let mut body = 1u32.to_le_bytes().to_vec();
     body.extend_from_slice(&(big.len() as u32).to_le_bytes());
     body.extend_from_slice(&big);
     let entries = Batch::decode(&body).unwrap();
-    let error = fed.machine().apply(&CommittedBatch::new(2, 2, entries)).unwrap_err();
+    let error = fixture.machine().apply(&CommittedBatch::new(2, 2, entries)).unwrap_err();
     assert!(error.to_string().contains("full"), "{error}");
-    assert_eq!((fed.outcome(2), fed.machine().applied()), (None, 1));
+    assert_eq!((fixture.outcome(2), fixture.machine().applied()), (None, 1));
     // Once there is space, the entry is replayed.
-    fed.restart();
-    fed.next = 2;
-    assert_eq!(fed.batch(&[big])[0].error, None);
+    fixture.restart();
+    fixture.next = 2;
+    assert_eq!(fixture.batch(&[big])[0].error, None);
 }
 
 #[test]
 fn equal_databases_have_equal_hashes_and_others_do_not() {
     let hash = |statements: &[&str]| {
-        let mut fed = Fed::with_table();
+        let mut fixture = Fixture::with_table();
         // The same number of entries each.
-        statements.iter().for_each(|sql| assert_eq!(fed.sql(sql).error, None, "{sql}"));
-        fed.content().hash
+        statements.iter().for_each(|sql| assert_eq!(fixture.sql(sql).error, None, "{sql}"));
+        fixture.content().hash
     };
     let one = hash(&["INSERT INTO t VALUES (1, 'a')", "INSERT INTO t VALUES (2, 'b')"]);
     assert_eq!(one, hash(&["INSERT INTO t VALUES (2, 'b')", "INSERT INTO t VALUES (1, 'a')"]));
@@ -533,9 +539,9 @@ fn equal_databases_have_equal_hashes_and_others_do_not() {
 }
 
 /// Pseudo-random numbers, so that a seed determines the workload.
-struct Draw(u64);
+struct Rng(u64);
 
-impl Draw {
+impl Rng {
     fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % limit
@@ -544,16 +550,16 @@ impl Draw {
     /// Statements that often fail, in all possible ways.
     fn entry(&mut self) -> Vec<u8> {
         let a = self.below(12);
-        let statement = |draw: &mut Self| match draw.below(16) {
+        let statement = |rng: &mut Self| match rng.below(16) {
             0 => format!("INSERT OR ROLLBACK INTO t VALUES ({a}, 'r')"),
             1 => format!("INSERT OR FAIL INTO t VALUES (100, 'f'), ({a}, 'f')"),
             2 => format!("INSERT OR REPLACE INTO t VALUES ({a}, 'p')"),
             3 => format!("DELETE FROM t WHERE a = {a}"),
-            4 => format!("INSERT INTO child VALUES ({a}, {})", draw.below(12)),
+            4 => format!("INSERT INTO child VALUES ({a}, {})", rng.below(12)),
             5 => format!("DELETE FROM child WHERE parent = {a}"),
             6 => format!("CREATE TABLE x{a} AS SELECT * FROM t"),
             7 => format!("DROP TABLE x{a}"),
-            8 => format!("ALTER TABLE x{a} ADD COLUMN c{} DEFAULT 7", draw.below(3)),
+            8 => format!("ALTER TABLE x{a} ADD COLUMN c{} DEFAULT 7", rng.below(3)),
             9 => format!("CREATE TRIGGER g{a} AFTER INSERT ON x{a} BEGIN SELECT RAISE(ROLLBACK, 'trigger {a}'); END"),
             10 => format!("INSERT INTO x{a} SELECT * FROM t LIMIT 3"),
             11 => "INSERT INTO t (b) VALUES (random())".to_owned(),
@@ -573,32 +579,32 @@ impl Draw {
 #[test]
 fn the_database_depends_on_the_entries_alone() {
     for seed in 1..=12 {
-        let mut draw = Draw(seed);
+        let mut rng = Rng(seed);
         let setup = [
             entry("CREATE TABLE t (a INTEGER PRIMARY KEY, b TEXT)"),
             entry("CREATE TABLE child (a UNIQUE, parent INTEGER REFERENCES t DEFERRABLE INITIALLY DEFERRED)"),
             entry("INSERT INTO t VALUES (1, 'one'), (2, 'two')"),
         ];
-        let entries: Vec<Vec<u8>> = setup.into_iter().chain((0..150).map(|_| draw.entry())).collect();
-        let mut straight = Fed::new();
+        let entries: Vec<Vec<u8>> = setup.into_iter().chain((0..150).map(|_| rng.entry())).collect();
+        let mut straight = Fixture::new();
         entries.iter().for_each(|entry| drop(straight.batch(std::slice::from_ref(entry))));
         let refused = straight.number("SELECT count(*) FROM synod_outcomes WHERE error IS NOT NULL");
         assert!((20..140).contains(&refused), "seed {seed}: {refused} are refused: that is no mixture");
 
-        let mut other = Fed::new();
+        let mut other = Fixture::new();
         let mut at = 0;
         while at < entries.len() {
-            let end = entries.len().min(at + 1 + draw.below(30) as usize);
+            let end = entries.len().min(at + 1 + rng.below(30) as usize);
             // As after a restart, some entries may come again.
-            let first = at - draw.below(at as u64 + 1).min(5) as usize;
+            let first = at - rng.below(at as u64 + 1).min(5) as usize;
             other.feed(first as u64 + 1, &entries[first..end]);
             at = end;
-            match draw.below(6) {
+            match rng.below(6) {
                 0 => other.restart(),
                 1 => {
                     let mut bytes = Vec::new();
                     other.machine().checkpoint().unwrap().write(&mut bytes).unwrap();
-                    other = Fed::new();
+                    other = Fixture::new();
                     other.machine().restore(at as u64, &mut &bytes[..]).unwrap();
                 }
                 _ => {}

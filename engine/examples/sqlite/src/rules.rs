@@ -17,9 +17,9 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, ffi};
 
 /// The name prefix of the tables that hold the replication state.
-pub(crate) const OWN: &str = "synod_";
+pub(crate) const RESERVED_PREFIX: &str = "synod_";
 /// The number of such tables.
-const OWN_TABLES: i64 = 2;
+const RESERVED_TABLES: i64 = 2;
 /// The maximum size of a string, blob or row. The number of rows that a statement creates is not limited.
 const VALUE_BYTES_MAX: i32 = 16 << 20;
 
@@ -78,12 +78,12 @@ struct Shared {
 impl Guard {
     pub(crate) fn install(connection: &Connection) -> rusqlite::Result<Self> {
         let shared = Arc::new(Shared::default());
-        let of = Arc::clone(&shared);
-        connection.authorizer(Some(move |context: AuthContext<'_>| of.authorize(&context)))?;
-        let of = Arc::clone(&shared);
-        connection.update_hook(Some(move |_: Action, _: &str, _: &str, rowid| of.changed(rowid)))?;
+        let state = Arc::clone(&shared);
+        connection.authorizer(Some(move |context: AuthContext<'_>| state.authorize(&context)))?;
+        let state = Arc::clone(&shared);
+        connection.update_hook(Some(move |_: Action, _: &str, _: &str, rowid| state.on_row_written(rowid)))?;
         // Set explicit limits, so that they do not depend on how each node's SQLite was built.
-        for (limit, most) in [
+        for (limit, max) in [
             (Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX),
             (Limit::SQLITE_LIMIT_SQL_LENGTH, 1 << 20),
             (Limit::SQLITE_LIMIT_COLUMN, 2000),
@@ -95,7 +95,7 @@ impl Guard {
             (Limit::SQLITE_LIMIT_ATTACHED, 0),
             (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
         ] {
-            connection.set_limit(limit, most)?;
+            connection.set_limit(limit, max)?;
         }
         for (name, arguments) in functions_of(connection)? {
             if !is_allowed_function(&name) {
@@ -110,7 +110,7 @@ impl Guard {
     }
 
     /// Runs a replicated statement under the rules. If it is rejected, the caller must roll back its effects.
-    pub(crate) fn run<T>(&self, connection: &Connection, run: impl FnOnce() -> rusqlite::Result<T>) -> Ruled<T> {
+    pub(crate) fn run<T>(&self, connection: &Connection, run: impl FnOnce() -> rusqlite::Result<T>) -> Verdict<T> {
         let shared = &*self.shared;
         *shared.reason() = None;
         shared.alters.store(false, Ordering::Relaxed);
@@ -120,26 +120,26 @@ impl Guard {
         shared.armed.store(false, Ordering::Relaxed);
         match (result, shared.reason().take()) {
             // A disk error takes precedence over any broken rule.
-            (Err(error), _) if !is_refusal(&error) => Ruled::Failed(error),
-            (_, Some(reason)) => Ruled::Refused(reason),
-            (Err(error), None) => Ruled::Refused(text_of(&error)),
-            (Ok(value), None) => match self.judge(connection) {
-                Ok(None) => Ruled::Done(value),
-                Ok(Some(reason)) => Ruled::Refused(reason.into()),
-                Err(error) => Ruled::Failed(error),
+            (Err(error), _) if !is_refusal(&error) => Verdict::Failed(error),
+            (_, Some(reason)) => Verdict::Refused(reason),
+            (Err(error), None) => Verdict::Refused(text_of(&error)),
+            (Ok(value), None) => match self.violation(connection) {
+                Ok(None) => Verdict::Done(value),
+                Ok(Some(reason)) => Verdict::Refused(reason.into()),
+                Err(error) => Verdict::Failed(error),
             },
         }
     }
 
     /// Checks the statement's effects, and returns the reason to reject it, if any.
-    fn judge(&self, connection: &Connection) -> rusqlite::Result<Option<&'static str>> {
+    fn violation(&self, connection: &Connection) -> rusqlite::Result<Option<&'static str>> {
         // Otherwise the commit would fail, and take the earlier entries of the transaction with it.
         if unresolved_foreign_keys(connection)? {
             return Ok(Some("FOREIGN KEY constraint failed"));
         }
         if self.shared.defines.load(Ordering::Relaxed) {
-            let own = "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'synod\\_%' ESCAPE '\\'";
-            if connection.query_row(own, [], |row| row.get::<_, i64>(0))? != OWN_TABLES {
+            let reserved = "SELECT count(*) FROM sqlite_schema WHERE name LIKE 'synod\\_%' ESCAPE '\\'";
+            if connection.query_row(reserved, [], |row| row.get::<_, i64>(0))? != RESERVED_TABLES {
                 return Ok(Some("names that begin with synod_ are the replication's own"));
             }
             // Such a foreign key would be checked on every write to the `synod_` tables.
@@ -154,7 +154,7 @@ impl Guard {
 }
 
 /// The result of a statement under the rules.
-pub(crate) enum Ruled<T> {
+pub(crate) enum Verdict<T> {
     Done(T),
     /// SQLite or a rule rejected the statement, as on every other node.
     Refused(String),
@@ -171,7 +171,7 @@ impl Shared {
         if !self.armed.load(Ordering::Relaxed) {
             return Authorization::Allow;
         }
-        match self.judge(context) {
+        match self.violation(context) {
             None => Authorization::Allow,
             Some(reason) => {
                 self.reason().get_or_insert(reason);
@@ -181,10 +181,11 @@ impl Shared {
     }
 
     /// Returns the reason to reject an action, if any.
-    fn judge(&self, context: &AuthContext<'_>) -> Option<String> {
+    fn violation(&self, context: &AuthContext<'_>) -> Option<String> {
         use AuthAction as A;
-        let own = |name: &str| {
-            begins_with(name, OWN).then(|| "names that begin with synod_ are the replication's own".to_owned())
+        let reserved = |name: &str| {
+            begins_with(name, RESERVED_PREFIX)
+                .then(|| "names that begin with synod_ are the replication's own".to_owned())
         };
         match context.action {
             // SQLite's authorizer reports `temp.t` as temporary only when its name is inserted into the schema.
@@ -228,15 +229,15 @@ impl Shared {
             A::AlterTable { table_name, .. } => {
                 self.alters.store(true, Ordering::Relaxed);
                 self.defines.store(true, Ordering::Relaxed);
-                own(table_name)
+                reserved(table_name)
             }
             A::CreateTable { table_name: name } | A::CreateView { view_name: name } => {
                 self.defines.store(true, Ordering::Relaxed);
-                own(name)
+                reserved(name)
             }
             A::CreateIndex { index_name: name, table_name } | A::CreateTrigger { trigger_name: name, table_name } => {
                 self.defines.store(true, Ordering::Relaxed);
-                own(name).or_else(|| own(table_name))
+                reserved(name).or_else(|| reserved(table_name))
             }
             A::Read { table_name, .. }
             | A::Insert { table_name }
@@ -244,14 +245,14 @@ impl Shared {
             | A::Delete { table_name }
             | A::DropTable { table_name }
             | A::DropIndex { table_name, .. }
-            | A::DropTrigger { table_name, .. } => own(table_name),
+            | A::DropTrigger { table_name, .. } => reserved(table_name),
             A::DropView { .. } | A::Reindex { .. } | A::Select => None,
             _ => Some("SQLite asks for something that these rules do not know".into()),
         }
     }
 
     /// The update hook: called for each row written.
-    fn changed(&self, rowid: i64) {
+    fn on_row_written(&self, rowid: i64) {
         if rowid == i64::MAX && self.armed.load(Ordering::Relaxed) {
             // After the maximum rowid, SQLite picks rowids at random, or reports a full disk if the table has
             // AUTOINCREMENT.

@@ -42,25 +42,25 @@ pub fn start(config: Config) -> Result<(Node, Database), Box<dyn Error>> {
 pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Result<(), Box<dyn Error>> {
     let number = config.node;
     let (node, database) = start(config)?;
-    let mut answer = |reply: &Reply| -> Result<(), Box<dyn Error>> {
+    let mut send = |reply: &Reply| -> Result<(), Box<dyn Error>> {
         let line = serde_json::to_string(reply)?;
         writeln!(output, "{line}")?;
         Ok(output.flush()?)
     };
-    answer(&Reply::Started(number))?;
+    send(&Reply::Started(number))?;
     for line in input.lines() {
         let reply = match serde_json::from_str::<Request>(&line?) {
             Ok(Request::Stop) => break,
-            Ok(request) => carry_out(&node, &database, request),
+            Ok(request) => handle_request(&node, &database, request),
             Err(error) => Reply::Failed(format!("this is no request: {error}")),
         };
-        answer(&reply)?;
+        send(&reply)?;
     }
     node.shutdown();
     Ok(())
 }
 
-fn carry_out(node: &Node, database: &Database, request: Request) -> Reply {
+fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
     match request {
         Request::Submit { client, sequence, transaction } => {
             reply_with(database.execute(RequestId { client, sequence }, &transaction))

@@ -21,7 +21,7 @@ struct Nodes {
 impl Nodes {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        cluster::create(dir.path(), 3, cluster::own_host()).unwrap();
+        cluster::create(dir.path(), 3, cluster::unique_loopback()).unwrap();
         let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_synod-sqlite"), dir.path());
         cluster.start(&NODES).unwrap();
         Self { cluster, dir }
@@ -35,7 +35,7 @@ impl Nodes {
         tar.arg("xJf").arg(&archive).arg("--strip-components=1").arg("-C").arg(dir.path());
         assert!(tar.status().unwrap().success(), "tar and xz are needed for {}", archive.display());
         let others = dir.path().join("others");
-        cluster::create(&others, 4, cluster::own_host()).unwrap();
+        cluster::create(&others, 4, cluster::unique_loopback()).unwrap();
         for node in 1..=4 {
             let file = cluster::config_file(dir.path(), node);
             let members = Config::read(&cluster::config_file(&others, node)).unwrap().members;
@@ -123,7 +123,7 @@ fn databases_stay_equal_through_kills_and_checkpoints() {
     let victim = nodes.follower();
     let held = nodes.cluster.content(victim, Fresh::Linearizable).unwrap().applied;
     nodes.cluster.kill(victim).unwrap();
-    let first = nodes.cluster.outrun(held, filler).unwrap();
+    let first = nodes.cluster.write_until_trimmed(held, filler).unwrap();
     assert!(held + 1 < first);
     nodes.work(30..35);
     // Killed once more, perhaps while its database is being replaced.
@@ -184,7 +184,7 @@ fn checkpoints_and_sessions_of_a_release_go_on() {
     let last = Request::Execute { session: 2, sequence: 171, transaction };
     let said = (0..600).find_map(|_| {
         let leader = nodes.cluster.leader().unwrap();
-        match nodes.cluster.ask(leader, &last).unwrap() {
+        match nodes.cluster.request(leader, &last).unwrap() {
             Reply::NotLeader(_) | Reply::Again(_) => {
                 std::thread::sleep(Duration::from_millis(100));
                 None
