@@ -119,7 +119,7 @@ async fn execute(log: &Handle, groups: u64, line: &str) -> Result<String> {
             let owned = key.to_owned();
             log.query(group(key), Consistency::Linearizable, TIMEOUT, move |keys: &Keys| keys.get(&owned)).await?
         }
-        _ => Err("say `set KEY VALUE` or `get KEY`".into()),
+        _ => Err("expected `set KEY VALUE` or `get KEY`".into()),
     }
 }
 

@@ -27,7 +27,7 @@ struct Storage {
 impl Storage {
     fn write(&mut self, token: Epoch) -> Result<(), String> {
         if token.number() < self.newest {
-            return Err(format!("token {token} is old"));
+            return Err(format!("token {token} is stale"));
         }
         self.newest = token.number();
         Ok(())
@@ -73,14 +73,14 @@ fn serve(cluster: &Cluster, storage: &mut Storage, changes: &Receiver<LeaderChan
     })?;
     let (node, token) = (term.node.node(), term.token());
     let lease = term.node.info(GROUP).is_some_and(|info| info.lease);
-    println!("node {node} has worked with token {token}, lease: {lease}");
+    println!("node {node} was the master with token {token}, lease: {lease}");
     let listener = loop {
         match changes.recv_timeout(TIMEOUT)? {
             (listener, leader, epoch) if (leader, epoch) == (node, token) => break listener,
             _ => {}
         }
     };
-    println!("node {listener} was told that node {node} leads, with token {token}");
+    println!("node {listener} reported node {node} as the leader, with token {token}");
     Ok(term)
 }
 
@@ -101,8 +101,9 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let mut storage = Storage::default();
 
     let mut first = serve(&cluster, &mut storage, &changes)?;
-    let next = cluster.handles().map(|node| node.node()).find(|node| *node != first.node.node()).ok_or("no other")?;
-    println!("node {} hands over to node {next}", first.node.node());
+    let next =
+        cluster.handles().map(|node| node.node()).find(|node| *node != first.node.node()).ok_or("no other node")?;
+    println!("node {} transfers leadership to node {next}", first.node.node());
     let deadline = Instant::now() + TIMEOUT;
     while first.is_current() && Instant::now() < deadline {
         // The leadership transfer may fail, for example while the two nodes are not connected.
@@ -123,6 +124,6 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let third = serve(&cluster, &mut storage, &changes)?;
     assert!(third.token() > second.token() && third.node.node() != second.node.node());
     assert!(!second.is_current() && storage.write(second.token()).is_err());
-    println!("the tokens {} and {} are refused", first.token(), second.token());
+    println!("the stale tokens {} and {} are rejected", first.token(), second.token());
     cluster.shutdown()
 }

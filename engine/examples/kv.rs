@@ -96,7 +96,7 @@ impl Client {
             let index = proposed.wait()?.first_index;
             let outcome = move |map: &Map| map.outcomes.get(&index).copied();
             let succeeded = leader.query(GROUP, Consistency::AtLeast(index), TIMEOUT, outcome).wait()?;
-            Ok(succeeded.ok_or("too many changes came behind it")?.then_some(index))
+            Ok(succeeded.ok_or("the outcome has expired")?.then_some(index))
         })
     }
 }
@@ -116,7 +116,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
 
     let red = client.change("colour", Some("red"), None)?;
     let green = client.change("colour", Some("green"), red)?;
-    assert!(red < green && client.change("colour", Some("blue"), red)?.is_none(), "red is no longer there");
+    assert!(red < green && client.change("colour", Some("blue"), red)?.is_none(), "the version of red is stale");
     client.change("shape", Some("round"), Some(0))?;
     client.change("shape", None, None)?;
 
@@ -128,7 +128,7 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let newest = get(&follower, Consistency::Linearizable, "colour")?;
     assert_eq!(newest, green.map(|version| (version, "green".into())));
     assert!(stale <= newest && get(&follower, Consistency::Linearizable, "shape")?.is_none());
-    println!("node {} had {stale:?}, then {newest:?}", follower.node());
+    println!("node {} read {stale:?} (stale), then {newest:?} (linearizable)", follower.node());
 
     // The restarted node restores its checkpoint, and replays only the log after it.
     let covered = leader.checkpoint(GROUP).wait()?;
@@ -140,6 +140,10 @@ pub fn main() -> Result<(), Box<dyn Error>> {
     let content = |node: Handle| node.query(GROUP, Consistency::Linearizable, TIMEOUT, Map::clone).wait();
     let contents = client.cluster.handles().map(content).collect::<Result<Vec<_>, _>>()?;
     assert!(contents.iter().all(|map| *map == contents[0] && map.values.len() == 11), "{contents:?}");
-    println!("node {} was stopped at {covered}, and has all {} keys", leader.node(), contents[0].values.len());
+    println!(
+        "node {} restarted from its checkpoint at index {covered}, and has all {} keys",
+        leader.node(),
+        contents[0].values.len()
+    );
     client.cluster.shutdown()
 }

@@ -75,7 +75,7 @@ impl Cluster {
             }
             std::thread::sleep(RETRY_DELAY);
         }
-        Err("no node leads".into())
+        Err("no leader was elected".into())
     }
 
     /// Retries `attempt` on the current leader until it succeeds, since leadership may change at any time. A failed

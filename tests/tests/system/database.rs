@@ -48,7 +48,7 @@ fn any_node_serves_and_one_that_was_away_gets_a_snapshot() {
         assert_eq!(two.ask(&format!("set key{key} {key}")), "ok old value");
         assert_eq!(three.ask(&format!("get key{key}")), format!("ok {key}"));
     }
-    assert!(one.ask("forget it").starts_with("error say "));
+    assert!(one.ask("forget it").starts_with("error expected "));
     three.stop(&runtime);
     // Until the log that node 3 lacks is gone.
     let (large, first_segment) = ("x".repeat(500_000), "shard-0/0000000000000001.seg");

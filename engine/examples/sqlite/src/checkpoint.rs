@@ -68,7 +68,7 @@ impl View {
         connection.execute_batch("BEGIN")?;
         let applied = database::applied(&connection)?;
         if applied != index {
-            return Err(format!("the database holds index {applied} where index {index} was applied").into());
+            return Err(format!("the database's applied index is {applied} instead of {index}").into());
         }
         Ok(Self { connection, dir: dir.to_owned(), index })
     }
@@ -103,7 +103,7 @@ impl Checkpoint for View {
         [VERSION, index, bytes].iter().for_each(|number| header.extend_from_slice(&number.to_le_bytes()));
         out.write_all(&header)?;
         let copied = io::copy(&mut Read::by_ref(&mut file).take(bytes), out)?;
-        if copied == bytes { Ok(()) } else { Err(io::Error::other("the copy was cut off")) }
+        if copied == bytes { Ok(()) } else { Err(io::Error::other("the copy is truncated")) }
     }
 }
 
@@ -117,7 +117,7 @@ fn copy_pages(from: &Connection, to: &mut Connection) -> rusqlite::Result<()> {
             step => {
                 return Err(rusqlite::Error::SqliteFailure(
                     rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY),
-                    Some(format!("copying the database was answered {step:?}: another process holds it")),
+                    Some(format!("the database backup returned {step:?}: another process holds a lock")),
                 ));
             }
         }
@@ -130,7 +130,7 @@ pub(crate) fn receive(dir: &Path, index: u64, input: &mut dyn Read) -> Result<te
     input.read_exact(&mut header)?;
     let number = |at: usize| u64::from_le_bytes(header[at..at + 8].try_into().expect("eight bytes"));
     if header[..8] != *MAGIC || number(8) != VERSION {
-        return Err("the checkpoint is none of this program, or of another version of it".into());
+        return Err("the checkpoint has an unknown format or version".into());
     }
     let (found, bytes) = (number(16), number(24));
     if found != index {
@@ -139,7 +139,7 @@ pub(crate) fn receive(dir: &Path, index: u64, input: &mut dyn Read) -> Result<te
     let mut received = temporary(dir)?;
     let copied = io::copy(&mut (&mut *input).take(bytes), &mut received)?;
     if copied != bytes || input.read(&mut [0])? != 0 {
-        return Err(format!("the checkpoint has not the {bytes} bytes that it tells of").into());
+        return Err(format!("the checkpoint's size differs from the {bytes} bytes in its header").into());
     }
     let connection = open_received(received.path())?;
     let verdict: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;

@@ -23,7 +23,7 @@ pub enum ExecuteError {
     #[error(transparent)]
     Submit(#[from] SubmitError),
     /// The transaction was committed, but this node cannot read its outcome now. Retry with [`Database::outcome`].
-    #[error("it was committed at index {index}, but its outcome cannot be read: {error}")]
+    #[error("committed at index {index}, but the outcome cannot be read: {error}")]
     Unread {
         /// The transaction's log index.
         index: u64,
@@ -31,7 +31,7 @@ pub enum ExecuteError {
         error: QueryError,
     },
     /// The transaction was committed, but so long ago that its outcome has been deleted.
-    #[error("it was committed at index {0}, so long ago that its outcome is forgotten: look at what it was to change")]
+    #[error("committed at index {0}, but the outcome has expired: query the affected rows instead")]
     Forgotten(u64),
 }
 
@@ -48,10 +48,10 @@ pub enum QueryError {
     #[error("a query must not write: execute it as a transaction")]
     Writes,
     /// The query returned too many rows.
-    #[error("the query finds more than 100000 rows: ask for them in parts (LIMIT)")]
+    #[error("the query returns more than 100000 rows: paginate with LIMIT")]
     TooMany,
     /// The query timed out.
-    #[error("the query took longer than it may")]
+    #[error("the query timed out")]
     TimedOut,
 }
 

@@ -34,7 +34,7 @@ pub enum ClusterError {
     #[error(transparent)]
     Start(#[from] synod::StartError),
     /// A node is not running, or has exited.
-    #[error("node {node} does not answer: {reason}")]
+    #[error("node {node} does not respond: {reason}")]
     Gone {
         /// The node.
         node: u64,
@@ -108,7 +108,7 @@ pub fn create(dir: &Path, nodes: u64, host: Ipv4Addr) -> Result<(), ClusterError
         (config.segment_mib, config.retain_mib, config.wal_mib_max) = (4, 4, 64);
         (config.spare_segments, config.cache_mib) = (1, 4);
         let path = config_file(dir, node);
-        let text = toml::to_string(&config).expect("a configuration is always TOML");
+        let text = toml::to_string(&config).expect("a config always serializes");
         std::fs::write(&path, text).map_err(io(path.display().to_string()))?;
         // Read the config back as a node does, which resolves the data directory relative to the file.
         Node::init(&Config::read(&path).map_err(synod::StartError::from)?)?;
@@ -176,8 +176,8 @@ impl Cluster {
                 .stderr(log_file)
                 .spawn()
                 .map_err(io(format!("{}", self.program.display())))?;
-            let requests = child.stdin.take().expect("it was asked for");
-            let replies = BufReader::new(child.stdout.take().expect("it was asked for"));
+            let requests = child.stdin.take().expect("the stream is piped");
+            let replies = BufReader::new(child.stdout.take().expect("the stream is piped"));
             self.running.insert(*node, Process { child, requests, replies });
         }
         for node in nodes {
@@ -194,7 +194,7 @@ impl Cluster {
     /// # Errors
     /// If the node is not running.
     pub fn kill(&mut self, node: u64) -> Result<(), ClusterError> {
-        let process = self.running.remove(&node).ok_or_else(|| gone(node, "it does not run"))?;
+        let process = self.running.remove(&node).ok_or_else(|| gone(node, "it is not running"))?;
         drop(process);
         Ok(())
     }
@@ -204,22 +204,24 @@ impl Cluster {
     /// # Errors
     /// If the node does not respond.
     pub fn request(&mut self, node: u64, request: &Request) -> Result<Reply, ClusterError> {
-        let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it does not run"))?;
-        let line = serde_json::to_string(request).expect("texts and numbers always have their JSON") + "\n";
+        let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it is not running"))?;
+        let line = serde_json::to_string(request).expect("a request always serializes") + "\n";
         let sent = process.requests.write_all(line.as_bytes()).and_then(|()| process.requests.flush());
         sent.map_err(|error| gone(node, &error.to_string()))?;
         self.receive(node)
     }
 
     fn receive(&mut self, node: u64) -> Result<Reply, ClusterError> {
-        let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it does not run"))?;
+        let process = self.running.get_mut(&node).ok_or_else(|| gone(node, "it is not running"))?;
         let mut line = String::new();
         match process.replies.read_line(&mut line) {
             Ok(0) => {
                 let log = self.dir.join(format!("node-{node}.log"));
-                Err(gone(node, &format!("its process has ended; see {}", log.display())))
+                Err(gone(node, &format!("its process has exited; see {}", log.display())))
             }
-            Ok(_) => serde_json::from_str(&line).map_err(|error| gone(node, &format!("it said {line:?}: {error}"))),
+            Ok(_) => {
+                serde_json::from_str(&line).map_err(|error| gone(node, &format!("invalid reply {line:?}: {error}")))
+            }
             Err(error) => Err(gone(node, &error.to_string())),
         }
     }
@@ -238,7 +240,7 @@ impl Cluster {
             }
             std::thread::sleep(RETRY_DELAY);
         }
-        Err(ClusterError::TimedOut { what: "no node leads".into(), last: format!("{:?} run", self.running()) })
+        Err(ClusterError::TimedOut { what: "no leader".into(), last: format!("running nodes: {:?}", self.running()) })
     }
 
     /// Executes a transaction exactly once on all nodes, and returns its outcome. Successive calls rotate among the
@@ -271,7 +273,10 @@ impl Cluster {
         loop {
             match self.request(node, request)? {
                 Reply::Again(last) if Instant::now() >= deadline => {
-                    return Err(ClusterError::TimedOut { what: format!("node {node} does not come so far"), last });
+                    return Err(ClusterError::TimedOut {
+                        what: format!("node {node} has not completed the request"),
+                        last,
+                    });
                 }
                 Reply::Again(_) => std::thread::sleep(RETRY_DELAY),
                 reply => return Ok(reply),
@@ -338,7 +343,7 @@ impl Cluster {
             }
         }
         Err(ClusterError::TimedOut {
-            what: format!("the logs are not trimmed behind index {index}"),
+            what: format!("the logs are not trimmed past index {index}"),
             last: format!("{written} transactions written"),
         })
     }
@@ -351,6 +356,6 @@ fn gone(node: u64, reason: &str) -> ClusterError {
 fn unexpected(node: u64, reply: Reply) -> ClusterError {
     match reply {
         Reply::Failed(text) => ClusterError::Refused { node, text },
-        reply => ClusterError::Refused { node, text: format!("it answered {reply:?}") },
+        reply => ClusterError::Refused { node, text: format!("unexpected reply {reply:?}") },
     }
 }

@@ -42,7 +42,7 @@ pub enum DatabaseError {
         error: std::io::Error,
     },
     /// The file belongs to another program.
-    #[error("{path} is no database of this program (application id {found:#x}): name another directory")]
+    #[error("{path} belongs to another program (application id {found:#x}): use another directory")]
     Foreign {
         /// The file.
         path: PathBuf,
@@ -130,7 +130,7 @@ fn configure(connection: &Connection) -> rusqlite::Result<()> {
     if mode != "wal" {
         return Err(rusqlite::Error::SqliteFailure(
             rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CANTOPEN),
-            Some(format!("the file system gives no write-ahead log (journal_mode is {mode}): use a local one")),
+            Some(format!("the file system does not support SQLite's WAL (journal_mode is {mode}): use a local disk")),
         ));
     }
     Ok(())

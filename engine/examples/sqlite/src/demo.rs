@@ -53,14 +53,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
         }
     };
     if cluster::config_file(&dir, 1).exists() {
-        println!("A cluster is in {} already: its nodes go on from where they were.", dir.display());
+        println!("Resuming the existing cluster in {}.", dir.display());
     } else {
         cluster::create(&dir, NODES.len() as u64, cluster::unique_loopback())?;
     }
     let mut cluster = Cluster::new(std::env::current_exe()?, &dir);
     cluster.start(&NODES)?;
     let leader = cluster.leader()?;
-    println!("Three nodes run as processes; node {leader} leads.");
+    println!("Three nodes run as processes; node {leader} is the leader.");
 
     match arguments.sql.as_deref() {
         Some(path) if path == "-" => script(&mut cluster, io::stdin().lock())?,
@@ -77,7 +77,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     };
     let committed = cluster.status(victim)?.committed;
     cluster.kill(victim)?;
-    println!("\nNode {victim} is killed (SIGKILL); it has index {committed}. The others go on without it.");
+    println!("\nKilled node {victim} (SIGKILL) at index {committed}. The other nodes continue.");
     show(&mut cluster, "CREATE TABLE IF NOT EXISTS filler (a INTEGER PRIMARY KEY, b BLOB)")?;
     let filler = |number: u64| {
         let bytes = vec![number as u8; FILLER_BYTES];
@@ -88,11 +88,9 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Box<dyn Error>> {
     };
     let first = cluster.write_until_trimmed(committed, filler)?;
     let leader = cluster.leader()?;
-    println!(
-        "Node {leader} leads. The others' logs begin at index {first} now: what node {victim} lacks is gone there."
-    );
+    println!("Node {leader} is the leader. The logs now start at index {first}, past node {victim}'s last entry.");
     cluster.start(&[victim])?;
-    println!("Node {victim} starts again, and must be given a checkpoint of the database:");
+    println!("Node {victim} restarts, and must catch up from a checkpoint:");
     compare(&mut cluster)
 }
 
@@ -102,7 +100,7 @@ fn show(cluster: &mut Cluster, sql: &str) -> Result<Outcome, Box<dyn Error>> {
     let Outcome { index, changes, error } = &outcome;
     match error {
         None => println!("  {sql}\n    index {index}: {changes} rows changed"),
-        Some(error) => println!("  {sql}\n    index {index}: refused on all nodes: {error}"),
+        Some(error) => println!("  {sql}\n    index {index}: rejected on all nodes: {error}"),
     }
     Ok(outcome)
 }
@@ -143,13 +141,13 @@ fn bank(cluster: &mut Cluster, transfers: u32) -> Result<(), Box<dyn Error>> {
         let outcome = cluster.execute(&transaction)?;
         *(if outcome.error.is_none() { &mut made } else { &mut refused }) += 1;
     }
-    println!("  {made} transfers were made; {refused} were refused, as the payer had not enough (CHECK).");
-    println!("What could differ between nodes is refused:");
+    println!("  {made} transfers succeeded; {refused} were rejected for insufficient funds (CHECK).");
+    println!("Nondeterministic statements are rejected:");
     show(cluster, "INSERT INTO transfer (amount) VALUES (random())")?;
     show(cluster, "INSERT INTO transfer (amount) SELECT unixepoch('now')")?;
     let total = Statement::new("SELECT count(*) AS accounts, sum(balance) AS total FROM account", []);
     for node in cluster.running() {
-        println!("Asked at node {node}, linearizably:");
+        println!("Linearizable read at node {node}:");
         print(&cluster.query(node, &total, Fresh::Linearizable)?);
     }
     Ok(())
@@ -222,7 +220,7 @@ fn compare(cluster: &mut Cluster) -> Result<(), Box<dyn Error>> {
         contents.push(content);
     }
     if contents.windows(2).any(|two| two[0] != two[1]) {
-        return Err("the databases differ: this must not be, please report it with the directory".into());
+        return Err("the databases differ: this is a bug; please report it with the data directories".into());
     }
     println!("All databases are equal.");
     Ok(())

@@ -147,8 +147,8 @@ fn execute(connection: &Connection, transaction: &Transaction) -> rusqlite::Resu
 /// The error that stops this node.
 fn fatal(dir: &Path, error: &rusqlite::Error) -> MachineError {
     format!(
-        "{}: {error}: this node stops, as its database would differ from the others'; mend the cause (a full or failing \
-         disk, another process that has the file) and start it again, and the log feeds it what it lacks",
+        "{}: {error}: this node stops, because its database would diverge. Fix the cause (a full or failing \
+         disk, or another process that locks the file) and restart the node; it then catches up from the log",
         database::file_in(dir).display()
     )
     .into()

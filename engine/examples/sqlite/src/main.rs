@@ -44,16 +44,16 @@ enum Command {
         nodes: u64,
     },
     /// Run one node: reads JSON requests from standard input and writes replies to standard output, one per line
-    #[command(after_help = "Requests, a line each:\n  \
+    #[command(after_help = "Requests, one per line:\n  \
         \"status\"\n  \
         {\"submit\":{\"client\":7,\"sequence\":1,\"transaction\":{\"statements\":[{\"sql\":\"CREATE TABLE t (a)\"}]}}}\n  \
         {\"query\":{\"statement\":{\"sql\":\"SELECT * FROM t WHERE a = ?1\",\"parameters\":[7]},\"fresh\":\"linearizable\"}}\n  \
         {\"content\":{\"fresh\":{\"at_least\":1}}}\n  \
         \"checkpoint\"\n  \
         \"stop\"\n\n\
-        A query is fresh as \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". Any node takes a transaction. \
-        A client gives each a higher sequence; one that it repeats with the same numbers within a minute takes effect once. \
-        The node stops when its input ends.")]
+        \"fresh\" is the consistency level: \"linearizable\", \"quorum\", {\"at_least\":INDEX} or \"stale\". \
+        Any node accepts transactions. Give each a higher sequence number; a retry with the same client and sequence \
+        within a minute takes effect only once. The node stops when its input ends.")]
     Serve {
         /// The node's config file, as created by `init`
         #[arg(long)]

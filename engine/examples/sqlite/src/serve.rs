@@ -52,7 +52,7 @@ pub fn serve(config: Config, input: impl BufRead, mut output: impl Write) -> Res
         let reply = match serde_json::from_str::<Request>(&line?) {
             Ok(Request::Stop) => break,
             Ok(request) => handle_request(&node, &database, request),
-            Err(error) => Reply::Failed(format!("this is no request: {error}")),
+            Err(error) => Reply::Failed(format!("invalid request: {error}")),
         };
         send(&reply)?;
     }
@@ -92,7 +92,7 @@ fn handle_request(node: &Node, database: &Database, request: Request) -> Reply {
             Ok(index) => Reply::Checkpoint(index),
             Err(reason) => Reply::Failed(reason),
         },
-        Request::Stop => Reply::Failed("it is stopping".into()),
+        Request::Stop => Reply::Failed("the node is stopping".into()),
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) fn execute(
     transaction: &Transaction,
 ) -> Reply {
     if session == 0 || sequence == 0 {
-        return Reply::Failed("open a session first; its transactions count from 1".into());
+        return Reply::Failed("open a session first; sequence numbers start at 1".into());
     }
     let Ok(entries) = Entries::one(&transaction.encode()) else { return refused(Rejection::TooLarge.into()) };
     let committed = log.propose_in_session(GROUP, session, sequence, entries).wait();

@@ -58,7 +58,7 @@ impl Transaction {
 
     /// Encodes the transaction as a log entry.
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("texts and numbers always have their JSON")
+        serde_json::to_vec(self).expect("a transaction always serializes")
     }
 
     /// Decodes a log entry.
